@@ -91,9 +91,9 @@ def __getattr__(name: str) -> object:
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from comity.dagster_bridge.introspection.version_check import importing
+    from comity.dagster_bridge.introspection.version_check import explain_import_errors
 
-    with importing():
+    with explain_import_errors():
         from comity.dagster_bridge.introspection.internals import is_step_process
 
         if is_step_process() and not gc.get_freeze_count():

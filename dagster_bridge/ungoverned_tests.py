@@ -18,7 +18,7 @@ from typing import Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, location_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, get_code_location_name
 from comity.protocol.errors import ConfigError
 
 OUTCOME: Final = "ungoverned test"
@@ -44,7 +44,7 @@ def ungoverned_tests() -> Generator[None]:
             _folders.remove(Path(folder))
 
 
-def in_test(context: StepExecutionContext | None = None) -> bool:
+def is_in_test_mode(context: StepExecutionContext | None = None) -> bool:
     """Whether this process runs a project's own tests.
 
     Args:
@@ -53,7 +53,7 @@ def in_test(context: StepExecutionContext | None = None) -> bool:
     Raises:
         ConfigError: Dagster's webserver or daemon has launched the run of that step, so it is no test.
     """
-    if _folders and context is not None and location_of(context.dagster_run):
+    if _folders and context is not None and get_code_location_name(context.dagster_run):
         raise ConfigError(
             "ungoverned_tests() is active in a run launched by the Dagster webserver or daemon. It is"
             " intended only for tests, so remove it from the code location."
@@ -61,7 +61,7 @@ def in_test(context: StepExecutionContext | None = None) -> bool:
     return bool(_folders)
 
 
-def place_of(path: str) -> Path:
+def resolve_storage_path(path: str) -> Path:
     """The place of an IO manager's files: in a test, the same path within the test's temporary folder."""
     if not _folders:
         return Path(path)
@@ -70,7 +70,7 @@ def place_of(path: str) -> Path:
     return place
 
 
-def say_ungoverned(context: StepExecutionContext) -> None:
+def log_ungoverned_step(context: StepExecutionContext) -> None:
     """Say in a run's log, and in the metadata of what the step makes, that nothing was decided."""
     context.log.warning("Comity: Step %s %s", context.step.key, _SAID)
     for output in context.step.step_outputs:
@@ -95,3 +95,9 @@ def pytest_unconfigure() -> None:
 
 def pytest_report_header() -> str:
     return f"comity: every governed step {_SAID}"
+
+
+# Aliases for the names in earlier releases.
+in_test = is_in_test_mode
+place_of = resolve_storage_path
+say_ungoverned = log_ungoverned_step

@@ -68,13 +68,13 @@ def encode_frame(frame: Frame) -> bytes:
         )
     if len(frame.payload) >= _LONG_BYTES_MIN:
         head = pack([FRAME_VERSION, int(frame.kind), frame.request_id, b""]).removesuffix(_EMPTY)
-        head += _long_prefix(len(frame.payload))
+        head += _encode_bin32_header(len(frame.payload))
         return (len(head) + len(frame.payload)).to_bytes(LENGTH_BYTES, "big") + head + frame.payload
     body = pack([FRAME_VERSION, int(frame.kind), frame.request_id, frame.payload])
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
-def _long_prefix(payload_bytes: int) -> bytes:
+def _encode_bin32_header(payload_bytes: int) -> bytes:
     return _LONG_MARK + payload_bytes.to_bytes(LENGTH_BYTES, "big")
 
 
@@ -108,15 +108,17 @@ class FrameReader:
                 self._rest += data
                 # Most reads end at the end of a frame. Only a frame in pieces is collected here.
                 arrived = len(self._rest) - LENGTH_BYTES
-                if arrived < 0 or arrived < self._length(self._rest, 0):
+                if arrived < 0 or arrived < self._read_frame_length(self._rest, 0):
                     return []
                 view, self._rest = memoryview(self._rest), bytearray()
             while len(view) - start >= LENGTH_BYTES:
                 body = start + LENGTH_BYTES
-                end = body + self._length(view, start)
+                end = body + self._read_frame_length(view, start)
                 if len(view) < end:
                     break
-                frames.append(self._decode_long(view[body:end]) or self._decode(bytes(view[body:end])))
+                frames.append(
+                    self._decode_large_frame(view[body:end]) or self._decode_frame(bytes(view[body:end]))
+                )
                 start = end
         except DecodeError:
             self._broken = True
@@ -124,13 +126,13 @@ class FrameReader:
         self._rest += view[start:]
         return frames
 
-    def _length(self, data: memoryview | bytearray, start: int) -> int:
+    def _read_frame_length(self, data: memoryview | bytearray, start: int) -> int:
         length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
         if length > self._body_max:
             raise DecodeError(f"the frame is {length} bytes, but the limit is {self._body_max}")
         return length
 
-    def _decode_long(self, body: memoryview) -> Frame | None:
+    def _decode_large_frame(self, body: memoryview) -> Frame | None:
         """The frame, with one copy of its payload. None unless the body ends with a long payload within the bound."""
         if len(body) < _LONG_BYTES_MIN:
             return None
@@ -138,12 +140,12 @@ class FrameReader:
         payload = body[head + len(_LONG_MARK) + LENGTH_BYTES :]
         if not _LONG_BYTES_MIN <= len(payload) <= self._payload_max:
             return None
-        if bytes(body[head : -len(payload)]) != _long_prefix(len(payload)):
+        if bytes(body[head : -len(payload)]) != _encode_bin32_header(len(payload)):
             return None
-        empty = self._decode(bytes(body[:head]) + _EMPTY)
+        empty = self._decode_frame(bytes(body[:head]) + _EMPTY)
         return Frame(empty.kind, empty.request_id, bytes(payload))
 
-    def _decode(self, body: bytes) -> Frame:
+    def _decode_frame(self, body: bytes) -> Frame:
         value = decode_value(body, self._body_max)
         if type(value) is not list or len(value) != _FIELDS:
             raise DecodeError("a frame must be an array of four elements")

@@ -42,7 +42,7 @@ class Gossip(Protocol):
         """
         ...
 
-    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+    def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         """A channel of the messages that other nodes publish from now on.
 
         There is one listener. A new call ends the channel of the previous call.
@@ -50,19 +50,19 @@ class Gossip(Protocol):
         ...
 
 
-def topic_of(coalition: bytes) -> str:
+def build_coalition_topic(coalition: bytes) -> str:
     """The topic of a coalition, named by its genesis."""
     return f"/comity/heads/1.0.0/{coalition.hex()}"
 
 
-def interval_s(nodes: int) -> float:
+def compute_publish_interval_s(nodes: int) -> float:
     """How long a node waits between two messages, in a coalition of n nodes: each may send 50/n per second."""
     return max(1, nodes) / NOTICES_PER_S
 
 
-def pace_taken(nodes: int) -> float:
+def compute_accepted_message_rate(nodes: int) -> float:
     """Messages accepted from one author per second: twice what it may send, because clocks and delays differ."""
-    return 2 / interval_s(nodes)
+    return 2 / compute_publish_interval_s(nodes)
 
 
 class RateLimiter:
@@ -73,7 +73,7 @@ class RateLimiter:
         self._burst = float(burst)
         self._left: dict[str, tuple[float, float]] = {}
 
-    def take(self, author: str, per_s: float) -> bool:
+    def try_acquire(self, author: str, per_s: float) -> bool:
         """Whether one more message of this author is accepted now. If so, it is counted."""
         now = self._clock()
         left, at = self._left.get(author, (self._burst, now))
@@ -90,13 +90,13 @@ class GossipInbox:
         self._sending: trio.MemorySendChannel[GossipMessage] | None = None
         self.dropped = 0
 
-    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+    def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         if self._sending is not None:
             self._sending.close()
         self._sending, receiving = trio.open_memory_channel[GossipMessage](HEARD_MAX)
         return receiving
 
-    def tell(self, author: PeerName, payload: bytes) -> None:
+    def deliver_message(self, author: PeerName, payload: bytes) -> None:
         """Pass a message to the listener. Drop it if there is no listener or too many messages wait."""
         if self._sending is None:
             return

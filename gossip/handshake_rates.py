@@ -39,31 +39,31 @@ class HandshakeRateLimiter:
         self._tries = Counter[str]()
         self._until = 0.0
 
-    def admits(self, address: str) -> bool:
+    def try_admit_connection(self, address: str) -> bool:
         """Whether a connection from this IP address gets a handshake now. If so, it is counted.
 
         A member's address has its own rate. All others share one rate, and a second one for their first `TRIES_MAX`.
         """
-        source = _source(address)
+        source = _normalize_source_address(address)
         if source in self._members:
-            return self._members[source].take(source, HANDSHAKES_PER_S)
+            return self._members[source].try_acquire(source, HANDSHAKES_PER_S)
         if self._clock() >= self._until or len(self._tries) >= SOURCES_MAX:
             self._tries.clear()
             self._until = self._clock() + TRIES_S
         self._tries[source] += 1
-        if self._tries[source] <= TRIES_MAX and self._classes.take("rare", HANDSHAKES_PER_S):
+        if self._tries[source] <= TRIES_MAX and self._classes.try_acquire("rare", HANDSHAKES_PER_S):
             return True
-        return self._classes.take("other", HANDSHAKES_PER_S)
+        return self._classes.try_acquire("other", HANDSHAKES_PER_S)
 
-    def note_member(self, address: str) -> None:
+    def record_member_address(self, address: str) -> None:
         """Note that a member has proved its key from this address. The address gets a whole burst again."""
-        self._members.pop(_source(address), None)
-        self._members[_source(address)] = RateLimiter(self._clock, HANDSHAKES_BURST)
+        self._members.pop(_normalize_source_address(address), None)
+        self._members[_normalize_source_address(address)] = RateLimiter(self._clock, HANDSHAKES_BURST)
         if len(self._members) > PEERS_MAX:
             del self._members[next(iter(self._members))]
 
 
-def _source(address: str) -> str:
+def _normalize_source_address(address: str) -> str:
     """An IPv4 address, or the first 64 bits of an IPv6 address: one machine may have all addresses behind them."""
     if ":" not in address or "." in address:
         return address

@@ -44,7 +44,7 @@ class ProxyError(TransportError):
     """The proxy opened no tunnel. The message says why. It quotes nothing, because a proxy may repeat a password."""
 
 
-async def tunnel(
+async def open_proxy_tunnel(
     proxy: tuple[str, int], headers: Mapping[str, str], host: str, port: int
 ) -> trio.SocketStream:
     """Connect through a proxy, which resolves the name of the host.
@@ -52,7 +52,7 @@ async def tunnel(
     Raises:
         ProxyError: there is no tunnel.
     """
-    name, place = f"the proxy {_host_and_port(*proxy)}", _host_and_port(host, port)
+    name, place = f"the proxy {_format_host_and_port(*proxy)}", _format_host_and_port(host, port)
     lines = [
         f"CONNECT {place} HTTP/1.1",
         f"Host: {place}",
@@ -63,7 +63,7 @@ async def tunnel(
         with trio.move_on_after(PROXY_S):
             stream = await trio.open_tcp_stream(*proxy)
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())
-            status = await _read_status(stream)
+            status = await _read_http_status(stream)
             if status == HTTPStatus.OK and await stream.socket.recv(1, socket.MSG_PEEK) == _FIRST_BYTE:
                 opened, stream = stream, None
                 return opened
@@ -90,7 +90,7 @@ async def tunnel(
     raise ProxyError(f"{name} returned status {status} when connecting to {place}: {meaning}")
 
 
-async def direct_or_proxied(proxied: TcpConnector, host: str, port: int) -> trio.SocketStream:
+async def connect_directly_or_via_proxy(proxied: TcpConnector, host: str, port: int) -> trio.SocketStream:
     """Connect directly, and also through a proxy if that fails or is slow. The first connection is taken.
 
     Raises:
@@ -99,7 +99,7 @@ async def direct_or_proxied(proxied: TcpConnector, host: str, port: int) -> trio
     opened: list[trio.SocketStream] = []
     failed, problem = trio.Event(), "the proxy did not respond"
 
-    async def attempt(connect: TcpConnector) -> None:
+    async def try_connect(connect: TcpConnector) -> None:
         nonlocal problem
         try:
             opened.append(await connect(host, port))
@@ -112,10 +112,10 @@ async def direct_or_proxied(proxied: TcpConnector, host: str, port: int) -> trio
     # The proxy's own limit ends first, so that its error is known.
     with trio.move_on_after(HEAD_START_S + PROXY_S + 0.5):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(attempt, trio.open_tcp_stream)
+            nursery.start_soon(try_connect, trio.open_tcp_stream)
             with trio.move_on_after(HEAD_START_S):
                 await failed.wait()
-            await attempt(proxied)
+            await try_connect(proxied)
     for spare in opened[1:]:
         spare.socket.close()
     if not opened:
@@ -123,7 +123,7 @@ async def direct_or_proxied(proxied: TcpConnector, host: str, port: int) -> trio
     return opened[0]
 
 
-async def _read_status(stream: trio.SocketStream) -> int:
+async def _read_http_status(stream: trio.SocketStream) -> int:
     """The status of an answer; 0 if it is not HTTP. It reads byte by byte, because the peer's data follow."""
     head = b""
     while not head.endswith((b"\n\r\n", b"\n\n")):
@@ -135,5 +135,5 @@ async def _read_status(stream: trio.SocketStream) -> int:
     return int(match[1]) if match else 0
 
 
-def _host_and_port(host: str, port: int) -> str:
+def _format_host_and_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -38,7 +38,7 @@ class InviteeRequestSender(Protocol):
 class InviteeServer(Protocol):
     """A transport that can receive guests."""
 
-    async def receive(
+    async def serve_invitee(
         self,
         guest_key: bytes,
         handler: InviteeHandler,
@@ -58,6 +58,6 @@ class InviteeServer(Protocol):
         ...
 
 
-def guest_key(seed: bytes) -> bytes:
+def derive_invitee_key(seed: bytes) -> bytes:
     """The public transport key of a guest's seed of 32 bytes."""
     return bytes(SigningKey(seed).verify_key)

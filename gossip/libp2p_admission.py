@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from libp2p.pubsub.pb import rpc_pb2
 
-from comity.gossip.gossip import RateLimiter, pace_taken
+from comity.gossip.gossip import RateLimiter, compute_accepted_message_rate
 from comity.gossip.libp2p_host import PeerId
 from comity.gossip.transport import PeerName
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -35,8 +35,8 @@ SEEN_NS: Final = 120_000_000_000
 class PeerDirectory(Protocol):
     """The names of the peers and the number of nodes, as the transport knows them."""
 
-    def name_of(self, peer_id: PeerId) -> PeerName | None: ...
-    def nodes(self) -> int: ...
+    def get_peer_name(self, peer_id: PeerId) -> PeerName | None: ...
+    def count_nodes(self) -> int: ...
 
 
 class MessageAdmission:
@@ -53,7 +53,7 @@ class MessageAdmission:
         self._authors = RateLimiter(clock)
         self._newest: dict[bytes, int] = {}
 
-    def well_formed(self, msg: rpc_pb2.Message) -> bool:
+    def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
         """Whether a message names a member as its author, has only our topic, and is within the bounds."""
         return (
             len(msg.seqno) == SEQUENCE_BYTES
@@ -65,18 +65,20 @@ class MessageAdmission:
         )
 
     def is_member(self, peer_id: PeerId) -> bool:
-        return self._members.name_of(peer_id) is not None
+        return self._members.get_peer_name(peer_id) is not None
 
-    def worth_verifying(self, forwarder: PeerId) -> bool:
+    def try_acquire_forwarder_quota(self, forwarder: PeerId) -> bool:
         """Whether one more signature is verified for this forwarder now."""
-        return self._forwarders.take(str(forwarder), FORWARDED_PER_S)
+        return self._forwarders.try_acquire(str(forwarder), FORWARDED_PER_S)
 
-    def may_be_new(self, msg: rpc_pb2.Message) -> bool:
+    def is_recent(self, msg: rpc_pb2.Message) -> bool:
         """Whether a message is recent. An old one may be a repeat that GossipSub no longer remembers."""
         return int.from_bytes(msg.seqno, "big") > self._newest.get(msg.from_id, 0) - SEEN_NS
 
-    def at_pace(self, msg: rpc_pb2.Message) -> bool:
+    def try_acquire_author_quota(self, msg: rpc_pb2.Message) -> bool:
         """Whether one more message of this author is accepted now. Call it only if the signature is valid."""
         self._newest[msg.from_id] = max(self._newest.get(msg.from_id, 0), int.from_bytes(msg.seqno, "big"))
-        author = self._members.name_of(PeerId(msg.from_id))
-        return author is not None and self._authors.take(author, pace_taken(self._members.nodes()))
+        author = self._members.get_peer_name(PeerId(msg.from_id))
+        return author is not None and self._authors.try_acquire(
+            author, compute_accepted_message_rate(self._members.count_nodes())
+        )

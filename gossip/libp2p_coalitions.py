@@ -14,7 +14,7 @@ from libp2p.custom_types import StreamHandlerFn, TProtocol
 from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.libp2p_host import HANDSHAKE_S, MembersSwarm, MuxedByteStream, PeerId
-from comity.gossip.libp2p_relay import direct, open_stream
+from comity.gossip.libp2p_relay import get_direct_connection, open_stream
 from comity.protocol.errors import TransportError
 
 NAMED_GOSSIP: Final = TProtocol("/comity/gossip/1.0.0")
@@ -22,7 +22,7 @@ NAMED_GOSSIP: Final = TProtocol("/comity/gossip/1.0.0")
 ACCEPTED: Final = b"\x01"
 
 
-async def first_bytes(pipe: MuxedByteStream, count: int) -> bytes:
+async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
     """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
     data = b""
     with trio.move_on_after(HANDSHAKE_S):
@@ -31,7 +31,7 @@ async def first_bytes(pipe: MuxedByteStream, count: int) -> bytes:
     return data
 
 
-async def name_coalition(pipe: MuxedByteStream, coalition: bytes) -> None:
+async def send_coalition_id(pipe: MuxedByteStream, coalition: bytes) -> None:
     """Say which coalition a new stream is for.
 
     Raises:
@@ -40,10 +40,10 @@ async def name_coalition(pipe: MuxedByteStream, coalition: bytes) -> None:
     accepted = False
     try:
         await pipe.write(coalition)
-        accepted = await first_bytes(pipe, len(ACCEPTED)) == ACCEPTED
+        accepted = await read_stream_header(pipe, len(ACCEPTED)) == ACCEPTED
     finally:
         if not accepted:
-            await pipe.abandon()
+            await pipe.reset_stream()
     if not accepted:
         raise TransportError("the peer does not recognize this node as part of the coalition")
 
@@ -81,10 +81,12 @@ class GossipHost:
 
     async def new_stream(self, peer_id: PeerId, protocols: Sequence[TProtocol]) -> INetStream:
         """Open a stream of GossipSub. Raises: TransportError: the peer has none for this coalition."""
-        conn = direct(self._swarm, peer_id) or next(iter(self._swarm.get_connections(peer_id)), None)
+        conn = get_direct_connection(self._swarm, peer_id) or next(
+            iter(self._swarm.get_connections(peer_id)), None
+        )
         named = [NAMED_GOSSIP] if self._coalition is not None else []
         stream = await open_stream(conn, [*named, *(protocols if self._is_first else ())])
         if self._coalition is not None and stream.get_protocol() == NAMED_GOSSIP:
-            await name_coalition(MuxedByteStream(stream), self._coalition)
+            await send_coalition_id(MuxedByteStream(stream), self._coalition)
             stream.set_protocol(protocols[0])
         return stream

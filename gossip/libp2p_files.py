@@ -17,7 +17,7 @@ import trio
 from libp2p.abc import INetConn, INetStream
 from libp2p.custom_types import TProtocol
 
-from comity.gossip.libp2p_coalitions import ACCEPTED, first_bytes
+from comity.gossip.libp2p_coalitions import ACCEPTED, read_stream_header
 from comity.gossip.libp2p_host import (
     LONG_READ_BYTES,
     PIECE_BYTES,
@@ -74,16 +74,16 @@ class PacedStream(MuxedByteStream):
         self._arrivals: deque[tuple[float, int]] = deque(maxlen=ARRIVALS_MAX)
         self._total = 0
 
-    async def exchange(self, data: bytes, count: int) -> bytes:
+    async def exchange_headers(self, data: bytes, count: int) -> bytes:
         """Begin the stream: write, and read a reply of `count` bytes. The round trip decides on the widest window."""
         began = trio.current_time()
         await self.write(data)
-        reply = await first_bytes(self, count)
+        reply = await read_stream_header(self, count)
         if trio.current_time() - began >= FAR_S:
             self._widest = UNREAD_BYTES_MAX
         return reply
 
-    async def _renew_window(self, count: int) -> None:
+    async def _replenish_receive_window(self, count: int) -> None:
         self._on_data()
         now = trio.current_time()
         self._arrivals.append((now, self._total))
@@ -95,7 +95,7 @@ class PacedStream(MuxedByteStream):
         credit = window - self._muxed.recv_window - unread
         if credit >= window // 4:
             with trio.move_on_after(SILENCE_S, shield=True):
-                await self._credit(credit)
+                await self._send_window_credit(credit)
 
     async def write(self, data: bytes) -> None:
         start = 0
@@ -159,7 +159,7 @@ class FileRequestClient:
             self._timeouts[silence] = timeout_s
             try:
                 async with self._places:
-                    stream = await self._stream(relayed=relayed)
+                    stream = await self._get_or_open_stream(relayed=relayed)
                     return await stream.request(payload, math.inf)
             finally:
                 del self._timeouts[silence]
@@ -168,19 +168,19 @@ class FileRequestClient:
                 self._streams.popitem()[1].scope.cancel()
         raise RequestError(RequestFailureReason.TIMEOUT, self._peer, f"no data received for {timeout_s:g} s")
 
-    def _prolong(self) -> None:
+    def _extend_deadlines(self) -> None:
         now = trio.current_time()
         if now >= self._prolonged + PROLONG_S:
             self._prolonged = now
             for silence, timeout_s in self._timeouts.items():
                 silence.deadline = now + PROLONG_S + timeout_s
 
-    async def _stream(self, *, relayed: bool) -> RequestStream:
+    async def _get_or_open_stream(self, *, relayed: bool) -> RequestStream:
         if self._nursery.cancel_scope.cancel_called:
             raise RequestError(RequestFailureReason.CLOSED, self._peer)
         if relayed not in self._streams:
             self._streams[relayed] = _FileStreamState(RequestError(RequestFailureReason.CLOSED, self._peer))
-            self._nursery.start_soon(self._carry, self._streams[relayed])
+            self._nursery.start_soon(self._run_stream, self._streams[relayed])
         opening = self._streams[relayed]
         await opening.done.wait()
         outcome = opening.outcome
@@ -188,13 +188,13 @@ class FileRequestClient:
             raise RequestError(outcome.reason, self._peer, outcome.detail, relay=outcome.relay)
         return outcome
 
-    async def _carry(self, opening: _FileStreamState) -> None:
+    async def _run_stream(self, opening: _FileStreamState) -> None:
         """Open a stream, and carry requests until it ends. No single request can cancel this halfway."""
         pipe: PacedStream | None = None
         try:
             conn, relay = await self._route()
-            pipe = PacedStream(await open_stream(conn, [FILES]), self._prolong)
-            await self._name_coalition(pipe, relay)
+            pipe = PacedStream(await open_stream(conn, [FILES]), self._extend_deadlines)
+            await self._send_coalition_id(pipe, relay)
             opening.outcome = stream = RequestStream(self._peer, pipe, self._bounds)
             opening.done.set()
             with opening.scope:
@@ -213,10 +213,10 @@ class FileRequestClient:
             self._streams = {key: other for key, other in self._streams.items() if other is not opening}
             opening.done.set()
             if pipe is not None:
-                await pipe.abandon()
+                await pipe.reset_stream()
 
-    async def _name_coalition(self, pipe: PacedStream, relay: PeerName) -> None:
-        reply = await pipe.exchange(self._coalition, len(ACCEPTED))
+    async def _send_coalition_id(self, pipe: PacedStream, relay: PeerName) -> None:
+        reply = await pipe.exchange_headers(self._coalition, len(ACCEPTED))
         if reply == UNWILLING:
             raise RequestError(
                 RequestFailureReason.RELAY_UNWILLING, self._peer, "reported by the peer", relay=relay

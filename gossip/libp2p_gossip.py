@@ -26,10 +26,10 @@ from libp2p.pubsub.pubsub import Pubsub
 from libp2p.pubsub.utils import safe_bytes_from_hex
 from libp2p.tools.anyio_service import background_trio_service
 
-from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, topic_of
+from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, build_coalition_topic
 from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, PeerDirectory
 from comity.gossip.libp2p_coalitions import GossipHost
-from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, foreign_errors
+from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, translate_libp2p_errors
 from comity.protocol.errors import LocalProtocolError, TransportError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
 
@@ -64,7 +64,7 @@ ControlEntry = TypeVar("ControlEntry", rpc_pb2.ControlIHave, rpc_pb2.ControlGraf
 class ConnectedPeerDirectory(PeerDirectory, Protocol):
     """The connected peers, by their node names and their libp2p names, as the transport knows them."""
 
-    def ids_connected(self) -> frozenset[PeerId]: ...
+    def get_connected_peer_ids(self) -> frozenset[PeerId]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,32 +104,40 @@ class OneTopicRouter(GossipSub):
 
         libp2p itself would store something for every topic that a peer names, and answer for every message id.
         """
-        if not self._controls.take(str(sender_peer_id), CONTROLS_PER_S):
+        if not self._controls.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
             return
         control = rpc.control
         kept = rpc_pb2.RPC()
-        for ihave in self._of_our_topic(control.ihave):
-            ids = [msg_id for msg_id in _distinct_ids(ihave.messageIDs[:NAMED_MAX]) if not self._seen(msg_id)]
-            kept.control.ihave.append(rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_in_hex(ids)))
+        for ihave in self._filter_by_topic(control.ihave):
+            ids = [
+                msg_id
+                for msg_id in _decode_distinct_ids(ihave.messageIDs[:NAMED_MAX])
+                if not self._has_seen_message(msg_id)
+            ]
+            kept.control.ihave.append(
+                rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_encode_ids_as_hex(ids))
+            )
         if control.iwant:
             iwant = control.iwant[0]
             ids = [
-                msg_id for msg_id in _distinct_ids(iwant.messageIDs[:IDS_MAX]) if msg_id in self.mcache.msgs
+                msg_id
+                for msg_id in _decode_distinct_ids(iwant.messageIDs[:IDS_MAX])
+                if msg_id in self.mcache.msgs
             ]
             # Each id gets an answer that is a hundred times as long as the id.
-            ids = [msg_id for msg_id in ids if self._answers.take(str(sender_peer_id), NOTICES_PER_S)]
-            kept.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_in_hex(ids)))
-        kept.control.graft.extend(self._of_our_topic(control.graft))
-        for prune in self._of_our_topic(control.prune):
+            ids = [msg_id for msg_id in ids if self._answers.try_acquire(str(sender_peer_id), NOTICES_PER_S)]
+            kept.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_encode_ids_as_hex(ids)))
+        kept.control.graft.extend(self._filter_by_topic(control.graft))
+        for prune in self._filter_by_topic(control.prune):
             # Leave out the peers in it: libp2p dials them, even if `do_px` is off.
             kept.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
         await super().handle_rpc(kept, sender_peer_id)
 
-    def _of_our_topic(self, parts: Sequence[ControlEntry]) -> list[ControlEntry]:
+    def _filter_by_topic(self, parts: Sequence[ControlEntry]) -> list[ControlEntry]:
         """The part about our topic, if it is among the first `PARTS_MAX`. Else empty."""
         return [part for part in parts[:PARTS_MAX] if part.topicID == self._topic][:1]
 
-    def _seen(self, message: bytes) -> bool:
+    def _has_seen_message(self, message: bytes) -> bool:
         return self.pubsub is not None and self.pubsub.seen_messages.has(message)
 
     async def publish(self, msg_forwarder: PeerId, pubsub_msg: rpc_pb2.Message) -> None:
@@ -138,13 +146,13 @@ class OneTopicRouter(GossipSub):
         self.recent_message_deliveries.clear()
 
 
-def _distinct_ids(spellings: Iterable[bytes]) -> list[bytes]:
+def _decode_distinct_ids(spellings: Iterable[bytes]) -> list[bytes]:
     """The ids that a control message names, each once. One id can be written in many ways, of which hex is one."""
     ids = (safe_bytes_from_hex(spelling) for spelling in spellings)
     return list(dict.fromkeys(msg_id for msg_id in ids if msg_id is not None))
 
 
-def _in_hex(ids: Iterable[bytes]) -> list[bytes]:
+def _encode_ids_as_hex(ids: Iterable[bytes]) -> list[bytes]:
     """At most `IDS_MAX` of the ids, in hex, which libp2p always reads correctly."""
     return [msg_id.hex().encode() for msg_id in islice(ids, IDS_MAX)]
 
@@ -180,11 +188,11 @@ class OneTopicPubsub(Pubsub):
         self._deliver = deliver
         self._inbound: set[INetStream] = set()
 
-    def meet(self, peer_id: PeerId) -> None:
+    def open_peer_stream(self, peer_id: PeerId) -> None:
         """Open a stream to a peer that is now connected."""
         self.manager.run_task(self._handle_new_peer_with_retry, peer_id)
 
-    def forget(self, peer_id: PeerId) -> None:
+    def remove_disconnected_peer(self, peer_id: PeerId) -> None:
         """Forget a peer that is no longer connected."""
         self._handle_dead_peer(peer_id)
 
@@ -199,13 +207,13 @@ class OneTopicPubsub(Pubsub):
         finally:
             self._inbound.discard(stream)
 
-    async def abandon(self) -> None:
+    async def reset_all_streams(self) -> None:
         """End every stream. Otherwise peers would go on sending on streams that nobody reads."""
         for stream in (*self._inbound, *self.peers.values()):
             with (
                 trio.move_on_after(RESET_S, shield=True),
                 contextlib.suppress(TransportError),
-                foreign_errors("stream error"),
+                translate_libp2p_errors("stream error"),
             ):
                 await stream.reset()
 
@@ -223,14 +231,14 @@ class OneTopicPubsub(Pubsub):
         An exception here would end pubsub, and a peer can cause one with an invalid key.
         """
         if msg_forwarder != self.my_id and (
-            not self._admission.well_formed(msg)
+            not self._admission.is_well_formed(msg)
             or self._is_msg_seen(msg)
-            or not self._admission.may_be_new(msg)
-            or not self._admission.worth_verifying(msg_forwarder)
+            or not self._admission.is_recent(msg)
+            or not self._admission.try_acquire_forwarder_quota(msg_forwarder)
         ):
             return
         try:
-            with foreign_errors("message error"):
+            with translate_libp2p_errors("message error"):
                 await super().push_msg(msg_forwarder, msg)
         except TransportError as exc:
             _log.debug("gossip_failed", extra={"detail": str(exc)})
@@ -240,7 +248,7 @@ class OneTopicPubsub(Pubsub):
 
         A message that is dropped here counts as seen, so that its copies from other peers cost nothing.
         """
-        if msg_forwarder != self.my_id and not self._admission.at_pace(msg):
+        if msg_forwarder != self.my_id and not self._admission.try_acquire_author_quota(msg):
             self._mark_msg_seen(msg)
             raise ValidationError("the sender exceeded its message rate limit")
 
@@ -276,8 +284,8 @@ class Libp2pGossip:
         self.failures = 0
         self.running: OneTopicPubsub | None = None
 
-    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
-        return self._listener.heard()
+    def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+        return self._listener.subscribe_to_messages()
 
     def publish(self, payload: bytes) -> None:
         if len(payload) > NOTICE_BYTES_MAX:
@@ -288,15 +296,15 @@ class Libp2pGossip:
         self._outgoing = payload
         self._has_outgoing.set()
 
-    def look_again(self) -> None:
+    def notify_peers_changed(self) -> None:
         """Compare the peers again, because one was connected or has gone."""
         self._changed.set()
 
-    def settings_for(self, coalition: bytes) -> GossipSettings:
+    def build_coalition_settings(self, coalition: bytes) -> GossipSettings:
         """The settings for a further coalition of the node."""
-        return GossipSettings(topic_of(coalition), self._next_number())
+        return GossipSettings(build_coalition_topic(coalition), self._allocate_sequence_number())
 
-    def _next_number(self) -> int:
+    def _allocate_sequence_number(self) -> int:
         """Nanoseconds since 1970, and greater than any number before, so that other nodes recognise old messages."""
         now = trio.current_time()
         self._began = now if self._began is None else self._began
@@ -307,23 +315,23 @@ class Libp2pGossip:
         """Gossip until cancelled. If GossipSub fails, it is restarted, and nothing else fails with it."""
         while True:
             try:
-                with foreign_errors("gossip"):
-                    await self._run_once()
+                with translate_libp2p_errors("gossip"):
+                    await self._run_gossipsub()
             except TransportError as exc:
                 self.failures += 1
                 _log.warning("gossip_ended", extra={"detail": str(exc)})
             await trio.sleep(AGAIN_S)
 
-    async def _run_once(self) -> None:
+    async def _run_gossipsub(self) -> None:
         router = OneTopicRouter(self._topic)
         pubsub = OneTopicPubsub(
             cast("BasicHost", self.host),
             self._swarm,
             router,
             self._topic,
-            self._next_number,
+            self._allocate_sequence_number,
             self._admission,
-            self._deliver,
+            self._deliver_message,
         )
         try:
             async with background_trio_service(router), background_trio_service(pubsub):
@@ -331,17 +339,17 @@ class Libp2pGossip:
                 await pubsub.subscribe(self._topic)
                 self.running = pubsub
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._follow_peers, pubsub)
-                    await self._publish_always(pubsub)
+                    nursery.start_soon(self._sync_connected_peers, pubsub)
+                    await self._publish_outgoing_messages(pubsub)
         finally:
             self.running = None
             for protocol in PROTOCOLS:
                 self.host.remove_stream_handler(protocol)
-            await pubsub.abandon()
+            await pubsub.reset_all_streams()
             # It has a thread of its own, which nothing else stops.
             pubsub.seen_messages.stop()
 
-    async def _publish_always(self, pubsub: OneTopicPubsub) -> None:
+    async def _publish_outgoing_messages(self, pubsub: OneTopicPubsub) -> None:
         while True:
             await self._has_outgoing.wait()
             self._has_outgoing = trio.Event()
@@ -349,20 +357,20 @@ class Libp2pGossip:
             if payload is not None:
                 await pubsub.publish(self._topic, payload)
 
-    async def _follow_peers(self, pubsub: OneTopicPubsub) -> None:
+    async def _sync_connected_peers(self, pubsub: OneTopicPubsub) -> None:
         """Tell pubsub which peers are connected, after every change."""
         while True:
             self._changed = trio.Event()
-            connected = self._members.ids_connected()
+            connected = self._members.get_connected_peer_ids()
             for peer_id in tuple(pubsub.peers):
                 if peer_id not in connected:
-                    pubsub.forget(peer_id)
+                    pubsub.remove_disconnected_peer(peer_id)
             for peer_id in connected - frozenset(pubsub.peers):
-                pubsub.meet(peer_id)
+                pubsub.open_peer_stream(peer_id)
             with trio.move_on_after(MEET_AGAIN_S):
                 await self._changed.wait()
 
-    def _deliver(self, author: PeerId, payload: bytes) -> None:
-        name = self._members.name_of(author)
+    def _deliver_message(self, author: PeerId, payload: bytes) -> None:
+        name = self._members.get_peer_name(author)
         if name is not None:
-            self._listener.tell(name, payload)
+            self._listener.deliver_message(name, payload)

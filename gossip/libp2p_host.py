@@ -166,7 +166,7 @@ class BufferedSocket(TrioTCPStream):
                 if self.stream.socket.fileno() != -1:
                     raise ConnectionClosedError(f"the connection is broken: {exc}", transport="tcp") from exc
 
-    def sever(self) -> None:
+    def force_close(self) -> None:
         """Close at once, without a closing message: a peer that does not read could delay that."""
         self.stream.socket.close()
 
@@ -185,7 +185,7 @@ class InboundConnection(RawConnection):
             raise ConnectionClosedError("the handshake is too long", transport="tcp")
         return data
 
-    def end_handshake(self) -> None:
+    def remove_handshake_limit(self) -> None:
         self._left = math.inf
 
 
@@ -204,17 +204,17 @@ class RateLimitedListener(TCPListener):
         self.listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(server)))
         await self._spawn_background_task()
         if self._nursery is not None:
-            self._nursery.start_soon(self._accept, server, self._nursery)
+            self._nursery.start_soon(self._accept_connections, server, self._nursery)
 
-    async def _accept(self, server: socket.socket, nursery: trio.Nursery) -> None:
+    async def _accept_connections(self, server: socket.socket, nursery: trio.Nursery) -> None:
         while True:
             await trio.lowlevel.wait_readable(server)
             refused = 0
             try:
                 for _ in range(ACCEPTS_MAX):
                     sock, address = server.accept()
-                    if self._gate.admits(address[0]):
-                        nursery.start_soon(self._serve, sock)
+                    if self._gate.try_admit_connection(address[0]):
+                        nursery.start_soon(self._serve_connection, sock)
                     else:
                         refused += 1
                         sock.close()
@@ -231,8 +231,8 @@ class RateLimitedListener(TCPListener):
                 )
             await trio.sleep(ACCEPT_PAUSE_S)
 
-    async def _serve(self, sock: socket.socket) -> None:
-        with suppress(TransportError), foreign_errors("connection error"):
+    async def _serve_connection(self, sock: socket.socket) -> None:
+        with suppress(TransportError), translate_libp2p_errors("connection error"):
             async with trio.SocketStream(trio.socket.from_stdlib_socket(sock)) as stream:
                 await self.handler(TrioTCPStream(stream))
 
@@ -317,7 +317,7 @@ class MembersSwarm(Swarm):
         super().__init__(
             peer_id,
             store,
-            new_upgrader(keys, security),
+            build_upgrader(keys, security),
             [BufferedTcpTransport(proxy, self._gate)],
             # libp2p does not redial: the transport does.
             RetryConfig(max_retries=0),
@@ -360,11 +360,11 @@ class MembersSwarm(Swarm):
             is_guest = peer_id in self.guests and peer_id not in self.members
             # A stranger gets a muxer and is then refused. That tells it that the node is there.
             muxed = None if is_guest else await self.upgrader.upgrade_connection(secured, peer_id)
-        raw.end_handshake()
+        raw.remove_handshake_limit()
         if isinstance(muxed, Yamux):
             await self.add_conn(muxed, "inbound")
             self._track_socket(peer_id, raw)
-            self._gate.note_member(host)
+            self._gate.record_member_address(host)
             await muxed.event_closed.wait()
         else:
             await self.guests[peer_id](secured)
@@ -398,7 +398,7 @@ class MembersSwarm(Swarm):
         protocol name that is not UTF-8.
         """
 
-        async def contained(stream: INetStream) -> None:
+        async def handle_stream_safely(stream: INetStream) -> None:
             peer_id = stream.muxed_conn.peer_id
             open_streams = self._streams.get(peer_id, 0)
             allowed = STREAMS_PER_PEER_MAX + 3 * (self.coalitions - 1) + self.circuits_with(peer_id)
@@ -407,7 +407,7 @@ class MembersSwarm(Swarm):
                 return
             self._streams[peer_id] = open_streams + 1
             try:
-                with foreign_errors(f"error in a stream from {peer_id}"):
+                with translate_libp2p_errors(f"error in a stream from {peer_id}"):
                     await stream_handler(stream)
             except TransportError as exc:
                 _log.debug("stream_failed", extra={"detail": str(exc)})
@@ -418,7 +418,7 @@ class MembersSwarm(Swarm):
                 if not self._streams[peer_id]:
                     del self._streams[peer_id]
 
-        super().set_stream_handler(contained)
+        super().set_stream_handler(handle_stream_safely)
 
     async def dial(self, address: str, peer_id: PeerId) -> None:
         """Connect to one address of a peer.
@@ -430,21 +430,21 @@ class MembersSwarm(Swarm):
             OtherKeyError: another peer answers there.
             TransportError: the address is not reached.
         """
-        with dial_errors(address):
+        with translate_dial_errors(address):
             await self.dial_addr(Multiaddr(address), peer_id)
 
-    def sever(self, peer_id: PeerId) -> None:
+    def force_disconnect_peer(self, peer_id: PeerId) -> None:
         """Close every connection of one peer, at once. Its streams and tasks then end by themselves."""
         for sock in self._sockets.pop(peer_id, ()):
-            sock.sever()
+            sock.force_close()
 
-    def sever_all(self) -> None:
+    def force_disconnect_all_peers(self) -> None:
         """Close every connection, at once, and forget it.
 
         libp2p closes one after the other, with two pauses of 0.1 s each and a closing message that can block.
         """
         for peer_id in tuple(self._sockets):
-            self.sever(peer_id)
+            self.force_disconnect_peer(peer_id)
         self.connections.clear()
 
     def _track_socket(self, peer_id: PeerId, raw_conn: IRawConnection) -> None:
@@ -478,27 +478,27 @@ class MuxedByteStream:
         self._muxed = muxed
         self._read, self._read_bytes = 0, read_bytes
 
-    async def widen(self) -> None:
+    async def widen_receive_window(self) -> None:
         """Let the peer send `WINDOW_BYTES` ahead. Until then it is yamux's 256 KiB.
 
         Raises:
             TransportError: the stream is broken.
         """
-        with foreign_errors("stream error"):
-            await self._credit(WINDOW_BYTES - DEFAULT_WINDOW_SIZE)
+        with translate_libp2p_errors("stream error"):
+            await self._send_window_credit(WINDOW_BYTES - DEFAULT_WINDOW_SIZE)
 
     async def read(self) -> bytes:
-        with foreign_errors("stream error"):
+        with translate_libp2p_errors("stream error"):
             try:
                 data = await self._muxed.conn.read_stream(self._muxed.stream_id, self._read_bytes)
             except MuxedStreamEOF:
                 return b""
-            await self._renew_window(len(data))
+            await self._replenish_receive_window(len(data))
             return data
 
     async def write(self, data: bytes) -> None:
         muxed = self._muxed
-        with foreign_errors("stream error"):
+        with translate_libp2p_errors("stream error"):
             if not self._fits_one_frame(data):
                 await muxed.write(data)
                 return
@@ -515,23 +515,23 @@ class MuxedByteStream:
             return False
         return 0 < len(data) <= min(PIECE_BYTES, self._muxed.send_window)
 
-    async def abandon(self) -> None:
+    async def reset_stream(self) -> None:
         """End the stream in both directions. Never fails, and takes no longer than `RESET_S`."""
         with trio.move_on_after(RESET_S, shield=True):
             await self._stream.reset()
 
-    async def _renew_window(self, count: int) -> None:
+    async def _replenish_receive_window(self, count: int) -> None:
         self._read += count
         if self._read >= WINDOW_BYTES // 2:
             credit, self._read = self._read, 0
-            await self._credit(credit)
+            await self._send_window_credit(credit)
 
-    async def _credit(self, count: int) -> None:
+    async def _send_window_credit(self, count: int) -> None:
         self._muxed.recv_window += count
         await self._muxed.send_window_update(count)
 
 
-def new_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
+def build_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
     """The protocols of a handshake. libp2p's defaults also offer plaintext, which accepts any claimed name."""
     secure = dict[TProtocol, NoiseTransport | TLSTransport]()
     if security == "tls":
@@ -540,7 +540,7 @@ def new_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
     return TransportUpgrader(dict(secure), {TProtocol(YAMUX): Yamux}, negotiate_timeout=int(HANDSHAKE_S))
 
 
-def new_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tcp_stream) -> BasicHost:
+def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tcp_stream) -> BasicHost:
     """A host that is not yet running.
 
     Args:
@@ -566,7 +566,7 @@ def new_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tc
 
 
 @asynccontextmanager
-async def running(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -> AsyncGenerator[None, None]:
+async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -> AsyncGenerator[None, None]:
     """Run a host that listens on these addresses.
 
     When libp2p stops by itself, the listeners still accept and their sockets stay open. So the host is closed
@@ -576,7 +576,7 @@ async def running(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -
         ConfigError: one of the addresses cannot be bound.
     """
     for address in listen:
-        _check_port(address)
+        _check_can_bind(address)
     try:
         async with host.run([Multiaddr(address) for address in listen]):
             try:
@@ -585,18 +585,18 @@ async def running(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -
                 yield
             finally:
                 with trio.move_on_after(CLOSE_S, shield=True):
-                    swarm.sever_all()
+                    swarm.force_disconnect_all_peers()
                     await host.close()
     except BaseExceptionGroup as group:
         # While libp2p stops, it starts the tasks of new connections in a nursery that is already closed.
-        late, rest = group.split(_is_late_arrival)
+        late, rest = group.split(_is_closed_nursery_error)
         if late is None:
             raise
         if rest is not None:
             raise rest from None
 
 
-def peer_id_of(transport_key: bytes) -> PeerId:
+def derive_peer_id(transport_key: bytes) -> PeerId:
     """The libp2p name of a transport key. Raises `ConfigError` unless it is an Ed25519 public key."""
     try:
         return PeerId.from_pubkey(Ed25519PublicKey.from_bytes(transport_key))
@@ -605,7 +605,7 @@ def peer_id_of(transport_key: bytes) -> PeerId:
 
 
 @contextmanager
-def foreign_errors(what: str) -> Generator[None, None, None]:
+def translate_libp2p_errors(what: str) -> Generator[None, None, None]:
     """Translate errors of libp2p into `TransportError`. This is the only place that does so.
 
     libp2p raises ssl, key, value, runtime and other errors, and groups of them, even if only a peer has gone.
@@ -619,26 +619,26 @@ def foreign_errors(what: str) -> Generator[None, None, None]:
 
 
 @contextmanager
-def dial_errors(address: str) -> Generator[None, None, None]:
+def translate_dial_errors(address: str) -> Generator[None, None, None]:
     """As `foreign_errors`, but a node with another key gives `OtherKeyError`, and a proxy `ProxyError`."""
     try:
-        with foreign_errors(address):
+        with translate_libp2p_errors(address):
             yield
     except TransportError as exc:
-        if _cause(exc, PeerIDMismatchesPubkey):
+        if _find_exception_cause(exc, PeerIDMismatchesPubkey):
             raise PeerKeyMismatchError(str(exc)) from exc
-        if refusal := _cause(exc, ProxyError):
+        if refusal := _find_exception_cause(exc, ProxyError):
             raise ProxyError(str(refusal)) from None
         raise
 
 
-def _cause(error: BaseException | None, kind: type[BaseException]) -> BaseException | None:
+def _find_exception_cause(error: BaseException | None, kind: type[BaseException]) -> BaseException | None:
     while error is not None and not isinstance(error, kind):
         error = error.__cause__ or error.__context__
     return error
 
 
-def _is_late_arrival(error: BaseException) -> bool:
+def _is_closed_nursery_error(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and "Nursery is closed to new arrivals" in str(error)
 
 
@@ -659,7 +659,7 @@ def _set_keepalive(sock: trio.socket.SocketType) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, number, value)
 
 
-def _check_port(address: str) -> None:
+def _check_can_bind(address: str) -> None:
     """Raise `ConfigError` with the reason if an address cannot be bound. libp2p would drop the reason."""
     kind, host, port = parse_address(address)
     if kind not in ("ip4", "ip6"):

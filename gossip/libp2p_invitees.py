@@ -36,12 +36,12 @@ from comity.gossip.libp2p_host import (
     MuxedByteStream,
     PeerId,
     PeerKeyMismatchError,
-    dial_errors,
-    foreign_errors,
-    new_upgrader,
-    peer_id_of,
+    build_upgrader,
+    derive_peer_id,
+    translate_dial_errors,
+    translate_libp2p_errors,
 )
-from comity.gossip.libp2p_relay import Circuit, direct, open_stream
+from comity.gossip.libp2p_relay import Circuit, get_direct_connection, open_stream
 from comity.gossip.streams import HANDLER_S_MAX
 from comity.gossip.transport import TRANSPORT_KEY_BYTES, ConnectionFault
 from comity.protocol.errors import ConfigError, TransportError
@@ -74,7 +74,7 @@ class _SecuredConnection:
         self._conn, self._turn = conn, turn
 
     async def read(self) -> bytes:
-        with foreign_errors("the connection was closed"):
+        with translate_libp2p_errors("the connection was closed"):
             data = await self._conn.read()
         if not data:
             raise TransportError("the connection was closed")
@@ -84,11 +84,11 @@ class _SecuredConnection:
     async def write(self, data: bytes) -> None:
         for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
             await self._turn()
-            with foreign_errors("the connection was closed"):
+            with translate_libp2p_errors("the connection was closed"):
                 await self._conn.write(data[start : start + MAX_PLAINTEXT_LENGTH])
 
 
-async def _send(pipe: _SecuredConnection, payload: bytes) -> None:
+async def _send_message(pipe: _SecuredConnection, payload: bytes) -> None:
     await pipe.write(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
 
 
@@ -104,7 +104,7 @@ async def _read_message(pipe: _SecuredConnection) -> bytes:
     return bytes(data[LENGTH_BYTES:])
 
 
-async def _answer(handler: InviteeHandler, pipe: _SecuredConnection) -> None:
+async def _serve_requests(handler: InviteeHandler, pipe: _SecuredConnection) -> None:
     while True:
         request = await _read_message(pipe)
         try:
@@ -113,7 +113,7 @@ async def _answer(handler: InviteeHandler, pipe: _SecuredConnection) -> None:
         except Exception:  # noqa: BLE001  a handler's fault ends this connection, and no more
             _log.exception("handler_failed", extra={"peer": "an invitee"})
             return
-        await _send(pipe, answer)
+        await _send_message(pipe, answer)
 
 
 class _InviteeConnections:
@@ -129,7 +129,7 @@ class _InviteeConnections:
             self.disconnect(keep=GUEST_CONNECTIONS_MAX - 1)
             self._scopes.append(scope)
             try:
-                pipe = _SecuredConnection(conn, self._turn)
+                pipe = _SecuredConnection(conn, self._throttle_message)
                 await pipe.write(WELCOME)
                 await self._serve(pipe)
             finally:
@@ -139,7 +139,7 @@ class _InviteeConnections:
         while len(self._scopes) > keep:
             self._scopes.pop(0).cancel()
 
-    async def _turn(self) -> None:
+    async def _throttle_message(self) -> None:
         async with self._turns:
             await trio.sleep(1 / GUEST_TURNS_PER_S)
 
@@ -151,14 +151,14 @@ class Libp2pInviteeServer:
         self._swarm = swarm
         self._relays: list[PeerId] = []
         self._inviters: dict[PeerId, tuple[PeerId, trio.CancelScope]] = {}
-        host.set_stream_handler(ADMIT, self._on_admit)
-        host.set_stream_handler(GUEST, self._on_guest)
+        host.set_stream_handler(ADMIT, self._handle_admit_stream)
+        host.set_stream_handler(GUEST, self._handle_relayed_invitee)
 
-    async def receive(
+    async def serve_invitee(
         self, key: bytes, handler: InviteeHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
     ) -> None:
         """See `Receiver.receive`."""
-        with self._admitted(peer_id_of(key), partial(_answer, handler)):
+        with self._register_invitee(derive_peer_id(key), partial(_serve_requests, handler)):
             if via is None:
                 task_status.started(True)
                 await trio.sleep_forever()
@@ -167,10 +167,10 @@ class Libp2pInviteeServer:
             try:
                 while True:
                     with suppress(TransportError):
-                        stream = await open_stream(direct(self._swarm, via), [ADMIT])
-                        async with Circuit(stream).used() as pipe:
+                        stream = await open_stream(get_direct_connection(self._swarm, via), [ADMIT])
+                        async with Circuit(stream).run_until_terminated() as pipe:
                             await pipe.write(key)
-                            await _await_welcome(pipe)
+                            await _wait_for_welcome(pipe)
                             task_status.started(True)
                             task_status = trio.TASK_STATUS_IGNORED
                             await pipe.read()
@@ -181,7 +181,7 @@ class Libp2pInviteeServer:
                 self._relays.remove(via)
 
     @contextmanager
-    def _admitted(
+    def _register_invitee(
         self, guest_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
     ) -> Generator[None]:
         guests = self._swarm.guests
@@ -193,18 +193,21 @@ class Libp2pInviteeServer:
             if guests.get(guest_id) is guest:
                 del guests[guest_id]
 
-    async def _on_admit(self, stream: INetStream) -> None:
+    async def _handle_admit_stream(self, stream: INetStream) -> None:
         """Admit the guest that a peer names, while the stream lasts. The peer may replace only its own guests."""
         inviter = stream.muxed_conn.peer_id
-        async with Circuit(stream).used() as pipe:
+        async with Circuit(stream).run_until_terminated() as pipe:
             with trio.fail_after(HANDSHAKE_S):
-                guest_id = peer_id_of(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
+                guest_id = derive_peer_id(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
             its_guests = {guest: scope for guest, (peer, scope) in self._inviters.items() if peer == inviter}
             if guest_id in its_guests:
                 its_guests[guest_id].cancel()
             elif guest_id in self._swarm.guests or len(its_guests) >= GUESTS_PER_PEER_MAX:
                 return
-            with trio.CancelScope() as scope, self._admitted(guest_id, partial(self._relay, inviter)):
+            with (
+                trio.CancelScope() as scope,
+                self._register_invitee(guest_id, partial(self._relay_to_inviter, inviter)),
+            ):
                 self._inviters[guest_id] = inviter, scope
                 try:
                     await pipe.write(WELCOME)
@@ -213,30 +216,34 @@ class Libp2pInviteeServer:
                     if self._inviters.get(guest_id) == (inviter, scope):
                         del self._inviters[guest_id]
 
-    async def _relay(self, inviter: PeerId, guest: _SecuredConnection) -> None:
-        stream = await open_stream(direct(self._swarm, inviter), [GUEST])
-        async with Circuit(stream).used() as pipe, trio.open_nursery() as nursery:
+    async def _relay_to_inviter(self, inviter: PeerId, guest: _SecuredConnection) -> None:
+        stream = await open_stream(get_direct_connection(self._swarm, inviter), [GUEST])
+        async with Circuit(stream).run_until_terminated() as pipe, trio.open_nursery() as nursery:
             nursery.start_soon(pipe.copy_to, guest)
             while True:
                 await pipe.write(await guest.read())
 
-    async def _on_guest(self, stream: INetStream) -> None:
+    async def _handle_relayed_invitee(self, stream: INetStream) -> None:
         """Serve a guest that a relay brings. The guest proves its key again, inside of the stream."""
-        async with Circuit(stream).used() as pipe:
+        async with Circuit(stream).run_until_terminated() as pipe:
             if pipe.neighbour in self._relays:
                 raw = InboundConnection(pipe, self._swarm.security)
                 with trio.fail_after(HANDSHAKE_S):
-                    await MuxedByteStream(stream).widen()
+                    await MuxedByteStream(stream).widen_receive_window()
                     conn = await self._swarm.upgrader.upgrade_security(raw, False)
-                raw.end_handshake()
+                raw.remove_handshake_limit()
                 guest_id = conn.get_remote_peer()
                 if guest_id in self._swarm.guests and guest_id not in self._inviters:
                     await self._swarm.guests[guest_id](conn)
 
 
-async def _await_welcome(pipe: Circuit | ISecureConn) -> None:
+async def _wait_for_welcome(pipe: Circuit | ISecureConn) -> None:
     """Wait for `WELCOME`, and raise `VisitError` if anything else comes."""
-    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("handshake error"):
+    with (
+        trio.move_on_after(HANDSHAKE_S),
+        suppress(TransportError),
+        translate_libp2p_errors("handshake error"),
+    ):
         if await read_exactly(pipe, len(WELCOME)) == WELCOME:
             return
     raise InviteeRequestError(ConnectionFault.TURNED_AWAY, "the node is not expecting this invitee")
@@ -248,21 +255,21 @@ class _InviteeClient:
     def __init__(
         self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: TcpConnector
     ) -> None:
-        self._upgrader = new_upgrader(create_new_key_pair(seed), "noise")
-        self._way, self._addresses, self._connect = [peer_id_of(key) for key in keys], addresses, connect
+        self._upgrader = build_upgrader(create_new_key_pair(seed), "noise")
+        self._way, self._addresses, self._connect = [derive_peer_id(key) for key in keys], addresses, connect
         self._socket: BufferedSocket | None = None
         self._pipe: _SecuredConnection | None = None
         self._asking = trio.Lock()
 
-    async def ask(self, payload: bytes, *, timeout_s: float) -> bytes:
+    async def send_request(self, payload: bytes, *, timeout_s: float) -> bytes:
         if len(payload) > FRAME_BYTES_MAX:
             raise ConfigError(f"The request is {len(payload)} bytes, but the limit is {FRAME_BYTES_MAX}.")
         async with self._asking:
             # A proxy may have cut the idle connection, so the second attempt has a new one.
             for _ in range(2):
-                pipe, self._pipe = self._pipe or await self.open(), None
+                pipe, self._pipe = self._pipe or await self.open_connection(), None
                 with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
-                    await _send(pipe, payload)
+                    await _send_message(pipe, payload)
                     answer, self._pipe = await _read_message(pipe), pipe
                     return answer
                 if deadline.cancelled_caught:
@@ -273,7 +280,7 @@ class _InviteeClient:
             ConnectionFault.UNREACHABLE, "the node closed the connection without responding"
         )
 
-    async def open(self) -> _SecuredConnection:
+    async def open_connection(self) -> _SecuredConnection:
         fault, reasons = ConnectionFault.UNREACHABLE, list[str]()
         for address in self._addresses:
             try:
@@ -296,26 +303,26 @@ class _InviteeClient:
     async def _dial(self, address: str) -> _SecuredConnection:
         self.close()
         self._socket = BufferedSocket(await self._connect(*parse_address(address)[1:]))
-        conn = await self._handshake(self._socket, self._way[0], address)
+        conn = await self._perform_handshake(self._socket, self._way[0], address)
         for peer_id in self._way[1:]:
-            conn = await self._handshake(conn, peer_id, address)
+            conn = await self._perform_handshake(conn, peer_id, address)
         return _SecuredConnection(conn)
 
-    async def _handshake(
+    async def _perform_handshake(
         self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str
     ) -> ISecureConn:
-        with dial_errors(address):
+        with translate_dial_errors(address):
             conn = await self._upgrader.upgrade_security(RawConnection(below, True), True, peer_id)
-        await _await_welcome(conn)
+        await _wait_for_welcome(conn)
         return conn
 
     def close(self) -> None:
         if self._socket is not None:
-            self._socket.sever()
+            self._socket.force_close()
 
 
 @asynccontextmanager
-async def visit(
+async def connect_to_inviter(
     seed: bytes,
     host_key: bytes,
     addresses: Sequence[str],
@@ -336,7 +343,7 @@ async def visit(
     """
     guest = _InviteeClient(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
     try:
-        await guest.open()
-        yield guest.ask
+        await guest.open_connection()
+        yield guest.send_request
     finally:
         guest.close()

@@ -37,8 +37,8 @@ from comity.gossip.libp2p_host import (
     MembersSwarm,
     MuxedByteStream,
     PeerId,
-    foreign_errors,
     is_relayed,
+    translate_libp2p_errors,
 )
 from comity.gossip.streams import ByteStream
 from comity.protocol.errors import TransportError
@@ -71,7 +71,7 @@ class UnknownProtocolError(TransportError):
     """The peer has answered that it knows none of the protocols of a new stream."""
 
 
-def direct(swarm: MembersSwarm, peer_id: PeerId) -> INetConn | None:
+def get_direct_connection(swarm: MembersSwarm, peer_id: PeerId) -> INetConn | None:
     """The direct connection to a peer. If there are two, it is the one with more streams, as libp2p chooses."""
     conns = (c for c in swarm.get_connections(peer_id) if not c.is_closed and not is_relayed(c.muxed_conn))
     return max(conns, key=lambda conn: len(conn.get_streams()), default=None)
@@ -86,7 +86,7 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
     """
     if conn is None:
         raise TransportError("cannot open a stream, because there is no connection to the peer")
-    with foreign_errors("cannot open a stream"):
+    with translate_libp2p_errors("cannot open a stream"):
         # If yamux is cancelled here, it loses one of the connection's 256 places for streams.
         with trio.fail_after(HANDSHAKE_S, shield=True):
             stream = await conn.new_stream()
@@ -94,14 +94,14 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
             talk = MultiselectCommunicator(stream)
             stream.set_protocol(await MultiselectClient().select_one_of(protocols, talk, int(HANDSHAKE_S)))
         except BaseException as exc:
-            await MuxedByteStream(stream).abandon()
-            if _is_refusal(exc):
+            await MuxedByteStream(stream).reset_stream()
+            if _is_unsupported_protocol_error(exc):
                 raise UnknownProtocolError(f"cannot open a stream: {exc}") from exc
             raise
     return stream
 
 
-def _is_refusal(error: BaseException) -> bool:
+def _is_unsupported_protocol_error(error: BaseException) -> bool:
     """Only the text tells a refused protocol from a timeout."""
     return isinstance(error, MultiselectClientError) and "protocols not supported" in str(error).lower()
 
@@ -114,21 +114,21 @@ class FileRelayConsents:
         self._answers = WeakKeyDictionary[INetConn, bool]()
         self._asking = defaultdict[PeerId, trio.Lock](trio.Lock)
         if agrees:
-            host.set_stream_handler(RELAYS_FILES, self._accept)
+            host.set_stream_handler(RELAYS_FILES, self._accept_consent_query)
 
     def has_refused(self, relay: PeerId) -> bool:
         """Whether a directly connected peer was asked, and does not agree."""
         return any(self._answers.get(conn) is False for conn in self._swarm.get_connections(relay))
 
-    async def agrees(self, relay: PeerId) -> bool:
+    async def query_consent(self, relay: PeerId) -> bool:
         """Whether a directly connected peer agrees. The peer is asked unless it has answered before."""
-        conn = direct(self._swarm, relay)
+        conn = get_direct_connection(self._swarm, relay)
         if conn is None:
             return False
         async with self._asking[relay]:
             try:
                 if conn not in self._answers:
-                    await MuxedByteStream(await open_stream(conn, [RELAYS_FILES])).abandon()
+                    await MuxedByteStream(await open_stream(conn, [RELAYS_FILES])).reset_stream()
                     self._answers[conn] = True
             except UnknownProtocolError:
                 self._answers[conn] = False
@@ -136,7 +136,7 @@ class FileRelayConsents:
                 return False
         return self._answers[conn]
 
-    async def _accept(self, stream: INetStream) -> None:
+    async def _accept_consent_query(self, stream: INetStream) -> None:
         await wait_for_reset(MuxedByteStream(stream))
 
 
@@ -144,7 +144,7 @@ async def wait_for_reset(pipe: MuxedByteStream) -> None:
     """Let the peer end a stream. Our own reset would discard the bytes that the peer has not read yet."""
     with trio.move_on_after(HANDSHAKE_S), suppress(TransportError):
         await pipe.read()
-    await pipe.abandon()
+    await pipe.reset_stream()
 
 
 class Circuit(ReadWriteCloser):
@@ -164,16 +164,16 @@ class Circuit(ReadWriteCloser):
         self._scopes: set[trio.CancelScope] = set()
         self._unheard = self._unsent = 0
 
-    def carries(self, conn: IMuxedConn) -> bool:
+    def contains_connection(self, conn: IMuxedConn) -> bool:
         return self.conn is not None and self.conn.muxed_conn is conn
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         self.ended = True
         for scope in self._scopes:
             scope.cancel()
 
     @contextmanager
-    def _until_ended(self) -> Generator[None]:
+    def _cancel_on_termination(self) -> Generator[None]:
         """Cancel the body when the circuit ends, and end the circuit when the body fails.
 
         Raises:
@@ -183,58 +183,58 @@ class Circuit(ReadWriteCloser):
         if self.ended:
             scope.cancel()
         try:
-            with foreign_errors("relayed connection error"), scope:
+            with translate_libp2p_errors("relayed connection error"), scope:
                 yield
         except TransportError:
-            self.end()
+            self.terminate()
         finally:
             self._scopes.remove(scope)
         if self.ended:
             raise RawConnError
 
     @asynccontextmanager
-    async def used(self) -> AsyncGenerator[Circuit]:
+    async def run_until_terminated(self) -> AsyncGenerator[Circuit]:
         """Run the body until the circuit ends or fails. Then reset the stream."""
         try:
-            with suppress(RawConnError), self._until_ended():
+            with suppress(RawConnError), self._cancel_on_termination():
                 yield self
         finally:
-            self.end()
-            await self._pipe.abandon()
+            self.terminate()
+            await self._pipe.reset_stream()
 
     async def read(self, n: int | None = None) -> bytes:
         if not self._ahead:
-            with self._until_ended():
+            with self._cancel_on_termination():
                 self._ahead = memoryview(await self._pipe.read())
                 if not self._ahead:
-                    self.end()
+                    self.terminate()
         data = bytes(self._ahead[:n])
         self._ahead = self._ahead[len(data) :]
         return data
 
     async def write(self, data: bytes) -> None:
         self._unsent = 0
-        with self._until_ended():
+        with self._cancel_on_termination():
             for start in range(0, len(data), PIECE_BYTES):
                 await self._pipe.write(data[start : start + PIECE_BYTES])
 
     async def close(self) -> None:
-        self.end()
+        self.terminate()
 
     def get_remote_address(self) -> None:
         return None
 
     async def copy_to(self, other: ByteStream) -> None:
         """Pass bytes on. The next are read when these are written, so a slow reader slows only its own circuit."""
-        await self._pipe.widen()
+        await self._pipe.widen_receive_window()
         with suppress(RawConnError):
             while True:
                 await other.write(await self.read(PIECE_BYTES))
 
-    async def secure(self, swarm: MembersSwarm, peer_id: PeerId, *, initiator: bool) -> INetConn:
+    async def perform_handshake(self, swarm: MembersSwarm, peer_id: PeerId, *, initiator: bool) -> INetConn:
         """Run the handshake with exactly this peer, and give the connection to the swarm."""
         with trio.fail_after(HANDSHAKE_S):
-            await self._pipe.widen()
+            await self._pipe.widen_receive_window()
             raw = RawConnection(self, initiator, ConnectionType.RELAYED)
             secured = await swarm.upgrader.upgrade_security(raw, initiator, peer_id)
             if secured.get_remote_peer() != peer_id:
@@ -246,7 +246,7 @@ class Circuit(ReadWriteCloser):
 
             async def read(n: int | None = None) -> bytes:
                 # yamux itself skips a message that it cannot decrypt, and takes the next bytes for a header.
-                with self._until_ended():
+                with self._cancel_on_termination():
                     data = await decrypted(n)
                 self._unheard = 0
                 return data
@@ -257,10 +257,10 @@ class Circuit(ReadWriteCloser):
             self.conn = await swarm.add_conn(muxed, "outbound" if initiator else "inbound")
         return self.conn
 
-    async def watch(self, conn: INetConn, is_spare: Callable[[], bool]) -> None:
+    async def monitor_liveness(self, conn: INetConn, is_spare: Callable[[], bool]) -> None:
         """Send pings. Return when the other end is silent, or the circuit has been spare for `LINGER_BEATS`."""
 
-        async def ping() -> None:
+        async def send_ping() -> None:
             with suppress(RawConnError):
                 await conn.muxed_conn._write_frame(_PING)  # type: ignore[attr-defined]  # noqa: SLF001
 
@@ -271,8 +271,8 @@ class Circuit(ReadWriteCloser):
                 self._unheard, self._unsent = self._unheard + 1, self._unsent + 1
                 spare = spare + 1 if is_spare() else 0
                 if self._unsent == PING_BEATS:
-                    nursery.start_soon(ping)
-            self.end()
+                    nursery.start_soon(send_ping)
+            self.terminate()
 
 
 class CircuitManager:
@@ -290,24 +290,26 @@ class CircuitManager:
         self._held: dict[tuple[TProtocol | None, PeerId, PeerId], Circuit] = {}
         self._opening = defaultdict[PeerId, trio.Lock](trio.Lock)
         for protocol in (RELAY, RELAYED):
-            host.set_stream_handler(protocol, self._accept)
+            host.set_stream_handler(protocol, self._accept_circuit)
 
-    def to(self, peer_id: PeerId, via: PeerId | None = None) -> Circuit | None:
+    def find_circuit(self, peer_id: PeerId, via: PeerId | None = None) -> Circuit | None:
         """The newest circuit that connects this node to a peer, through any relay or through `via`."""
-        return next((circuit for circuit in self.all_to(peer_id) if via in (None, circuit.neighbour)), None)
+        return next(
+            (circuit for circuit in self.list_circuits(peer_id) if via in (None, circuit.neighbour)), None
+        )
 
-    def all_to(self, peer_id: PeerId) -> list[Circuit]:
+    def list_circuits(self, peer_id: PeerId) -> list[Circuit]:
         """The circuits that connect this node to a peer, the newest first."""
         ours = (circuit for (_, _, far), circuit in reversed(self._held.items()) if far == peer_id)
         return [circuit for circuit in ours if circuit.conn is not None and not circuit.ended]
 
-    def review(self) -> None:
+    def close_unauthorized_circuits(self) -> None:
         """End the circuits of peers that no longer share a coalition."""
         for (_, near, far), circuit in self._held.items():
             if not self._together(near, far):
-                circuit.end()
+                circuit.terminate()
 
-    async def open(
+    async def ensure_circuit(
         self, relay: PeerId, peer_id: PeerId, nursery: trio.Nursery, *, for_files: bool = False
     ) -> None:
         """Try to get a circuit to a peer, unless another coalition has got one meanwhile. It runs in `nursery`.
@@ -315,52 +317,60 @@ class CircuitManager:
         For files, a circuit through another relay does not count.
         """
         async with self._opening[peer_id]:
-            if self.to(peer_id, relay if for_files else None) is None:
+            if self.find_circuit(peer_id, relay if for_files else None) is None:
                 with suppress(TransportError):
-                    await nursery.start(self._initiate, relay, peer_id)
+                    await nursery.start(self._initiate_circuit, relay, peer_id)
 
-    async def _initiate(self, relay: PeerId, peer_id: PeerId, *, task_status: trio.TaskStatus[None]) -> None:
-        async with Circuit(await open_stream(direct(self._swarm, relay), [RELAY])).used() as circuit:
-            with self._holding(None, circuit, peer_id):
+    async def _initiate_circuit(
+        self, relay: PeerId, peer_id: PeerId, *, task_status: trio.TaskStatus[None]
+    ) -> None:
+        async with Circuit(
+            await open_stream(get_direct_connection(self._swarm, relay), [RELAY])
+        ).run_until_terminated() as circuit:
+            with self._register_circuit(None, circuit, peer_id):
                 await circuit.write(peer_id.to_bytes())
-                conn = await circuit.secure(self._swarm, peer_id, initiator=True)
+                conn = await circuit.perform_handshake(self._swarm, peer_id, initiator=True)
                 task_status.started()
-                await circuit.watch(conn, lambda: direct(self._swarm, peer_id) is not None)
+                await circuit.monitor_liveness(
+                    conn, lambda: get_direct_connection(self._swarm, peer_id) is not None
+                )
         if circuit.conn is None:
             raise TransportError("the relay did not connect to the peer")
 
-    async def _accept(self, stream: INetStream) -> None:
+    async def _accept_circuit(self, stream: INetStream) -> None:
         """Relay a circuit, or be its other end. Every refusal is the same reset, so it tells nothing."""
-        async with Circuit(stream).used() as near:
+        async with Circuit(stream).run_until_terminated() as near:
             if is_relayed(stream.muxed_conn):
                 return
             with trio.fail_after(HANDSHAKE_S):
                 far = PeerId(await read_exactly(near, ID_BYTES))
-            with self._holding(stream.get_protocol(), near, far):
+            with self._register_circuit(stream.get_protocol(), near, far):
                 if stream.get_protocol() == RELAY:
-                    await self._relay(near, far)
+                    await self._relay_circuit(near, far)
                 else:
                     # Only the initiator knows that a direct connection is newer than the circuit, and so alive.
-                    await near.watch(await near.secure(self._swarm, far, initiator=False), lambda: False)
+                    await near.monitor_liveness(
+                        await near.perform_handshake(self._swarm, far, initiator=False), lambda: False
+                    )
 
-    async def _relay(self, near: Circuit, target: PeerId) -> None:
+    async def _relay_circuit(self, near: Circuit, target: PeerId) -> None:
         askers = [asker for role, asker, _ in self._held if role == RELAY]
         if len(askers) > CIRCUITS_MAX or askers.count(near.neighbour) > CIRCUITS_PER_PEER_MAX:
             return
-        stream = await open_stream(direct(self._swarm, target), [RELAYED])
-        async with Circuit(stream).used() as far, trio.open_nursery() as nursery:
+        stream = await open_stream(get_direct_connection(self._swarm, target), [RELAYED])
+        async with Circuit(stream).run_until_terminated() as far, trio.open_nursery() as nursery:
             await far.write(near.neighbour.to_bytes())
             nursery.start_soon(near.copy_to, far)
             await far.copy_to(near)
 
     @contextmanager
-    def _holding(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
+    def _register_circuit(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
         """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream."""
         if circuit.neighbour == far or not self._together(circuit.neighbour, far):
             raise TransportError("the peers have no coalition in common")
         key = (role, circuit.neighbour, far)
         if key in self._held:
-            self._held.pop(key).end()
+            self._held.pop(key).terminate()
         self._held[key] = circuit
         try:
             yield

@@ -30,7 +30,13 @@ from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.http_proxy import ProxyError, TcpConnector
 from comity.gossip.invitees import InviteeHandler
-from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
+from comity.gossip.libp2p_coalitions import (
+    ACCEPTED,
+    NAMED_GOSSIP,
+    GossipHost,
+    read_stream_header,
+    send_coalition_id,
+)
 from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequestClient, PacedStream
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_host import (
@@ -40,17 +46,17 @@ from comity.gossip.libp2p_host import (
     PeerId,
     PeerKeyMismatchError,
     Security,
+    build_host,
+    derive_peer_id,
     is_relayed,
-    new_host,
-    peer_id_of,
-    running,
+    run_host,
 )
 from comity.gossip.libp2p_invitees import Libp2pInviteeServer
 from comity.gossip.libp2p_relay import (
     Circuit,
     CircuitManager,
     FileRelayConsents,
-    direct,
+    get_direct_connection,
     open_stream,
     wait_for_reset,
 )
@@ -67,8 +73,8 @@ from comity.gossip.transport import (
     RequestError,
     RequestFailureReason,
     RequestHandler,
-    check_peers,
-    no_files,
+    reject_file_request,
+    validate_peers,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -112,12 +118,12 @@ class _DuplicateKeyDetector:
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=RIVALRIES_MIN)
 
-    def note(self) -> None:
+    def record_takeover(self) -> None:
         """Note that a stream was ended although its connection lives."""
         self._times.append(trio.current_time())
 
     @property
-    def are_two(self) -> bool:
+    def is_duplicate_detected(self) -> bool:
         return (
             len(self._times) == RIVALRIES_MIN
             and self._times[-1] - self._times[0] <= RIVALRY_S
@@ -153,7 +159,7 @@ class _PeerState:
         self.rivals = _DuplicateKeyDetector()
         self.turned_away = 0
 
-    async def arrival(self, timeout_s: float) -> None:
+    async def wait_for_connection(self, timeout_s: float) -> None:
         """Wait for a new connection or a new address of this peer, or for the time to pass."""
         with trio.move_on_after(timeout_s):
             await self.arrived.wait()
@@ -169,38 +175,46 @@ class _SharedHost:
         self.host, self.swarm = host, network
         self.transports: list[Libp2pTransport] = []
         self.guests = Libp2pInviteeServer(host, network)
-        self.circuits = CircuitManager(host, network, lambda a, b: any(t.has(a, b) for t in self.transports))
+        self.circuits = CircuitManager(
+            host, network, lambda a, b: any(t.has_active_peers(a, b) for t in self.transports)
+        )
         self.consents = FileRelayConsents(host, network, agrees=relays_files)
-        network.on_inbound = self._on_inbound
+        network.on_inbound = self._on_inbound_connection
         # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
-        network.circuits_with = lambda peer_id: sum(2 * (t.nodes() - 2) for t in self.knowing(peer_id))
-        host.set_stream_handler(PROTOCOL, self._accept)
-        host.set_stream_handler(FILES, self._accept_files)
+        network.circuits_with = lambda peer_id: sum(
+            2 * (t.count_nodes() - 2) for t in self.find_transports_with_peer(peer_id)
+        )
+        host.set_stream_handler(PROTOCOL, self._dispatch_stream)
+        host.set_stream_handler(FILES, self._dispatch_file_stream)
 
-    def add(self, transport: Libp2pTransport) -> None:
+    def add_transport(self, transport: Libp2pTransport) -> None:
         self.transports.append(transport)
         self.swarm.coalitions = len(self.transports)
         if transport.coalition is not None:
-            self.host.set_stream_handler(NAMED_PROTOCOL, self._accept)
+            self.host.set_stream_handler(NAMED_PROTOCOL, self._dispatch_stream)
             if transport.gossip is not None:
-                self.host.set_stream_handler(NAMED_GOSSIP, self._accept)
+                self.host.set_stream_handler(NAMED_GOSSIP, self._dispatch_stream)
 
-    def knowing(self, peer_id: PeerId) -> list[Libp2pTransport]:
+    def find_transports_with_peer(self, peer_id: PeerId) -> list[Libp2pTransport]:
         """The transports that have a peer. Streams that name no coalition belong to the first."""
-        return [transport for transport in self.transports if transport.name_of(peer_id) is not None]
+        return [transport for transport in self.transports if transport.get_peer_name(peer_id) is not None]
 
-    def _on_inbound(self, peer_id: PeerId) -> None:
+    def _on_inbound_connection(self, peer_id: PeerId) -> None:
         for transport in self.transports:
-            transport.wake(peer_id)
+            transport.interrupt_backoff(peer_id)
 
-    async def _accept(self, stream: INetStream) -> None:
+    async def _dispatch_stream(self, stream: INetStream) -> None:
         """Answer on a stream. A coalition that the peer is not in gets the same answer as one that is unknown here."""
         peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
         try:
-            meant = self.knowing(peer_id)
+            meant = self.find_transports_with_peer(peer_id)
             if stream.get_protocol() != PROTOCOL:
-                coalition = await first_bytes(pipe, DIGEST_BYTES)
-                meant = [transport for transport in self.knowing(peer_id) if transport.coalition == coalition]
+                coalition = await read_stream_header(pipe, DIGEST_BYTES)
+                meant = [
+                    transport
+                    for transport in self.find_transports_with_peer(peer_id)
+                    if transport.coalition == coalition
+                ]
             if stream.get_protocol() == NAMED_GOSSIP:
                 handlers = (
                     transport.gossip.host.handler for transport in meant if transport.gossip is not None
@@ -211,30 +225,34 @@ class _SharedHost:
             elif meant:
                 if stream.get_protocol() == NAMED_PROTOCOL:
                     await pipe.write(ACCEPTED)
-                await meant[0].answer_on(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
+                await meant[0].serve_request_stream(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
         finally:
-            await pipe.abandon()
+            await pipe.reset_stream()
 
-    async def _accept_files(self, stream: INetStream) -> None:
+    async def _dispatch_file_stream(self, stream: INetStream) -> None:
         """As `_accept`, for files."""
         conn, pipe = stream.muxed_conn, PacedStream(stream)
         try:
-            coalition = await first_bytes(pipe, DIGEST_BYTES)
-            meant = [t for t in self.knowing(conn.peer_id) if (t.coalition or NO_COALITION) == coalition]
+            coalition = await read_stream_header(pipe, DIGEST_BYTES)
+            meant = [
+                t
+                for t in self.find_transports_with_peer(conn.peer_id)
+                if (t.coalition or NO_COALITION) == coalition
+            ]
             if not meant:
                 return
-            if await self._may_carry_files(conn):
-                await meant[0].answer_files_on(conn.peer_id, pipe, relayed=is_relayed(conn))
+            if await self._can_transfer_files(conn):
+                await meant[0].serve_file_stream(conn.peer_id, pipe, relayed=is_relayed(conn))
             else:
                 await pipe.write(UNWILLING)
                 await wait_for_reset(pipe)
         finally:
-            await pipe.abandon()
+            await pipe.reset_stream()
 
-    async def _may_carry_files(self, conn: IMuxedConn) -> bool:
-        for circuit in self.circuits.all_to(conn.peer_id):
-            if circuit.carries(conn):
-                return await self.consents.agrees(circuit.neighbour)
+    async def _can_transfer_files(self, conn: IMuxedConn) -> bool:
+        for circuit in self.circuits.list_circuits(conn.peer_id):
+            if circuit.contains_connection(conn):
+                return await self.consents.query_consent(circuit.neighbour)
         return not is_relayed(conn)
 
 
@@ -271,9 +289,9 @@ class Libp2pTransport:
         relays_files: bool = False,
     ) -> None:
         if isinstance(seed, bytes):
-            seed = _SharedHost(new_host(seed, security, proxy), relays_files=relays_files)
+            seed = _SharedHost(build_host(seed, security, proxy), relays_files=relays_files)
         self._shared = seed
-        self._files_handler: RequestHandler = no_files
+        self._files_handler: RequestHandler = reject_file_request
         self._host, self._swarm = self._shared.host, self._shared.swarm
         self.coalition = coalition
         self._key = self._host.get_public_key().to_bytes()
@@ -288,11 +306,11 @@ class Libp2pTransport:
         self._nursery: trio.Nursery | None = None
         host = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
         self.gossip = None if gossip is None else Libp2pGossip(host, self._swarm, gossip, self)
-        self._shared.add(self)
+        self._shared.add_transport(self)
 
-    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> Libp2pTransport:
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> Libp2pTransport:
         """The transport of another coalition over the same connections. Run it while this one runs."""
-        gossip = None if self.gossip is None else self.gossip.settings_for(coalition)
+        gossip = None if self.gossip is None else self.gossip.build_coalition_settings(coalition)
         return Libp2pTransport(
             self._shared, (), handler, self._rng, bounds=self._bounds, gossip=gossip, coalition=coalition
         )
@@ -304,12 +322,12 @@ class Libp2pTransport:
             ConfigError: an address cannot be bound.
         """
         is_first = self._shared.transports[0] is self
-        host = running(self._host, self._swarm, self._listen) if is_first else nullcontext()
+        host = run_host(self._host, self._swarm, self._listen) if is_first else nullcontext()
         async with host, trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
                 for contact in self._contacts.values():
-                    nursery.start_soon(self._keep_streams, contact)
+                    nursery.start_soon(self._maintain_streams, contact)
                 if self.gossip is not None:
                     nursery.start_soon(self.gossip.run)
                 task_status.started()
@@ -322,23 +340,25 @@ class Libp2pTransport:
         """The addresses that the node listens on. Port 0 is replaced by the actual port."""
         return tuple(str(address) for address in self._host.get_transport_addrs())
 
-    def connected(self) -> frozenset[PeerName]:
-        return self._presence.connected()
+    def get_connected_peers(self) -> frozenset[PeerName]:
+        return self._presence.get_connected_peers()
 
-    def name_of(self, peer_id: PeerId) -> PeerName | None:
+    def get_peer_name(self, peer_id: PeerId) -> PeerName | None:
         """The peer of this libp2p name, connected or not."""
         contact = self._by_id.get(peer_id)
         return None if contact is None else contact.peer.name
 
-    def has(self, *peer_ids: PeerId) -> bool:
+    def has_active_peers(self, *peer_ids: PeerId) -> bool:
         """Whether all of these are peers in force."""
         return all(peer_id in self._by_id and self._by_id[peer_id].peer.in_force for peer_id in peer_ids)
 
-    def ids_connected(self) -> frozenset[PeerId]:
+    def get_connected_peer_ids(self) -> frozenset[PeerId]:
         """The libp2p names of the peers that can be asked at this moment."""
-        return frozenset(self._contacts[name].peer_id for name in self.connected() if name in self._contacts)
+        return frozenset(
+            self._contacts[name].peer_id for name in self.get_connected_peers() if name in self._contacts
+        )
 
-    def nodes(self) -> int:
+    def count_nodes(self) -> int:
         """How many nodes the coalition has, as far as this node knows: its peers and itself."""
         return 1 + len(self._contacts)
 
@@ -362,17 +382,17 @@ class Libp2pTransport:
             raise RequestError(RequestFailureReason.UNREACHABLE, peer)
         return await contact.files.request(payload, timeout_s, relayed=contact.asking is None)
 
-    def serve_files(self, handler: RequestHandler) -> None:
+    def set_file_handler(self, handler: RequestHandler) -> None:
         self._files_handler = handler
 
-    def unwilling_relays(self) -> dict[PeerName, PeerName]:
+    def get_peers_without_file_relay(self) -> dict[PeerName, PeerName]:
         return {
             name: relay
-            for name, relay in self.relayed().items()
-            if all(map(self._shared.consents.has_refused, self._relays_to(self._contacts[name])))
+            for name, relay in self.get_relayed_peers().items()
+            if all(map(self._shared.consents.has_refused, self._list_relay_ids(self._contacts[name])))
         }
 
-    async def receive(
+    async def serve_invitee(
         self,
         guest_key: bytes,
         handler: InviteeHandler,
@@ -385,21 +405,21 @@ class Libp2pTransport:
                 f"{via} cannot relay the invitee's connection because it is not a peer of this node."
             )
         relay = None if via is None else self._contacts[via].peer_id
-        await self._shared.guests.receive(guest_key, handler, relay, task_status)
+        await self._shared.guests.serve_invitee(guest_key, handler, relay, task_status)
 
-    def faults(self) -> dict[PeerName, PeerFault]:
+    def get_peer_faults(self) -> dict[PeerName, PeerFault]:
         faults: dict[PeerName, PeerFault] = {}
         for name, contact in self._contacts.items():
-            if contact.rivals.are_two:
+            if contact.rivals.is_duplicate_detected:
                 faults[name] = PeerFault(ConnectionFault.TWICE)
             elif contact.asking is None and contact.relayed is None and contact.fault is not None:
                 faults[name] = contact.fault
         return faults
 
-    def relayed(self) -> dict[PeerName, PeerName]:
+    def get_relayed_peers(self) -> dict[PeerName, PeerName]:
         return {name: c.relayed[1] for name, c in self._contacts.items() if c.relayed and c.asking is None}
 
-    def dialled(self) -> frozenset[PeerName]:
+    def get_dialed_peers(self) -> frozenset[PeerName]:
         return frozenset(
             name
             for name, contact in self._contacts.items()
@@ -407,43 +427,43 @@ class Libp2pTransport:
             if contact.asking and conn.muxed_conn.is_initiator and not is_relayed(conn.muxed_conn)
         )
 
-    def has_twin(self) -> bool:
-        return self._taken_over.are_two
+    def has_duplicate_key(self) -> bool:
+        return self._taken_over.is_duplicate_detected
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
-        wanted = check_peers(peers, self._key)
-        ids = {name: peer_id_of(peer.transport_key) for name, peer in wanted.items()}
+        wanted = validate_peers(peers, self._key)
+        ids = {name: derive_peer_id(peer.transport_key) for name, peer in wanted.items()}
         for name, contact in tuple(self._contacts.items()):
             if ids.get(name) != contact.peer_id:
-                self._forget(name, contact)
+                self._remove_peer(name, contact)
         for name, peer in wanted.items():
             known = self._contacts.get(name)
             if known is not None:
                 if peer != known.peer:
-                    self.wake(known.peer_id)
+                    self.interrupt_backoff(known.peer_id)
                 known.peer = peer
                 continue
             contact = _PeerState(peer, ids[name])
             self._contacts[name] = contact
             self._by_id[contact.peer_id] = contact
             if self._nursery is not None:
-                self._nursery.start_soon(self._keep_streams, contact)
+                self._nursery.start_soon(self._maintain_streams, contact)
         self._swarm.members |= self._by_id.keys()
-        self._shared.circuits.review()
+        self._shared.circuits.close_unauthorized_circuits()
 
-    def _set_presence(self, name: PeerName, *, up: bool) -> None:
-        self._presence.set(name, up=up)
+    def _set_peer_connected(self, name: PeerName, *, up: bool) -> None:
+        self._presence.set_peer_connected(name, up=up)
         if self.gossip is not None:
-            self.gossip.look_again()
+            self.gossip.notify_peers_changed()
 
-    def _stream_changed(self, contact: _PeerState, *, came: bool) -> None:
+    def _handle_stream_change(self, contact: _PeerState, *, came: bool) -> None:
         """Note that one of our streams came or went. End the pauses of the peers for which that may matter."""
         if self._contacts.get(contact.peer.name) is not contact:
             return
         up = contact.asking is not None or contact.relayed is not None
-        self._set_presence(contact.peer.name, up=up)
+        self._set_peer_connected(contact.peer.name, up=up)
         if came:
-            self._ask_for_consents(contact)
+            self._query_file_relay_consents(contact)
         for other in self._contacts.values():
             if other is contact or other.asking is not None:
                 continue
@@ -453,38 +473,38 @@ class Libp2pTransport:
                 # Another relay may have come up during the pause.
                 other.arrived.set()
 
-    def _ask_for_consents(self, contact: _PeerState) -> None:
+    def _query_file_relay_consents(self, contact: _PeerState) -> None:
         """Ask possible relays whether they carry files, for `unwilling_relays`. Without a circuit, nobody is asked."""
         if self._nursery is None:
             return
-        if self.relayed():
-            for relay in [contact.peer_id] if contact.asking else self._relays_to(contact):
-                self._nursery.start_soon(self._shared.consents.agrees, relay)
+        if self.get_relayed_peers():
+            for relay in [contact.peer_id] if contact.asking else self._list_relay_ids(contact):
+                self._nursery.start_soon(self._shared.consents.query_consent, relay)
 
-    def _forget(self, name: PeerName, contact: _PeerState) -> None:
+    def _remove_peer(self, name: PeerName, contact: _PeerState) -> None:
         del self._contacts[name]
         del self._by_id[contact.peer_id]
-        self._set_presence(name, up=False)
+        self._set_peer_connected(name, up=False)
         contact.scope.cancel()
         for scope in (*contact.answering.values(), *contact.sending_files.values()):
             scope.cancel()
-        if not self._shared.knowing(contact.peer_id):
+        if not self._shared.find_transports_with_peer(contact.peer_id):
             self._swarm.members -= {contact.peer_id}
-            self._swarm.sever(contact.peer_id)
+            self._swarm.force_disconnect_peer(contact.peer_id)
 
-    def wake(self, peer_id: PeerId) -> None:
+    def interrupt_backoff(self, peer_id: PeerId) -> None:
         """End the pause before the next stream to a peer, because the peer has connected or has changed."""
         contact = self._by_id.get(peer_id)
         if contact is not None:
             contact.arrived.set()
             contact.stirred.set()
-            if direct(self._swarm, peer_id) is not None:
+            if get_direct_connection(self._swarm, peer_id) is not None:
                 # Our own dial may wait at a firewall. If it is nearly done, it still ends well.
                 contact.dialling.deadline = min(
                     contact.dialling.deadline, trio.current_time() + DIRECT_FIRST_S
                 )
 
-    async def answer_on(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
+    async def serve_request_stream(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
         """Answer on a stream that a peer opened. Only the newest counts, because the peer gave up the older ones."""
         contact = self._by_id.get(peer_id)
         if contact is None:
@@ -493,7 +513,7 @@ class Libp2pTransport:
             contact.answering[relayed].cancel()
             # A relay can make a peer reopen its stream, so streams on circuits prove nothing about the peer.
             if not relayed:
-                contact.rivals.note()
+                contact.rivals.record_takeover()
         elif relayed:
             contact.stirred.set()
         elif contact.turned_away or (contact.relayed and contact.asking is None):
@@ -501,12 +521,12 @@ class Libp2pTransport:
             contact.arrived.set()
         with trio.CancelScope() as scope:
             contact.answering[relayed] = scope
-            await pipe.widen()
+            await pipe.widen_receive_window()
             await ResponseStream(contact.peer.name, pipe, self._handler, self._bounds).run()
         if contact.answering.get(relayed) is scope:
             del contact.answering[relayed]
 
-    async def answer_files_on(self, peer_id: PeerId, pipe: PacedStream, *, relayed: bool) -> None:
+    async def serve_file_stream(self, peer_id: PeerId, pipe: PacedStream, *, relayed: bool) -> None:
         """As `answer_on`, for files."""
         contact = self._by_id.get(peer_id)
         if contact is None:
@@ -516,57 +536,64 @@ class Libp2pTransport:
         bounds = replace(self._bounds, in_flight=FILE_REQUESTS_MAX)
         with trio.CancelScope() as contact.sending_files[relayed]:
             await pipe.write(ACCEPTED)
-            await ResponseStream(contact.peer.name, pipe, self._answer_files, bounds, waits=True).run()
+            await ResponseStream(contact.peer.name, pipe, self._handle_file_request, bounds, waits=True).run()
 
-    async def _answer_files(self, peer: PeerName, payload: bytes) -> bytes:
+    async def _handle_file_request(self, peer: PeerName, payload: bytes) -> bytes:
         return await self._files_handler(peer, payload)
 
-    def _relays_to(self, contact: _PeerState) -> list[PeerId]:
+    def _list_relay_ids(self, contact: _PeerState) -> list[PeerId]:
         """The relays of the circuits to a peer, and then the other nodes that may be able to relay."""
-        used = [circuit.neighbour for circuit in self._shared.circuits.all_to(contact.peer_id)]
-        return list(dict.fromkeys(used + [relay.peer_id for relay in self._possible_relays(contact)]))
+        used = [circuit.neighbour for circuit in self._shared.circuits.list_circuits(contact.peer_id)]
+        return list(dict.fromkeys(used + [relay.peer_id for relay in self._list_candidate_relays(contact)]))
 
-    def _possible_relays(self, contact: _PeerState) -> list[_PeerState]:
-        return [c for c in self._contacts.values() if c.asking and self.has(c.peer_id, contact.peer_id)]
+    def _list_candidate_relays(self, contact: _PeerState) -> list[_PeerState]:
+        return [
+            c
+            for c in self._contacts.values()
+            if c.asking and self.has_active_peers(c.peer_id, contact.peer_id)
+        ]
 
-    async def _route_files(
+    async def _find_file_route(
         self, contact: _PeerState, nursery: trio.Nursery
     ) -> tuple[INetConn | None, PeerName]:
         """The direct connection, or else a circuit through a relay that agrees, with the relay's name."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
         if contact.asking is not None:
-            return direct(self._swarm, peer_id), ""
+            return get_direct_connection(self._swarm, peer_id), ""
         if contact.relayed is None:
             raise RequestError(RequestFailureReason.UNREACHABLE, contact.peer.name)
-        for relay in self._relays_to(contact):
-            if await self._shared.consents.agrees(relay):
-                await circuits.open(relay, peer_id, nursery, for_files=True)
-                if (circuit := circuits.to(peer_id, relay)) is not None:
-                    names = (transport.name_of(relay) for transport in self._shared.knowing(relay))
+        for relay in self._list_relay_ids(contact):
+            if await self._shared.consents.query_consent(relay):
+                await circuits.ensure_circuit(relay, peer_id, nursery, for_files=True)
+                if (circuit := circuits.find_circuit(peer_id, relay)) is not None:
+                    names = (
+                        transport.get_peer_name(relay)
+                        for transport in self._shared.find_transports_with_peer(relay)
+                    )
                     return circuit.conn, next(filter(None, names), "")
         # The circuit may have ended meanwhile.
-        name = self.relayed().get(contact.peer.name, "")
+        name = self.get_relayed_peers().get(contact.peer.name, "")
         raise RequestError(
             RequestFailureReason.RELAY_UNWILLING if name else RequestFailureReason.UNREACHABLE,
             contact.peer.name,
             relay=name,
         )
 
-    async def _keep_streams(self, contact: _PeerState) -> None:
+    async def _maintain_streams(self, contact: _PeerState) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
         with contact.scope:
             async with trio.open_nursery() as nursery:
-                route = partial(self._route_files, contact, nursery)
+                route = partial(self._find_file_route, contact, nursery)
                 coalition = self.coalition or NO_COALITION
                 contact.files = FileRequestClient(contact.peer.name, coalition, self._bounds, nursery, route)
-                nursery.start_soon(self._keep_relayed, contact, nursery)
+                nursery.start_soon(self._maintain_relayed_stream, contact, nursery)
                 try:
-                    await self._keep_direct(contact)
+                    await self._maintain_direct_stream(contact)
                 finally:
                     # Requests for files see by this that the nursery takes no more streams.
                     nursery.cancel_scope.cancel()
 
-    async def _keep_direct(self, contact: _PeerState) -> None:
+    async def _maintain_direct_stream(self, contact: _PeerState) -> None:
         failures = 0
         while True:
             contact.arrived = trio.Event()
@@ -575,12 +602,14 @@ class Libp2pTransport:
             try:
                 await self._connect(contact)
                 try:
-                    stream = await self._open_stream(contact, direct(self._swarm, contact.peer_id))
+                    stream = await self._open_request_stream(
+                        contact, get_direct_connection(self._swarm, contact.peer_id)
+                    )
                 except TransportError:
                     contact.turned_away += 1
                     raise
                 contact.fault, contact.turned_away = None, 0
-                await self._ask_on(contact, MuxedByteStream(stream))
+                await self._run_direct_stream(contact, MuxedByteStream(stream))
                 ended_on = stream.muxed_conn
             except TransportError as exc:
                 _log.debug("no_stream", extra={"peer": contact.peer.name, "detail": str(exc)})
@@ -589,25 +618,28 @@ class Libp2pTransport:
             failures = 0 if trio.current_time() - began >= STEADY_S else failures + 1
             if not (ended_on or contact.turned_away or any(c.asking for c in self._contacts.values())):
                 failures = min(failures, DOUBLINGS_ALONE_MAX)
-            await contact.arrival(self._pause(failures))
+            await contact.wait_for_connection(self._compute_backoff_s(failures))
             if ended_on is not None and not ended_on.is_closed:
-                self._taken_over.note()
+                self._taken_over.record_takeover()
 
-    async def _open_stream(self, contact: _PeerState, conn: INetConn | None) -> INetStream:
+    async def _open_request_stream(self, contact: _PeerState, conn: INetConn | None) -> INetStream:
         """Raises: TransportError: the peer refuses the stream, or has ended the connection."""
         protocols = [NAMED_PROTOCOL] if self.coalition is not None else []
-        if self._shared.knowing(contact.peer_id)[:1] == [self]:
+        if self._shared.find_transports_with_peer(contact.peer_id)[:1] == [self]:
             protocols.append(PROTOCOL)
         stream = await open_stream(conn, protocols)
         if self.coalition is not None and stream.get_protocol() == NAMED_PROTOCOL:
-            await name_coalition(MuxedByteStream(stream), self.coalition)
+            await send_coalition_id(MuxedByteStream(stream), self.coalition)
         return stream
 
     async def _connect(self, contact: _PeerState) -> None:
         """Wait for the peer's connection, or dial its addresses in turn. Raise `TransportError` if all fail."""
-        if direct(self._swarm, contact.peer_id) is None and self._key > contact.peer.transport_key:
-            await contact.arrival(TURN_S)
-        if direct(self._swarm, contact.peer_id) is not None:
+        if (
+            get_direct_connection(self._swarm, contact.peer_id) is None
+            and self._key > contact.peer.transport_key
+        ):
+            await contact.wait_for_connection(TURN_S)
+        if get_direct_connection(self._swarm, contact.peer_id) is not None:
             return
         reasons: list[str] = []
         fault = PeerFault(ConnectionFault.UNREACHABLE)
@@ -616,7 +648,7 @@ class Libp2pTransport:
                 with trio.fail_after(DIAL_S) as contact.dialling:
                     await self._swarm.dial(address, contact.peer_id)
             except (TransportError, trio.TooSlowError) as exc:
-                if direct(self._swarm, contact.peer_id) is not None:
+                if get_direct_connection(self._swarm, contact.peer_id) is not None:
                     return
                 reasons.append(str(exc))
                 if isinstance(exc, PeerKeyMismatchError):
@@ -630,72 +662,72 @@ class Libp2pTransport:
             "; ".join(reasons) or "the peer has no address and has not connected to this node"
         )
 
-    async def _ask_on(self, contact: _PeerState, stream: MuxedByteStream) -> None:
+    async def _run_direct_stream(self, contact: _PeerState, stream: MuxedByteStream) -> None:
         asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:
-            await stream.widen()
+            await stream.widen_receive_window()
             contact.asking = asking
-            self._stream_changed(contact, came=True)
+            self._handle_stream_change(contact, came=True)
             await asking.run()
         finally:
             contact.asking = None
-            self._stream_changed(contact, came=False)
+            self._handle_stream_change(contact, came=False)
             contact.stirred.set()
             if asking.silent:
-                self._swarm.sever(contact.peer_id)
-            await stream.abandon()
+                self._swarm.force_disconnect_peer(contact.peer_id)
+            await stream.reset_stream()
 
-    async def _keep_relayed(self, contact: _PeerState, nursery: trio.Nursery) -> None:
+    async def _maintain_relayed_stream(self, contact: _PeerState, nursery: trio.Nursery) -> None:
         """Keep a stream on a circuit, while there is none on a direct connection. A failure here is no fault."""
         failures = 0
         while True:
             contact.stirred = trio.Event()
             if contact.asking is not None:
                 await contact.stirred.wait()
-            elif (circuit := await self._get_circuit(contact, nursery)) is not None:
+            elif (circuit := await self._obtain_circuit(contact, nursery)) is not None:
                 with suppress(TransportError):
-                    await self._ask_through(contact, circuit)
+                    await self._run_relayed_stream(contact, circuit)
                 if circuit.ended:
                     contact.tried[circuit.neighbour] = trio.current_time()
                     contact.stirred.set()
-            with trio.move_on_after(self._pause(failures)):
+            with trio.move_on_after(self._compute_backoff_s(failures)):
                 await contact.stirred.wait()
             failures = 0 if contact.stirred.is_set() else failures + 1
 
-    async def _get_circuit(self, contact: _PeerState, nursery: trio.Nursery) -> Circuit | None:
+    async def _obtain_circuit(self, contact: _PeerState, nursery: trio.Nursery) -> Circuit | None:
         """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
         turn_s = TURN_S if self._key > contact.peer.transport_key else 0
         with trio.move_on_after(DIRECT_FIRST_S + turn_s):
-            while circuits.to(peer_id) is None:
+            while circuits.find_circuit(peer_id) is None:
                 await contact.stirred.wait()
                 contact.stirred = trio.Event()
-        relays = self._possible_relays(contact)
+        relays = self._list_candidate_relays(contact)
         self._rng.shuffle(relays)
         relays.sort(key=lambda c: (contact.tried.get(c.peer_id, -math.inf), not c.peer.addresses))
         for relay in relays[:RELAYS_TRIED_MAX]:
-            if circuits.to(peer_id) is None and direct(self._swarm, peer_id) is None:
-                await circuits.open(relay.peer_id, peer_id, nursery)
+            if circuits.find_circuit(peer_id) is None and get_direct_connection(self._swarm, peer_id) is None:
+                await circuits.ensure_circuit(relay.peer_id, peer_id, nursery)
                 contact.tried[relay.peer_id] = trio.current_time()
-        return circuits.to(peer_id)
+        return circuits.find_circuit(peer_id)
 
-    async def _ask_through(self, contact: _PeerState, circuit: Circuit) -> None:
-        stream = MuxedByteStream(await self._open_stream(contact, circuit.conn))
+    async def _run_relayed_stream(self, contact: _PeerState, circuit: Circuit) -> None:
+        stream = MuxedByteStream(await self._open_request_stream(contact, circuit.conn))
         asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:
-            await stream.widen()
+            await stream.widen_receive_window()
             # The relay may be a peer of another coalition only.
-            if transports := self._shared.knowing(circuit.neighbour):
-                contact.relayed = (asking, str(transports[0].name_of(circuit.neighbour)))
-                self._stream_changed(contact, came=True)
+            if transports := self._shared.find_transports_with_peer(circuit.neighbour):
+                contact.relayed = (asking, str(transports[0].get_peer_name(circuit.neighbour)))
+                self._handle_stream_change(contact, came=True)
                 await asking.run()
         finally:
             contact.relayed = None
-            self._stream_changed(contact, came=False)
+            self._handle_stream_change(contact, came=False)
             if asking.silent:
-                circuit.end()
-            await stream.abandon()
+                circuit.terminate()
+            await stream.reset_stream()
 
-    def _pause(self, failures: int) -> float:
+    def _compute_backoff_s(self, failures: int) -> float:
         longest = min(PAUSE_S_MAX, PAUSE_S_MIN * 2.0 ** min(failures, _DOUBLINGS_MAX))
         return longest * self._rng.uniform(0.5, 1.0)

@@ -35,7 +35,7 @@ class NullTransport:
     def gossip(self) -> Gossip | None:
         return None
 
-    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> NullTransport:  # noqa: ARG002
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> NullTransport:  # noqa: ARG002
         return NullTransport()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -49,13 +49,13 @@ class NullTransport:
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         return await self.request(peer, payload, timeout_s=timeout_s)
 
-    def serve_files(self, handler: RequestHandler) -> None:
+    def set_file_handler(self, handler: RequestHandler) -> None:
         pass
 
-    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+    def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
         return {}
 
-    async def receive(
+    async def serve_invitee(
         self,
         guest_key: bytes,  # noqa: ARG002
         handler: InviteeHandler,  # noqa: ARG002
@@ -65,19 +65,19 @@ class NullTransport:
     ) -> None:
         raise ConfigError("This node is running without networking, so invitees cannot connect to it.")
 
-    def connected(self) -> frozenset[PeerName]:
+    def get_connected_peers(self) -> frozenset[PeerName]:
         return frozenset()
 
-    def faults(self) -> Mapping[PeerName, PeerFault]:
+    def get_peer_faults(self) -> Mapping[PeerName, PeerFault]:
         return {}
 
-    def relayed(self) -> Mapping[PeerName, PeerName]:
+    def get_relayed_peers(self) -> Mapping[PeerName, PeerName]:
         return {}
 
-    def dialled(self) -> frozenset[PeerName]:
+    def get_dialed_peers(self) -> frozenset[PeerName]:
         return frozenset()
 
-    def has_twin(self) -> bool:
+    def has_duplicate_key(self) -> bool:
         return False
 
     def set_peers(self, peers: Sequence[Peer]) -> None:

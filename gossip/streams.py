@@ -79,11 +79,11 @@ class _Outbox:
         """Frames that are not written yet."""
         return len(self._frames) + self._in_write
 
-    def put(self, frame: bytes) -> None:
+    def enqueue_frame(self, frame: bytes) -> None:
         self._frames.append(frame)
         self._writer.unpark()
 
-    def withdraw(self, frame: bytes) -> None:
+    def remove_queued_frame(self, frame: bytes) -> None:
         """Remove a frame from the queue, if its writing has not begun."""
         for index, waiting in enumerate(self._frames):
             if waiting is frame:
@@ -143,8 +143,8 @@ class RequestStream:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_until_broken, self._peer, self._scope, self._outbox.run)
-                    await _until_broken(self._peer, self._scope, self._read)
+                    nursery.start_soon(_run_stream_task, self._peer, self._scope, self._outbox.run)
+                    await _run_stream_task(self._peer, self._scope, self._read_responses)
         finally:
             self._open = False
             for pending in self._pending.values():
@@ -167,11 +167,11 @@ class RequestStream:
             except trio.WouldBlock:
                 await self._places.acquire()
             try:
-                answer = await self._exchange(payload)
+                answer = await self._send_and_await_response(payload)
             finally:
                 self._places.release()
         if deadline.cancelled_caught:
-            self._note_timeout(began)
+            self._record_timeout(began)
             raise RequestError(
                 RequestFailureReason.TIMEOUT, self._peer, f"no response within {timeout_s:g} s"
             )
@@ -182,24 +182,24 @@ class RequestStream:
             raise RequestError(reason, self._peer, "reported by the peer")
         return answer.payload
 
-    async def _exchange(self, payload: bytes) -> Frame | None:
+    async def _send_and_await_response(self, payload: bytes) -> Frame | None:
         if not self._open:
             return None
         request_id = self._next_id
         self._next_id += 1
         frame = encode_frame(Frame(FrameKind.REQUEST, request_id, payload))
         pending = self._pending[request_id] = _PendingRequest()
-        self._outbox.put(frame)
+        self._outbox.enqueue_frame(frame)
         try:
             await pending.done.wait()
         except trio.Cancelled:
-            self._outbox.withdraw(frame)
+            self._outbox.remove_queued_frame(frame)
             raise
         finally:
             del self._pending[request_id]
         return pending.answer
 
-    async def _read(self) -> None:
+    async def _read_responses(self) -> None:
         reader = FrameReader(self._bounds.frame_bytes)
         while data := await self._stream.read():
             self._silent_timeouts = 0
@@ -212,7 +212,7 @@ class RequestStream:
                     pending.answer = frame
                     pending.done.set()
 
-    def _note_timeout(self, began: float) -> None:
+    def _record_timeout(self, began: float) -> None:
         if self._silent_timeouts == 0:
             self._silent_since = began
         self._silent_timeouts += 1
@@ -251,10 +251,10 @@ class ResponseStream:
         """Answer requests until the stream ends, for whatever reason. Handlers at work are then cancelled."""
         with self._scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_until_broken, self._peer, self._scope, self._outbox.run)
-                await _until_broken(self._peer, self._scope, lambda: self._read(nursery))
+                nursery.start_soon(_run_stream_task, self._peer, self._scope, self._outbox.run)
+                await _run_stream_task(self._peer, self._scope, lambda: self._read_requests(nursery))
 
-    async def _read(self, nursery: trio.Nursery) -> None:
+    async def _read_requests(self, nursery: trio.Nursery) -> None:
         reader = FrameReader(self._bounds.frame_bytes)
         while data := await self._stream.read():
             for frame in reader.feed(data):
@@ -267,13 +267,15 @@ class ResponseStream:
                 backlog = self._outbox.backlog
                 if self._working + backlog < self._bounds.in_flight:
                     self._working += 1
-                    nursery.start_soon(self._answer, frame)
+                    nursery.start_soon(self._handle_request, frame)
                 elif backlog < REFUSALS_WAITING_MAX:
-                    self._outbox.put(_failure(frame.request_id, RequestFailureReason.BUSY))
+                    self._outbox.enqueue_frame(
+                        _encode_failure_frame(frame.request_id, RequestFailureReason.BUSY)
+                    )
                 else:
                     raise TransportError("the peer keeps sending requests without reading the responses")
 
-    async def _answer(self, request: Frame) -> None:
+    async def _handle_request(self, request: Frame) -> None:
         answer: bytes | None = None
         try:
             with trio.move_on_after(HANDLER_S_MAX):
@@ -283,17 +285,19 @@ class ResponseStream:
         finally:
             self._working -= 1
         if answer is None:
-            frame = _failure(request.request_id, RequestFailureReason.FAILED)
+            frame = _encode_failure_frame(request.request_id, RequestFailureReason.FAILED)
         elif len(answer) > self._bounds.frame_bytes:
             detail = f"the response was not sent because it is too large ({len(answer)} bytes)"
             _log.error("answer_too_large", extra={"peer": self._peer, "detail": detail})
-            frame = _failure(request.request_id, RequestFailureReason.TOO_LARGE)
+            frame = _encode_failure_frame(request.request_id, RequestFailureReason.TOO_LARGE)
         else:
             frame = encode_frame(Frame(FrameKind.RESPONSE, request.request_id, answer))
-        self._outbox.put(frame)
+        self._outbox.enqueue_frame(frame)
 
 
-async def _until_broken(peer: PeerName, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]) -> None:
+async def _run_stream_task(
+    peer: PeerName, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]
+) -> None:
     """Run one part of a stream, and then cancel the others. An error of the network or the peer is logged."""
     try:
         await part()
@@ -304,5 +308,5 @@ async def _until_broken(peer: PeerName, scope: trio.CancelScope, part: Callable[
     scope.cancel()
 
 
-def _failure(request_id: int, reason: RequestFailureReason) -> bytes:
+def _encode_failure_frame(request_id: int, reason: RequestFailureReason) -> bytes:
     return encode_frame(Frame(FrameKind.FAILURE, request_id, reason.encode("ascii")))

@@ -187,31 +187,31 @@ class Transport(Protocol):
         """
         ...
 
-    def serve_files(self, handler: RequestHandler) -> None:
+    def set_file_handler(self, handler: RequestHandler) -> None:
         """Set the handler of peers' `request_files`, at any time. Without a handler, such requests fail."""
         ...
 
-    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+    def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
         """The peers that are reached through a relay while no connected node agrees to relay files, with that relay."""
         ...
 
-    def connected(self) -> frozenset[PeerName]:
+    def get_connected_peers(self) -> frozenset[PeerName]:
         """The peers that can be asked at this moment."""
         ...
 
-    def faults(self) -> Mapping[PeerName, PeerFault]:
+    def get_peer_faults(self) -> Mapping[PeerName, PeerFault]:
         """The peers that are not connected, or not only once, each with the reason that was found last."""
         ...
 
-    def relayed(self) -> Mapping[PeerName, PeerName]:
+    def get_relayed_peers(self) -> Mapping[PeerName, PeerName]:
         """The connected peers that are reached through a relay, each with that relay."""
         ...
 
-    def dialled(self) -> frozenset[PeerName]:
+    def get_dialed_peers(self) -> frozenset[PeerName]:
         """The connected peers that this node has reached by its own direct dial, and not through a relay."""
         ...
 
-    def has_twin(self) -> bool:
+    def has_duplicate_key(self) -> bool:
         """Whether another node seems to use our own key: peers keep ending our streams, and keep the connection."""
         ...
 
@@ -238,7 +238,7 @@ class PresenceTracker:
         self._up: set[PeerName] = set()
         self._subscribers: list[trio.MemorySendChannel[PeerEvent]] = []
 
-    def connected(self) -> frozenset[PeerName]:
+    def get_connected_peers(self) -> frozenset[PeerName]:
         return frozenset(self._up)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
@@ -248,7 +248,7 @@ class PresenceTracker:
         self._subscribers.append(sending)
         return receiving
 
-    def set(self, peer: PeerName, *, up: bool) -> None:
+    def set_peer_connected(self, peer: PeerName, *, up: bool) -> None:
         """Record a change and tell the subscribers; without a change nothing happens."""
         if up == (peer in self._up):
             return
@@ -263,14 +263,14 @@ class PresenceTracker:
                 self._subscribers.remove(subscriber)
 
 
-async def no_files(peer: PeerName, payload: bytes) -> bytes:
+async def reject_file_request(peer: PeerName, payload: bytes) -> bytes:
     """The handler of requests for files until `serve_files` sets another."""
     del payload
     await trio.lowlevel.checkpoint()
     raise RequestError(RequestFailureReason.FAILED, peer, "this node does not serve files")
 
 
-def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:
+def validate_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:
     """The peers by name. Raises `ConfigError` as `Transport.set_peers` does."""
     if len(peers) > PEERS_MAX:
         raise ConfigError(f"There are {len(peers)} peers, but the limit is {PEERS_MAX}.")

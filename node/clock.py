@@ -24,7 +24,7 @@ class Clock(Protocol):
         """Whole seconds since 1970-01-01T00:00:00Z. It may jump when the machine's clock is set."""
         ...
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         """Like `now`, but with the fraction. Use it for retries and measurements, never in a signed record."""
         ...
 
@@ -48,7 +48,7 @@ class SystemClock:
     def now(self) -> int:
         return time.time_ns() // 1_000_000_000
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         return time.time()
 
     def monotonic(self) -> float:
@@ -66,8 +66,8 @@ class RestartedClock:
     def now(self) -> int:
         return self._clock.now()
 
-    def seconds(self) -> float:
-        return self._clock.seconds()
+    def get_precise_time(self) -> float:
+        return self._clock.get_precise_time()
 
     def monotonic(self) -> float:
         return self._clock.monotonic()

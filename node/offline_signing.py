@@ -12,13 +12,13 @@ from dataclasses import replace
 from functools import partial
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.asset_coverage import reach_of
-from comity.node.core.control_records import write_control
+from comity.node.coalition.asset_coverage import load_coverage
+from comity.node.core.control_records import write_control_record
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_cannot_sign
-from comity.node.maintenance.pruning_plan import PruningPlan, carry_out
+from comity.node.maintenance.audit_mode_signing import explain_signing_blocker, sync_audit_mode
+from comity.node.maintenance.pruning_plan import PruningPlan, execute_pruning_plan
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.startup import NodeDirectoryContents, open_core, open_cores, read_home_contents
+from comity.node.startup import NodeDirectoryContents, open_core, open_cores, read_node_directory
 from comity.node.store.queries import Store
 from comity.node.store.record_removal import StorePruner
 from comity.node.telemetry.metrics import Metrics
@@ -26,7 +26,7 @@ from comity.protocol.errors import ConfigError
 
 
 @contextmanager
-def stopped_node(
+def open_stopped_node(
     home: NodeDirectory, held: Store | None = None
 ) -> Generator[dict[NodeDirectory, CoalitionCore]]:
     """Take the stores, begin their logs and sign the audit mode, as a start does. Nothing is sent.
@@ -37,46 +37,48 @@ def stopped_node(
     Raises:
         ConfigError, StoreError: the node could not start either. `StoreInUseError`: it runs.
     """
-    house = read_home_contents(home)
+    house = read_node_directory(home)
     # Log lines must not mix with the output of the command.
     with ExitStack() as stack, redirect_stdout(sys.stderr):
-        stores = {home.store_at(house.config.store): held} if held is not None else {}
-        paths = {part.home: part.home.store_at(house.config.store) for part in (house, *house.further)}
+        stores = {home.resolve_store_path(house.config.store): held} if held is not None else {}
+        paths = {
+            part.home: part.home.resolve_store_path(house.config.store) for part in (house, *house.further)
+        }
         for path in paths.values():
             if path not in stores and path.exists():
                 stores[path] = stack.enter_context(closing(Store(path)))
 
-        def open_one(contents: NodeDirectoryContents) -> CoalitionCore:
+        def open_coalition(contents: NodeDirectoryContents) -> CoalitionCore:
             if paths[contents.home] not in stores:
                 raise ConfigError(f"The store {paths[contents.home]} does not exist.")
             for_command = replace(contents, is_for_command=True, may_have_ended=True)
             return open_core(stores.__getitem__, SystemClock(), Metrics(), for_command)
 
-        opened, out = open_cores(open_one, house, {})
+        opened, out = open_cores(open_coalition, house, {})
         first, *others = (core for _, core in opened)
         for other in others:
             first.coalitions.add(other)
-        first.coalitions.out = [reach_of(place) for place in out]
-        follow_audit_mode(first)
+        first.coalitions.out = [load_coverage(place) for place in out]
+        sync_audit_mode(first)
         yield {part.home: core for part, core in opened}
 
 
-def prune_stopped(home: NodeDirectory, store: StorePruner, planned: PruningPlan) -> bool:
+def prune_stopped_node(home: NodeDirectory, store: StorePruner, planned: PruningPlan) -> bool:
     """Sign a pruning in the coalition `home`, and carry it out. Returns whether the disk got its space back.
 
     Raises:
         ConfigError, StoreError: the node cannot sign there. Nothing is removed.
     """
     if not planned.rows:
-        return carry_out(store, planned, bool)
-    with stopped_node(home, store.held) as cores:
+        return execute_pruning_plan(store, planned, bool)
+    with open_stopped_node(home, store.held) as cores:
         core = cores.get(home)
-        if core is None or core.is_set_back:
-            problem = why_cannot_sign(core) if core is not None else "the coalition cannot be opened"
+        if core is None or core.is_disk_reverted:
+            problem = explain_signing_blocker(core) if core is not None else "the coalition cannot be opened"
             raise ConfigError(
                 "Nothing was removed, because the node cannot sign a record of the pruning:"
                 f" {problem.removesuffix('.')}. Run `comity node doctor`."
             )
-        sign = partial(write_control, core.store, core.identity.author, core.clock.now(), "pruned")
+        sign = partial(write_control_record, core.store, core.identity.author, core.clock.now(), "pruned")
         # A key that has no log here has never had a certificate in the coalition, so it signs no report there either.
-        return carry_out(store, planned, sign if core.log.origin else bool)
+        return execute_pruning_plan(store, planned, sign if core.log.origin else bool)

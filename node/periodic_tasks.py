@@ -15,25 +15,29 @@ from typing import Final
 import structlog
 import trio
 
-from comity.node.api.withdrawal_period_expiry import end_periods_within
+from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
+from comity.node.coalition.node_addresses import get_published_addresses, merge_addresses, publish_addresses
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peers import ended_peers, former_peers, peers_from
+from comity.node.core.peers import build_peer_list, get_expired_peers, get_former_member_nodes
 from comity.node.core.service import CoalitionService
-from comity.node.intents.execution.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
-from comity.node.intents.runs.audit_mode_counting import note_alive
-from comity.node.intents.runs.held_run_updates import withdraw_overtaken
-from comity.node.maintenance.audit_mode_signing import follow_audit_mode
-from comity.node.maintenance.coalition_file_sync import GovernanceRecords, bring_up_to_date
-from comity.node.maintenance.proposal_files import files_of, keep_proposals
-from comity.node.startup import NodeDirectoryContents, note_reach
+from comity.node.intents.execution.out_of_date_versions import (
+    MISSING_S,
+    find_missing_out_of_date_versions,
+    get_last_withdrawal_time,
+)
+from comity.node.intents.runs.audit_mode_counting import record_audit_mode_heartbeat
+from comity.node.intents.runs.held_run_updates import withdraw_outdated_intents
+from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+from comity.node.maintenance.coalition_file_sync import GovernanceRecords, update_coalition_files
+from comity.node.maintenance.proposal_files import build_proposal_files, sync_proposal_files
+from comity.node.startup import NodeDirectoryContents, update_covered_assets_file
 from comity.node.store.rows import DAY_S
 from comity.node.telemetry.instrumented_transport import RunnableTransport
-from comity.node.views.node_state import governed
+from comity.node.views.node_state import collect_governed_patterns
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 log = structlog.get_logger("comity.node")
 
@@ -57,67 +61,67 @@ class PeriodicTasks:
     _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
     _held: set[bytes] = field(default_factory=set[bytes])
 
-    def listens(self) -> tuple[str, ...]:
+    def get_listen_addresses(self) -> tuple[str, ...]:
         return self.transport.addresses
 
-    def addresses(self) -> dict[str, tuple[str, ...]]:
+    def resolve_node_addresses(self) -> dict[str, tuple[str, ...]]:
         """Map node names to addresses: those in the settings, else of the coalition file and of the node itself."""
         file = self.house.file
         try:
-            file = read_coalition(self.house.home.coalition)
+            file = read_coalition_file(self.house.home.coalition)
         except ConfigError as exc:
             # The file was sound when the node started. Until somebody repairs it, the addresses from that time are
             # used.
             log.warning("coalition_file_unreadable", detail=str(exc))
         listed = {node.node: node.addresses for entry in file.members for node in entry.nodes}
-        return joined_addresses(listed, self._stated) | dict(self.house.config.peers)
+        return merge_addresses(listed, self._stated) | dict(self.house.config.peers)
 
     async def refresh(self) -> None:
         """Set the peers from the certificates in force, sign the audit mode, and write `governed.json`."""
         # The clock may have been set.
-        await self.service.call(self.core.follow_certificate)
+        await self.service.call(self.core.switch_to_latest_certificate)
         own: tuple[str, ...] | None = None
         with suppress(ConfigError):
             # `comity node doctor` says what is wrong with the card.
             own = read_card(self.house.home.card).addresses
-            await self.service.call(state_addresses, self.core, own)
-        self._stated = await self.service.call(stated_addresses, self.core)
-        addresses = self.addresses()
+            await self.service.call(publish_addresses, self.core, own)
+        self._stated = await self.service.call(get_published_addresses, self.core)
+        addresses = self.resolve_node_addresses()
         known: dict[str, tuple[str, ...]] = {}
         for node, some in (addresses if own is None else addresses | {self.house.config.node: own}).items():
-            known[member_of(node)] = known.get(member_of(node), ()) + some
+            known[get_member_id(node)] = known.get(get_member_id(node), ()) + some
         self.core.coalitions.addresses[self.core.coalition] = known
-        peers = [] if self.core.has_left() else await self.service.call(peers_from, self.core, addresses)
-        self.service.former = await self.service.call(former_peers, self.core)
-        await self.service.set_ended(await self.service.call(ended_peers, self.core))
+        peers = [] if self.core.has_left() else await self.service.call(build_peer_list, self.core, addresses)
+        self.service.former = await self.service.call(get_former_member_nodes, self.core)
+        await self.service.set_expired_peers(await self.service.call(get_expired_peers, self.core))
         try:
             self.transport.set_peers(peers)
         except ConfigError as exc:
             # The transport keeps the peers that it had.
             log.warning("peers_unusable", detail=str(exc))
-        await self.service.call(note_reach, self.core)
-        await self.service.call(lambda: follow_audit_mode(self.core, governed(self.core)))
-        await self.service.call(note_alive, self.core)
+        await self.service.call(update_covered_assets_file, self.core)
+        await self.service.call(lambda: sync_audit_mode(self.core, collect_governed_patterns(self.core)))
+        await self.service.call(record_audit_mode_heartbeat, self.core)
         await self._write_coalition_files()
 
     async def _write_coalition_files(self) -> None:
         """Write epochs learned from other members into the home, so that its files match what the node decides by."""
-        learned = await self.service.call(GovernanceRecords.by, self.core)
+        learned = await self.service.call(GovernanceRecords.from_core, self.core)
         if learned is None:
             return
         try:
-            if bring_up_to_date(self.house.home, learned):
+            if update_coalition_files(self.house.home, learned):
                 log.info("coalition_written", epoch=len(learned.epochs) - 1)
-            file = self._with_own_addresses()
-            files = await self.service.call(files_of, self.core, file)
-            for draft in keep_proposals(self.house.home, files):
-                await self.service.call(self.core.choosing.hear, draft)
+            file = self._update_own_addresses()
+            files = await self.service.call(build_proposal_files, self.core, file)
+            for draft in sync_proposal_files(self.house.home, files):
+                await self.service.call(self.core.choosing.receive_peer_draft, draft)
         except (ConfigError, OSError) as exc:
             # The node decides by its store. The files are for people and for the next start, which adds newer epochs
             # from the store.
             log.warning("coalition_not_written", detail=str(exc))
 
-    def _with_own_addresses(self) -> CoalitionFile:
+    def _update_own_addresses(self) -> CoalitionFile:
         """Return the home's coalition file, and bring the addresses of this node in it up to date.
 
         If all members have moved, no node reaches another. With this file, one of them learns the address of this node.
@@ -126,7 +130,7 @@ class PeriodicTasks:
             ConfigError: a file is unreadable, or cannot be written.
         """
         home, own = self.house.home, self.house.config.node
-        file, addresses = read_coalition(home.coalition), read_card(home.card).addresses
+        file, addresses = read_coalition_file(home.coalition), read_card(home.card).addresses
         members = tuple(
             replace(
                 entry,
@@ -136,25 +140,27 @@ class PeriodicTasks:
         )
         if members != file.members:
             file = replace(file, members=members)
-            write_coalition(home.coalition, file)
+            write_coalition_file(home.coalition, file)
         return file
 
-    async def follow_periods(self) -> None:
+    async def run_withdrawal_period_checks(self) -> None:
         """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time.
 
         It also fetches the versions that partners have put out of date, so that `uses` and reports list them.
         """
-        changed = self.service.governance_changed()
+        changed = self.service.get_governance_change_event()
         while True:
             with trio.move_on_after(FOLLOW_EVERY_S):
                 await changed.wait()
-            has_changed, changed = changed.is_set(), self.service.governance_changed()
+            has_changed, changed = changed.is_set(), self.service.get_governance_change_event()
             if has_changed or self.core is self.core.coalitions.first:
-                await end_periods_within(self.service, self.house.home, math.inf)
-            if not self.core.is_alone:
-                await self.service.bring(partial(marked_and_missing, self.core, self._held), MISSING_S)
+                await expire_withdrawal_periods(self.service, self.house.home, math.inf)
+            if not self.core.is_sole_member:
+                await self.service.fetch_missing_records(
+                    partial(find_missing_out_of_date_versions, self.core, self._held), MISSING_S
+                )
 
-    def _file_times(self) -> list[int]:
+    def _get_watched_file_mtimes(self) -> list[int]:
         """When the files were last written that people and commands change while the node runs."""
         times: list[int] = []
         home = self.house.home
@@ -163,7 +169,7 @@ class PeriodicTasks:
                 times.append(path.stat().st_mtime_ns)
         return times
 
-    async def follow(self) -> None:
+    async def run_refresh_loop(self) -> None:
         """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
 
         Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
@@ -172,18 +178,20 @@ class PeriodicTasks:
         """
         forget_at, last_seen = trio.current_time(), 0
         while True:
-            withdrawn_at = await self.service.call(last_withdrawal, self.core)
+            withdrawn_at = await self.service.call(get_last_withdrawal_time, self.core)
             if trio.current_time() >= forget_at or withdrawn_at > last_seen:
                 kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
-                await self.service.call(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
+                await self.service.call(
+                    self.core.store.erase_withheld_values, max(kept_since, withdrawn_at + 1)
+                )
                 forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
-            changed, written = self.service.governance_changed(), self._file_times()
-            await self.service.unharmed("this node", self.refresh)
-            if withdrawn := await self.service.call(withdraw_overtaken, self.core):
+            changed, written = self.service.get_governance_change_event(), self._get_watched_file_mtimes()
+            await self.service.run_and_log_errors("this node", self.refresh)
+            if withdrawn := await self.service.call(withdraw_outdated_intents, self.core):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
             with trio.move_on_after(FOLLOW_EVERY_S):
                 while True:
                     with trio.move_on_after(LOOK_EVERY_S):
                         await changed.wait()
-                    if changed.is_set() or self._file_times() != written:
+                    if changed.is_set() or self._get_watched_file_mtimes() != written:
                         break

@@ -41,13 +41,13 @@ class FileRetentionRule:
     per_coalition: bool = False
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def path_patterns(self) -> tuple[str, ...]:
         """The files of the first coalition lie in the home itself, and the others in their folders."""
         return (self.name, f"{_FURTHER}/{self.name}") if self.per_coalition else (self.name,)
 
-    def present(self, home: Path) -> list[Path]:
+    def list_existing_files(self, home: Path) -> list[Path]:
         """Raises: OSError: a folder cannot be listed."""
-        return [path for name in self.names for path in _matching(home, name.split("/"))]
+        return [path for name in self.path_patterns for path in _find_matching_paths(home, name.split("/"))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,15 +214,20 @@ TABLES: Final = {
 """The tables of each store, and `requests` of `agents.sqlite3`. A condition calls its table `pruned`."""
 
 
-def fate_of(name: str) -> FileRetentionRule | None:
+def find_file_retention_rule(name: str) -> FileRetentionRule | None:
     """The fate of a file, by its path in the home; None if a node writes no such file."""
-    return next((file for file in FILES for pattern in file.names if re.fullmatch(pattern, name)), None)
+    return next(
+        (file for file in FILES for pattern in file.path_patterns if re.fullmatch(pattern, name)), None
+    )
 
 
-def _matching(path: Path, parts: list[str]) -> list[Path]:
+def _find_matching_paths(path: Path, parts: list[str]) -> list[Path]:
     if not parts:
         return [path]
     inside = sorted(path.iterdir()) if path.is_dir() else []
     return [
-        file for entry in inside if re.fullmatch(parts[0], entry.name) for file in _matching(entry, parts[1:])
+        file
+        for entry in inside
+        if re.fullmatch(parts[0], entry.name)
+        for file in _find_matching_paths(entry, parts[1:])
     ]

@@ -21,15 +21,15 @@ import structlog
 import trio
 
 from comity import __version__
-from comity.gossip.gossip import topic_of
+from comity.gossip.gossip import build_coalition_topic
 from comity.gossip.transport import RequestHandler
 from comity.node.agents.runners import RunnerManager
 from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.share_service import ShareService
-from comity.node.api.withdrawal_period_expiry import end_periods_within
+from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
 from comity.node.clock import Clock, RestartedClock, SystemClock
-from comity.node.coalition.asset_coverage import reach_of, write_note
+from comity.node.coalition.asset_coverage import load_coverage, write_coverage_file
 from comity.node.coalition.invitations import InvitationServer, InvitingCoalition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
@@ -39,21 +39,21 @@ from comity.node.core.peers import PeerTracker
 from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, WorkerThread
-from comity.node.maintenance.coalition_store_repair import repair_twins
+from comity.node.maintenance.coalition_store_repair import repair_coalition_stores
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.peer_proxy import connector
+from comity.node.node_dir.peer_proxy import build_peer_connector
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.periodic_tasks import LOOK_EVERY_S, PeriodicTasks
 from comity.node.pooling.site import Site
 from comity.node.startup import (
     NodeDirectoryContents,
-    note_reach,
+    describe_coalition_error,
     open_core,
     open_cores,
-    problem_in,
-    read_home_contents,
-    read_membership,
+    read_joined_coalition,
+    read_node_directory,
+    update_covered_assets_file,
 )
 from comity.node.store.agent_requests import AgentRequestStore
 from comity.node.store.queries import Store
@@ -61,14 +61,14 @@ from comity.node.store.rows import DAY_S
 from comity.node.telemetry.instrumented_transport import (
     InstrumentedTransport,
     RunnableTransport,
-    watched_handler,
+    instrument_handler,
 )
-from comity.node.telemetry.log_lines import rejoin_libp2p
+from comity.node.telemetry.log_lines import reconnect_libp2p_logger
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.metrics_at_scrape import MetricsExporter
-from comity.node.telemetry.signals import ended_by_signal
+from comity.node.telemetry.signals import watch_shutdown_signals
 from comity.node.telemetry.systemd import SystemdNotifier
-from comity.node.voucher_collector import carry
+from comity.node.voucher_collector import run_voucher_collectors
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 if TYPE_CHECKING:
@@ -80,8 +80,8 @@ __all__ = [
     "NodeDirectoryContents",
     "NodeReadyInfo",
     "TransportFactory",
-    "libp2p_transport",
-    "read_home_contents",
+    "create_libp2p_transport",
+    "read_node_directory",
     "run_node",
 ]
 
@@ -104,17 +104,19 @@ TransportFactory = Callable[[NodeDirectoryContents, RequestHandler], RunnableTra
 StoreFactory = Callable[[Path], Store]
 
 
-def libp2p_transport(house: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
+def create_libp2p_transport(house: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
     """Make the libp2p transport. It imports libp2p only here, because that takes seconds."""
     from comity.gossip.libp2p_gossip import GossipSettings
     from comity.gossip.libp2p_transport import Libp2pTransport
 
-    rejoin_libp2p(house.config.log_level)
+    reconnect_libp2p_logger(house.config.log_level)
     # The generator only spreads redialling over time.
     rng = Random()  # noqa: S311
     gossip = None
     if house.config.gossip and house.file.coalition is not None:
-        gossip = GossipSettings(topic_of(house.file.coalition), int(SystemClock().seconds() * 1e9))
+        gossip = GossipSettings(
+            build_coalition_topic(house.file.coalition), int(SystemClock().get_precise_time() * 1e9)
+        )
     return Libp2pTransport(
         house.transport_seed,
         (house.config.listen,) if house.config.listen else (),
@@ -123,17 +125,17 @@ def libp2p_transport(house: NodeDirectoryContents, handler: RequestHandler) -> R
         security=house.config.security,
         gossip=gossip,
         coalition=house.file.coalition,
-        proxy=connector(house.home.path, house.config),
+        proxy=build_peer_connector(house.home.path, house.config),
         relays_files=house.config.relay_tables,
     )
 
 
-def sqlite_store(readiness: SystemdNotifier, path: Path) -> Store:
-    def upgrading(percent: int) -> None:
+def open_sqlite_store(readiness: SystemdNotifier, path: Path) -> Store:
+    def report_upgrade_progress(percent: int) -> None:
         log.info("store_upgrading", store=str(path), percent=percent)
-        readiness.still_starting(f"upgrading {path.name}: {percent}%")
+        readiness.extend_startup_timeout(f"upgrading {path.name}: {percent}%")
 
-    return Store(path, upgrading=upgrading)
+    return Store(path, upgrading=report_upgrade_progress)
 
 
 async def run_node(
@@ -142,7 +144,7 @@ async def run_node(
     ready: Callable[[NodeReadyInfo], None],
     clock: Clock | None = None,
     make_store: StoreFactory | None = None,
-    make_transport: TransportFactory = libp2p_transport,
+    make_transport: TransportFactory = create_libp2p_transport,
     stop: trio.Event | None = None,
     readiness: SystemdNotifier | None = None,
     idle_s: float = math.inf,
@@ -160,30 +162,32 @@ async def run_node(
     """
     try:
         manager = readiness or SystemdNotifier()
-        make_store = make_store or partial(sqlite_store, manager)
-        await _run(house, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s)
+        make_store = make_store or partial(open_sqlite_store, manager)
+        await _run_with_restarts(
+            house, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s
+        )
     except BaseExceptionGroup as group:
-        ours = _comity_error(group)
+        ours = _extract_comity_error(group)
         if ours is None:
             raise
         raise ours from group
 
 
-def _comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
+def _extract_comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
     """Return the Comity error that ended a node; None if an error of another kind is among the errors."""
     errors, rest = group.split(ComityError)
     if errors is None or (rest is not None and rest.split(trio.Cancelled)[1] is not None):
         return None
-    return cast("ComityError", _first_error(errors))
+    return cast("ComityError", _unwrap_exception_group(errors))
 
 
-def _first_error(error: BaseException) -> BaseException:
+def _unwrap_exception_group(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
     return error
 
 
-async def _run(
+async def _run_with_restarts(
     house: NodeDirectoryContents,
     ready: Callable[[NodeReadyInfo], None],
     clock: Clock,
@@ -200,23 +204,23 @@ async def _run(
     failed: dict[NodeDirectory, str] = {}
     ended: trio.Event | None = None
 
-    def store_at(path: Path) -> Store:
+    def open_tracked_store(path: Path) -> Store:
         opened.append(make_store(path))
         return opened[-1]
 
-    async def serve(node: _Node, signals: trio.Nursery) -> None:
+    async def serve_until_stopped(node: _Node, signals: trio.Nursery) -> None:
         nonlocal ended
-        await node.begin(make_transport)
+        await node.start(make_transport)
         if ended is None:
             # This comes before `ready`: from then on, somebody may end the node.
-            ended = cast("trio.Event", await signals.start(ended_by_signal)) if stop is None else stop
-            ready(report := node.ready())
-            readiness.ready(f"{report.node} is running on epoch {report.epoch}")
-            signals.start_soon(readiness.watch)
-        await node.facts.until_idle(idle_s, ended)
-        readiness.stopping()
+            ended = cast("trio.Event", await signals.start(watch_shutdown_signals)) if stop is None else stop
+            ready(report := node.report_ready())
+            readiness.notify_ready(f"{report.node} is running on epoch {report.epoch}")
+            signals.start_soon(readiness.send_watchdog_pings)
+        await node.metrics_collector.wait_until_idle(idle_s, ended)
+        readiness.notify_stopping()
         log.info("node_stopping")
-        await node.finish()
+        await node.sign_final_checkpoints()
         signals.cancel_scope.cancel()
 
     try:
@@ -226,9 +230,9 @@ async def _run(
                 node: _Node | None = None
                 try:
                     async with trio.open_nursery() as nursery:
-                        open_one = partial(open_core, store_at, clock, metrics)
+                        open_one = partial(open_core, open_tracked_store, clock, metrics)
                         node = _Node(house, worker, metrics, nursery, open_one, requests, failed)
-                        await serve(node, signals)
+                        await serve_until_stopped(node, signals)
                 except Exception:
                     if node is None or not node.has_given_up:
                         raise
@@ -236,7 +240,7 @@ async def _run(
                 while opened:
                     with suppress(StoreError):
                         await worker.run(opened.pop().close)
-                house, clock = read_home_contents(house.home), RestartedClock(clock)
+                house, clock = read_node_directory(house.home), RestartedClock(clock)
     finally:
         for store in opened:
             await worker.run(store.close)
@@ -246,7 +250,7 @@ async def _run(
             log.info("node_stopped", node=house.config.node)
 
 
-def _written_at(home: NodeDirectory) -> int:
+def _get_coalition_file_mtime(home: NodeDirectory) -> int:
     """When the file of a coalition was last written; 0 if there is none."""
     with suppress(OSError):
         return home.coalition.stat().st_mtime_ns
@@ -299,41 +303,44 @@ class _Node:
     _joining: trio.Lock = field(default_factory=trio.Lock)
 
     @property
-    def first(self) -> CoalitionService:
+    def first_service(self) -> CoalitionService:
         return next(iter(self._services.values()))
 
-    async def begin(self, make_transport: TransportFactory) -> None:
+    async def start(self, make_transport: TransportFactory) -> None:
         """Open every coalition, and start the servers. No step is decided before all policies are known."""
         cores, out = await self.worker.run(partial(open_cores, self.open, self.house, self.failed))
-        services = {await self.worker.run(partial(self._add, house, core)): house for house, core in cores}
+        services = {
+            await self.worker.run(partial(self._register_core, house, core)): house for house, core in cores
+        }
         for home, problem in out.items():
             await self.worker.run(partial(self._mark_unavailable, home, problem))
-        await self.worker.run(partial(repair_twins, self.first.core))
-        self.first.core.coalitions.agent_requests = self.agent_requests
+        await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
+        self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
         # Only in this coalition does the node gossip with nodes of earlier releases.
         leading = next(
-            (other for other in services if not (other.core.is_alone or services[other].is_past)), self.first
+            (other for other in services if not (other.core.is_sole_member or services[other].is_past)),
+            self.first_service,
         )
-        handler = watched_handler(leading.handle_request, self.metrics)
+        handler = instrument_handler(leading.handle_request, self.metrics)
         transport = InstrumentedTransport(make_transport(services[leading], handler), self.metrics)
-        await self._take_part(services.pop(leading), leading, transport)
+        await self._start_coalition(services.pop(leading), leading, transport)
         for service, house in services.items():
-            await self._take_part(house, service)
+            await self._start_coalition(house, service)
         self.invitations.resume()
         # A period may have ended while the node was down.
-        await end_periods_within(leading, self.house.home)
+        await expire_withdrawal_periods(leading, self.house.home)
         await self._start_servers()
         self._served.set()
-        self.nursery.start_soon(self._follow_joins)
-        self.nursery.start_soon(self.sharing.follow, self.first)
+        self.nursery.start_soon(self._poll_for_joined_coalitions)
+        self.nursery.start_soon(self.sharing.run_reconciliation_loop, self.first_service)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
-    def _add(self, house: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
+    def _register_core(self, house: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
         """Put a core beside the others. Runs in the worker's thread."""
         service, others = CoalitionService(core, self.worker), list(self._services.values())
         if others:
-            self.first.core.coalitions.add(core)
+            self.first_service.core.coalitions.add(core)
         service.beside = others
         for other in others:
             other.beside = [*other.beside, service]
@@ -344,32 +351,35 @@ class _Node:
 
     def _mark_unavailable(self, home: NodeDirectory, problem: str) -> None:
         """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
-        reach = msgspec.structs.replace(reach_of(home), problem=problem)
-        self._out[home] = reach, _written_at(home)
-        self.first.core.coalitions.out = [note for note, _ in self._out.values()]
+        reach = msgspec.structs.replace(load_coverage(home), problem=problem)
+        self._out[home] = reach, _get_coalition_file_mtime(home)
+        self.first_service.core.coalitions.out = [note for note, _ in self._out.values()]
         log.error("coalition_out", name=reach.name, detail=problem)
         # Commands read the reason there. The disk may be full.
         with suppress(ConfigError):
-            write_note(home, reach)
+            write_coverage_file(home, reach)
 
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Have the node restart without the failed coalition, if it is a member of another that has not failed.
 
         A call of one coalition may use the store of another. So the file in a `StoreError` decides which failed.
         """
-        cause = _first_error(error)
+        cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):
-            files = ((part, (part.store_at(self.house.config.store), part.reach)) for part in self._services)
+            files = (
+                (part, (part.resolve_store_path(self.house.config.store), part.reach))
+                for part in self._services
+            )
             home = next((part for part, paths in files if any(str(p) in str(cause) for p in paths)), home)
         left = [other.core for part, other in self._services.items() if part not in {home, *self.failed}]
-        if any(core.coalitions.part_in(core) == "member" for core in left):
+        if any(core.coalitions.get_membership_status(core) == "member" for core in left):
             if not isinstance(cause, ComityError):
                 log.exception("coalition_failed", name=self._services[home].core.name)  # noqa: LOG004  the caller handles it
-            self.failed.setdefault(home, problem_in(cause))
+            self.failed.setdefault(home, describe_coalition_error(cause))
             self.has_given_up = True
             self.nursery.cancel_scope.cancel()
 
-    async def _take_part(
+    async def _start_coalition(
         self,
         house: NodeDirectoryContents,
         service: CoalitionService,
@@ -378,8 +388,8 @@ class _Node:
         """Start the tasks of one coalition. Without a transport, it uses the connections that the node has."""
         core = service.core
         if transport is None:
-            handler = watched_handler(service.handle_request, self.metrics)
-            transport = next(iter(self._parts.values())).transport.for_coalition(core.coalition, handler)
+            handler = instrument_handler(service.handle_request, self.metrics)
+            transport = next(iter(self._parts.values())).transport.with_coalition(core.coalition, handler)
         outside = [OutsideWitness(core, it.key, it.url, it.monitor) for it in house.config.witness_outside]
         part = _CoalitionComponents(
             PeriodicTasks(house, core, service, transport),
@@ -389,17 +399,24 @@ class _Node:
             WitnessTask(service, outside, by_partners=house.config.witness_partners),
         )
         self._parts[service] = part
-        await self.nursery.start(self._run_part, house, service)
-        self._inviting[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
-        self._contexts[core.coalition] = self._request_context(service)
+        await self.nursery.start(self._run_coalition_tasks, house, service)
+        self._inviting[core.coalition.hex()] = InvitingCoalition(
+            service, transport, part.upkeep.resolve_node_addresses
+        )
+        self._contexts[core.coalition] = self._build_request_context(service)
         if house.config.page_listen:
             from comity.node.web_ui.app import WebUiCoalition
 
             self._shown[core.coalition.hex()] = WebUiCoalition(
-                service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners, self.site
+                service,
+                part.watch,
+                part.upkeep.get_listen_addresses,
+                part.attendance.get_connections,
+                self.runners,
+                self.site,
             )
 
-    async def _run_part(
+    async def _run_coalition_tasks(
         self, house: NodeDirectoryContents, service: CoalitionService, *, task_status: trio.TaskStatus[None]
     ) -> None:
         """Run the tasks of one coalition, until one of them fails."""
@@ -419,9 +436,9 @@ class _Node:
         part, config = self._parts[service], house.config
         transport = part.transport
         nursery.start_soon(part.attendance.watch, transport, config.node)
-        notifier = self._notifier(service) if config.notify_webhook else None
+        notifier = self._build_notifier(service) if config.notify_webhook else None
         if notifier is not None:
-            await notifier.begin()
+            await notifier.capture_baseline()
         if config.openlineage_url:
             from comity.node.notify.lineage_sender import LineageSender
 
@@ -432,84 +449,90 @@ class _Node:
         await nursery.start(transport.run)
         self._has_no_port = False
         await nursery.start(service.run, transport)
-        transport.serve_files(partial(self.sharing.answer, service))
+        transport.set_file_handler(partial(self.sharing.handle_file_request, service))
         if transport.gossip is not None and config.gossip:
             await nursery.start(GossipTask(service, transport.gossip).run)
         nursery.start_soon(part.watch.run)
         if notifier is not None:
-            nursery.start_soon(self._notify, notifier)
-        nursery.start_soon(part.upkeep.follow)
-        nursery.start_soon(part.upkeep.follow_periods)
-        nursery.start_soon(carry, service)
-        nursery.start_soon(self._witness, part.witnessing)
-        nursery.start_soon(self._answer_questions, service)
+            nursery.start_soon(self._send_webhook_notifications, notifier)
+        nursery.start_soon(part.upkeep.run_refresh_loop)
+        nursery.start_soon(part.upkeep.run_withdrawal_period_checks)
+        nursery.start_soon(run_voucher_collectors, service)
+        nursery.start_soon(self._run_witness_task, part.witnessing)
+        nursery.start_soon(self._serve_pooled_queries, service)
 
-    async def _answer_questions(self, service: CoalitionService) -> None:
+    async def _serve_pooled_queries(self, service: CoalitionService) -> None:
         # The runner of a site needs the local API.
         await self._served.wait()
-        service.replying = partial(self.site.reply, service)
-        await self.site.follow(service)
+        service.replying = partial(self.site.handle_response_request, service)
+        await self.site.run_background_tasks(service)
 
-    async def _witness(self, witnessing: WitnessTask) -> None:
+    async def _run_witness_task(self, witnessing: WitnessTask) -> None:
         # The witnesses of one coalition may be the members of another.
         await self._served.wait()
         await witnessing.run()
 
-    async def finish(self) -> None:
+    async def sign_final_checkpoints(self) -> None:
         """Sign the last checkpoint of each log."""
         async with trio.open_nursery() as nursery:
             for part in self._parts.values():
-                nursery.start_soon(part.witnessing.finish)
+                nursery.start_soon(part.witnessing.publish_final_checkpoint)
 
-    async def open_joined(self) -> None:
+    async def open_joined_coalitions(self) -> None:
         """Open the coalitions that the home has joined meanwhile, and those that are out and have a new file."""
         async with self._joining:
-            for home in self.house.home.coalitions():
-                if home in self._services or (home in self._out and self._out[home][1] == _written_at(home)):
+            for home in self.house.home.list_coalitions():
+                if home in self._services or (
+                    home in self._out and self._out[home][1] == _get_coalition_file_mtime(home)
+                ):
                     continue
                 self.failed.pop(home, None)
                 # A request that ends meanwhile must not leave a core without its tasks.
                 with trio.CancelScope(shield=True):
-                    if opened := await self.worker.run(partial(self._open_later, home)):
-                        await self.worker.run(partial(repair_twins, self.first.core))
-                        await self._take_part(*opened)
+                    if opened := await self.worker.run(partial(self._open_additional_coalition, home)):
+                        await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
+                        await self._start_coalition(*opened)
                         log.info("coalition_joined", coalition=opened[1].core.coalition.hex())
 
-    def _open_later(self, home: NodeDirectory) -> tuple[NodeDirectoryContents, CoalitionService] | None:
+    def _open_additional_coalition(
+        self, home: NodeDirectory
+    ) -> tuple[NodeDirectoryContents, CoalitionService] | None:
         """Open a coalition beside those that run; None if it is out. Runs in the worker's thread."""
         try:
             for service in self._services.values():
-                note_reach(service.core)
-            house = read_membership(self.house, home)
-            return house, self._add(house, self.open(house))
+                update_covered_assets_file(service.core)
+            house = read_joined_coalition(self.house, home)
+            return house, self._register_core(house, self.open(house))
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
-            log.error("coalition_not_opened", detail=problem_in(exc))  # noqa: TRY400  it says why
-            self._mark_unavailable(home, problem_in(exc))
+            log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  it says why
+            self._mark_unavailable(home, describe_coalition_error(exc))
             return None
 
-    async def _follow_joins(self) -> None:
+    async def _poll_for_joined_coalitions(self) -> None:
         """Notice a coalition even if the command that joined it has not reached the node."""
         while True:
             await trio.sleep(LOOK_EVERY_S)
-            await self.open_joined()
+            await self.open_joined_coalitions()
 
-    def ready(self) -> NodeReadyInfo:
+    def report_ready(self) -> NodeReadyInfo:
         """Log that the node is ready, and return the facts for the program that has started it."""
-        config, home, core = self.house.config, self.house.home, self.first.core
+        config, home, core = self.house.config, self.house.home, self.first_service.core
         node, coalition, epoch = config.node, core.coalition.hex(), core.holdings.epoch.number
         log.info("node_ready", node=node, coalition=coalition, epoch=epoch, version=__version__)
-        listens = self._parts[self.first].upkeep.listens()
+        listens = self._parts[self.first_service].upkeep.get_listen_addresses()
         return NodeReadyInfo(config.member, node, coalition, epoch, listens, home.socket.absolute())
 
     @cached_property
-    def facts(self) -> MetricsExporter:
+    def metrics_collector(self) -> MetricsExporter:
         return MetricsExporter(
             self.metrics,
-            self.first,
-            stores=lambda: [home.store_at(self.house.config.store) for home in self._services],
-            queue=lambda: self.worker.waiting,
+            self.first_service,
+            stores=lambda: [home.resolve_store_path(self.house.config.store) for home in self._services],
+            queue=lambda: self.worker.pending_count,
             known=lambda: sum(part.transport.known for part in self._parts.values()),
-            seen=lambda service: part.attendance.seen() if (part := self._parts.get(service)) else {},
+            seen=lambda service: (
+                part.attendance.get_connections() if (part := self._parts.get(service)) else {}
+            ),
         )
 
     @cached_property
@@ -528,20 +551,20 @@ class _Node:
     def invitations(self) -> InvitationServer:
         return InvitationServer(self.house.home, self._inviting, self.nursery)
 
-    def _request_context(self, service: CoalitionService) -> RequestContext:
+    def _build_request_context(self, service: CoalitionService) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
         part = self._parts[service]
         dependencies = ApiDependencies(
             self.house.config,
             self.house.tokens,
-            part.upkeep.addresses,
-            part.upkeep.listens,
-            part.attendance.seen,
-            self.facts,
-            lambda role: self.page.link(role),  # noqa: PLW0108  the page is made when it is needed
+            part.upkeep.resolve_node_addresses,
+            part.upkeep.get_listen_addresses,
+            part.attendance.get_connections,
+            self.metrics_collector,
+            lambda role: self.web_ui.create_login_link(role),  # noqa: PLW0108  the page is made when it is needed
             part.upkeep.house.home,
             self._contexts,
-            self.open_joined,
+            self.open_joined_coalitions,
             self.runners,
             part.witnessing,
             self.invitations,
@@ -554,7 +577,7 @@ class _Node:
         """Serve the API on the home's socket. Serve workers (over TLS), metrics and the page if the settings say so."""
         from comity.node.api.app import create_app, create_worker_app
 
-        config, context = self.house.config, self._contexts[self.first.core.coalition]
+        config, context = self.house.config, self._contexts[self.first_service.core.coalition]
         await self.nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
         if config.workers_listen:
             from comity.node.api.worker_port import WorkerApiServer
@@ -565,14 +588,16 @@ class _Node:
         if config.metrics_listen:
             from comity.node.api.metrics_routes import serve_metrics
 
-            host, port = await self.nursery.start(serve_metrics, self.facts, config.metrics_listen)
+            host, port = await self.nursery.start(
+                serve_metrics, self.metrics_collector, config.metrics_listen
+            )
             log.info("metrics_served", host=host, port=port)
         if config.page_listen:
-            host, port = await self.nursery.start(self.page.serve, config.page_listen)
+            host, port = await self.nursery.start(self.web_ui.serve, config.page_listen)
             log.info("page_served", host=host, port=port)
 
     @cached_property
-    def page(self) -> WebUi:
+    def web_ui(self) -> WebUi:
         """The web page for people. It exists even if the settings turn the page off."""
         from comity.node.node_dir.oidc_client import OidcProvider
         from comity.node.web_ui.app import WebUi
@@ -583,20 +608,31 @@ class _Node:
         sessions = SessionStore(trio.current_time, hours=config.page_session_hours)
         provider = OidcProvider(self.house.home.path, config) if config.login_issuer else None
         reports = ReportGenerator(self.house.home.path)
-        return WebUi(self._shown, self.facts.count_request, config.page_address, sessions, provider, reports)
+        return WebUi(
+            self._shown,
+            self.metrics_collector.count_request,
+            config.page_address,
+            sessions,
+            provider,
+            reports,
+        )
 
-    def _notifier(self, service: CoalitionService) -> Notifier:
+    def _build_notifier(self, service: CoalitionService) -> Notifier:
         from comity.node.notify.notifications import Notifier
 
         part = self._parts[service]
         return Notifier(
-            service, part.watch, self.house.config, lambda: self.page.address, part.attendance.seen
+            service,
+            part.watch,
+            self.house.config,
+            lambda: self.web_ui.address,
+            part.attendance.get_connections,
         )
 
-    async def _notify(self, notifier: Notifier) -> None:
+    async def _send_webhook_notifications(self, notifier: Notifier) -> None:
         from comity.node.notify.webhook import Webhook
 
         # Its messages have links to the page.
         await self._served.wait()
         url, secret = self.house.config.notify_webhook, self.house.notify_secret
-        await notifier.run(Webhook(url, secret, self.facts.count_notification))
+        await notifier.run(Webhook(url, secret, self.metrics_collector.count_notification))

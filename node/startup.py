@@ -13,31 +13,35 @@ from pathlib import Path
 import structlog
 
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.attestation.authority.signing import SigningKey, key_id
+from comity.attestation.authority.signing import SigningKey, compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.state_machines.record_set import AdmissionResult
-from comity.node.access_checks.authorization import may_roll_back_to
+from comity.node.access_checks.authorization import can_roll_back_to
 from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock
-from comity.node.coalition.asset_coverage import CoverageFileUpdater, reach_of
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.epoch_signing import certificate_for, epoch_of
-from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
-from comity.node.core.coalitions import set_back
-from comity.node.core.control_records import controls
+from comity.node.coalition.asset_coverage import CoverageFileUpdater, load_coverage
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch, find_node_certificate
+from comity.node.coalition.memberships import (
+    find_unreadable_coalitions,
+    list_active_memberships,
+    list_memberships,
+)
+from comity.node.core.coalitions import build_disk_reverted_error
+from comity.node.core.control_records import list_control_records
 from comity.node.core.core import CoalitionCore, CoreCallbacks
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.lost_records import MARGIN_S, lost_since
+from comity.node.core.lost_records import MARGIN_S, determine_loss_start_time
 from comity.node.core.own_log import NodeLog
 from comity.node.intents.execution import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
-from comity.node.maintenance.disk_revert import is_set_back, note_set_back
+from comity.node.maintenance.disk_revert import is_key_stopped_by_revert, record_revert_as_restore
 from comity.node.maintenance.proposal_files import resume_proposals
 from comity.node.node_dir.config import Config, read_config
-from comity.node.node_dir.keystore import load_seed, salt_key_of
+from comity.node.node_dir.keystore import derive_salt_key, load_seed
 from comity.node.node_dir.node_directory import NODE_KEY, TRANSPORT_KEY, NodeDirectory
 from comity.node.node_dir.private_files import write_file
-from comity.node.node_dir.restore_history import follow_restores, read_restores, renew_command
+from comity.node.node_dir.restore_history import attach_restore_history, format_renew_command, read_restores
 from comity.node.node_dir.secret_files import read_bearer_token, read_secret
 from comity.node.node_dir.share_state import read_partner_shares, read_shares
 from comity.node.node_dir.tokens import read_tokens
@@ -52,8 +56,8 @@ from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
-from comity.protocol.serialization.toml_values import date_of
-from comity.protocol.serialization.verified import only
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from comity.protocol.serialization.verified import filter_by_body_type
 
 log = structlog.get_logger("comity.node")
 
@@ -90,7 +94,7 @@ class CertificateExpiredError(ConfigError):
     """The node's certificate in a coalition has ended, or the clock is ahead."""
 
 
-def read_home_contents(home: NodeDirectory) -> NodeDirectoryContents:
+def read_node_directory(home: NodeDirectory) -> NodeDirectoryContents:
     """Read a home.
 
     Raises:
@@ -98,40 +102,45 @@ def read_home_contents(home: NodeDirectory) -> NodeDirectoryContents:
     """
     home.require_private()
     home, config = NodeDirectory(home.path), read_config(home.config)
-    if not home.places():
+    if not home.list_coalitions_including_damaged():
         raise ConfigError(
             f"The node in {home.path} is not in a coalition yet. Create one with `comity coalition new`, or"
             " join one with `comity coalition join FILE`."
         )
-    joined = memberships(home) if home.has_several else []
+    joined = list_memberships(home) if home.has_multiple_coalitions else []
     first = NodeDirectoryContents(
         home=home,
         config=config,
-        file=joined[0].file if joined else read_coalition(home.coalition),
-        node_seed=load_seed(home.key(NODE_KEY)),
-        transport_seed=load_seed(home.key(TRANSPORT_KEY)),
+        file=joined[0].file if joined else read_coalition_file(home.coalition),
+        node_seed=load_seed(home.get_key_path(NODE_KEY)),
+        transport_seed=load_seed(home.get_key_path(TRANSPORT_KEY)),
         tokens=read_tokens(home),
         notify_secret=read_secret(home.path, config.notify_secret_file),
         openlineage_token=read_bearer_token(home.path, config.openlineage_token_file),
-        ballot_seeds=tuple(load_seed(path) for path in home.ballot_keys()),
+        ballot_seeds=tuple(load_seed(path) for path in home.list_ballot_key_paths()),
     )
-    if not home.has_several:
+    if not home.has_multiple_coalitions:
         return first
-    present = [part.home for part in taken_part_in(home)]
+    present = [part.home for part in list_active_memberships(home)]
     own, *further = (
         replace(first, home=part.home, file=part.file, is_past=part.home not in present) for part in joined
     )
-    return replace(own, further=tuple(further), unreadable=tuple(unreadable(home).items()))
+    return replace(own, further=tuple(further), unreadable=tuple(find_unreadable_coalitions(home).items()))
 
 
-def read_membership(first: NodeDirectoryContents, home: NodeDirectory) -> NodeDirectoryContents:
+def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> NodeDirectoryContents:
     """Read a coalition that a home has joined while its node runs.
 
     Raises:
         ConfigError: the coalition file cannot be read.
     """
     return replace(
-        first, home=home, file=read_coalition(home.coalition), further=(), is_past=False, may_have_ended=True
+        first,
+        home=home,
+        file=read_coalition_file(home.coalition),
+        further=(),
+        is_past=False,
+        may_have_ended=True,
     )
 
 
@@ -144,18 +153,18 @@ def open_core(
         ConfigError: as `build_core`. The store is closed again.
         StoreError: the disk failed, or another process holds the store.
     """
-    path = house.home.store_at(house.config.store)
+    path = house.home.resolve_store_path(house.config.store)
     store = make_store(path)
     try:
         # The file may exist and be empty: an earlier process may have ended right after making it.
-        if _is_empty(store) and _has_run_before(house):
+        if _is_store_empty(store) and _has_run_before(house):
             log.warning("store_made_anew", store=str(path))
-            store.take_for_copy(clock.now())
+            store.mark_as_copy(clock.now())
         store.committed = metrics.commit_seconds.observe
         core = build_core(house, store, clock, metrics)
-        if house.home.within and not house.home.has_run.exists():
-            write_file(house.home.has_run, b"")
-        note_reach(core)
+        if house.home.within and not house.home.run_marker.exists():
+            write_file(house.home.run_marker, b"")
+        update_covered_assets_file(core)
     except Exception:
         with suppress(StoreError):
             store.close()
@@ -177,12 +186,12 @@ def open_cores(
         ConfigError, StoreError: as `open_core`, if no coalition is left in which the node could decide.
     """
     houses = [part for part in (house, *house.further) if part.home not in failed]
-    if not house.home.has_several:
+    if not house.home.has_multiple_coalitions:
         return [(house, open_one(house))], {}
     cores: dict[NodeDirectory, CoalitionCore] = {}
     errors: dict[NodeDirectory, Exception] = dict(house.unreadable)
 
-    def attempt(contents: NodeDirectoryContents) -> None:
+    def try_open_core(contents: NodeDirectoryContents) -> None:
         try:
             cores[contents.home] = open_one(contents)
             errors.pop(contents.home, None)
@@ -190,22 +199,24 @@ def open_cores(
             errors[contents.home] = exc
 
     for home_contents in houses:
-        attempt(home_contents)
+        try_open_core(home_contents)
     if not any(part.home in cores and not part.is_past for part in houses):
         # If all certificates have ended, the clock may be wrong. Then nothing must be written.
         home, error = next(
             iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it failed earlier")))
         )
         kind = StoreError if isinstance(error, StoreError) else ConfigError
-        raise kind(f"Cannot open the coalition {reach_of(home).name}: {problem_in(error)}") from error
+        raise kind(
+            f"Cannot open the coalition {load_coverage(home).name}: {describe_coalition_error(error)}"
+        ) from error
     for home_contents in houses:
         if isinstance(errors.get(home_contents.home), CertificateExpiredError):
-            attempt(replace(home_contents, may_have_ended=True))
-    out = {home: problem_in(error) for home, error in errors.items()} | dict(failed)
+            try_open_core(replace(home_contents, may_have_ended=True))
+    out = {home: describe_coalition_error(error) for home, error in errors.items()} | dict(failed)
     return [(part, cores[part.home]) for part in houses if part.home in cores], out
 
 
-def problem_in(error: BaseException) -> str:
+def describe_coalition_error(error: BaseException) -> str:
     """Say why a coalition is out. The text of a defect may have data, so only its type is named."""
     return (
         str(error)
@@ -219,28 +230,30 @@ class _NodeDirectoryCore(InstrumentedCore):
 
     keeper: CoverageFileUpdater | None = None
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
-        admission = super()._admission(offered, source)
+    def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
+        admission = super()._admit_to_record_set(offered, source)
         own = (record for record in admission.admitted if record.member == self.identity.member)
         if self.keeper is not None:
-            with _as_store_error():
-                self.keeper.add(version.body.asset for version in only(MaterializationRecord, own))
+            with _reraise_as_store_error():
+                self.keeper.add_assets(
+                    version.body.asset for version in filter_by_body_type(MaterializationRecord, own)
+                )
         return admission
 
 
-def note_reach(core: CoalitionCore) -> None:
+def update_covered_assets_file(core: CoalitionCore) -> None:
     """Bring the note of a coalition's reach up to date. Runs in the worker's thread.
 
     Raises:
         StoreError: the note cannot be written. The node must not go on with a note that says too little.
     """
     if isinstance(core, _NodeDirectoryCore) and core.keeper is not None:
-        with _as_store_error():
-            core.keeper.follow(core)
+        with _reraise_as_store_error():
+            core.keeper.sync_with_policies(core)
 
 
 @contextmanager
-def _as_store_error() -> Generator[None]:
+def _reraise_as_store_error() -> Generator[None]:
     try:
         yield
     except ConfigError as exc:
@@ -253,9 +266,11 @@ def _has_run_before(house: NodeDirectoryContents) -> bool:
     Such a node may have written records that a new store lacks.
     """
     own = (
-        cert for cert in house.file.of_kind("node_certificate") if cert.header.member == house.config.member
+        cert
+        for cert in house.file.get_records_by_kind("node_certificate")
+        if cert.header.member == house.config.member
     )
-    return house.home.has_run.exists() or len({decode_body(cert, NodeCertificate).key for cert in own}) > 1
+    return house.home.run_marker.exists() or len({decode_body(cert, NodeCertificate).key for cert in own}) > 1
 
 
 def build_core(
@@ -271,36 +286,38 @@ def build_core(
     coalition = file.coalition
     if coalition is None or not file.epochs:
         raise ConfigError(f"{house.home.coalition}: the coalition has not been created yet.")
-    epochs = _epochs(file, store.of_kind("epoch", coalition=coalition))
+    epochs = _merge_epoch_chains(file, store.find_by_kind("epoch", coalition=coalition))
     certificates = [
-        *file.of_kind("node_certificate"),
-        *store.of_kind("node_certificate", coalition=coalition, member=config.member),
+        *file.get_records_by_kind("node_certificate"),
+        *store.find_by_kind("node_certificate", coalition=coalition, member=config.member),
     ]
-    certificate = certificate_for(certificates, config.node, signer.public, clock.now())
+    certificate = find_node_certificate(certificates, config.node, signer.public_key, clock.now())
     if certificate is None and house.is_past:
         # The node signs nothing that counts there any more, so its keys may have changed since.
         certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
     if certificate is None:
         raise ConfigError(
-            f"There is no certificate for {config.node} that matches the key in {house.home.key(NODE_KEY)}."
+            f"There is no certificate for {config.node} that matches the key in {house.home.get_key_path(NODE_KEY)}."
             " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
             " FILE`."
         )
     if not house.is_past:
         try:
-            _require_time(clock.now(), certificate, epochs)
+            _require_plausible_clock(clock.now(), certificate, epochs)
         except CertificateExpiredError as exc:
             if not house.may_have_ended:
                 raise
             # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
-            _log_ended(house, exc)
-    author = SigningIdentity(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
+            _log_expired_certificate(house, exc)
+    author = SigningIdentity(
+        config.member, signer, derive_salt_key(house.node_seed), certificate.id, coalition
+    )
     earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
     identity = NodeIdentity(config.member, config.node, author, config.automation, earlier)
     own = NodeLog(identity, store, clock)
     has_stopped = _has_stopped_signing(house, own, signer.key_id)
-    _begin_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
-    store.put((*file.of_kind("commit"), *epochs), durable=True)
+    _start_or_verify_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
+    store.put((*file.get_records_by_kind("commit"), *epochs), durable=True)
     try:
         core = _NodeDirectoryCore(
             metrics or Metrics(),
@@ -314,8 +331,8 @@ def build_core(
         )
     except VerificationError as exc:
         raise ConfigError(f"{house.home.coalition} failed verification: {exc}") from exc
-    core.was_set_back, core.renewing = has_stopped, renew_command(house.home)
-    admission = core.admit(record for record in file.records if record.header.kind != "epoch")
+    core.was_set_back, core.renewing = has_stopped, format_renew_command(house.home)
+    admission = core.admit_records(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:
         raise ConfigError(f"{house.home.coalition} failed verification: {admission.rejected[0][1]}")
     chain = core.holdings.epochs.values()
@@ -327,10 +344,10 @@ def build_core(
         # The node still shows what it has, and exports bundles.
         log.warning("member_left", member=config.member, epoch=core.holdings.epoch.number, name=core.name)
     resume_proposals(core, house.home)
-    lost_since(core)
+    determine_loss_start_time(core)
     if not house.is_past and not house.is_for_command:
-        core.resume()
-    follow_restores(core.restored, house.home)
+        core.resume_intents()
+    attach_restore_history(core.restored, house.home)
     core.keeper = CoverageFileUpdater(house.home)
     core.home = house.home.path
     core.set_shares(read_shares(house.home).values())
@@ -338,7 +355,7 @@ def build_core(
     return core
 
 
-def _log_ended(house: NodeDirectoryContents, error: CertificateExpiredError) -> None:
+def _log_expired_certificate(house: NodeDirectoryContents, error: CertificateExpiredError) -> None:
     if not house.is_for_command:
         log.error("coalition_out", name=house.file.name, detail=str(error))
 
@@ -347,25 +364,25 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
     return CoreCallbacks(
         read_audit_mode=SignedAuditMode(home),
         has_left=home.left.exists,
-        handle_key_request=lambda core, request: sealing_keys.for_peer(core, home, request),
-        handle_voucher_request=vouchers.for_carrier,
-        can_roll_back_to=may_roll_back_to,
+        handle_key_request=lambda core, request: sealing_keys.handle_peer_key_request(core, home, request),
+        handle_voucher_request=vouchers.handle_voucher_request,
+        can_roll_back_to=can_roll_back_to,
     )
 
 
 def _has_stopped_signing(house: NodeDirectoryContents, own: NodeLog, key: bytes) -> bool:
     """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
     # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
-    note_set_back(house.home, house.config, key)
-    has_stopped = is_set_back(house.home, house.config, key)
+    record_revert_as_restore(house.home, house.config, key)
+    has_stopped = is_key_stopped_by_revert(house.home, house.config, key)
     if has_stopped and not own.origin and not house.is_past:
         # The first record of a log would need a signature.
-        refusal = set_back(renew_command(house.home))
+        refusal = build_disk_reverted_error(format_renew_command(house.home))
         raise ConfigError(join_sentences(refusal.message, refusal.hint))
     return has_stopped
 
 
-def _begin_log(
+def _start_or_verify_log(
     house: NodeDirectoryContents,
     own: NodeLog,
     store: Store,
@@ -378,31 +395,33 @@ def _begin_log(
     ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
     bodies = (decode_body(record, NodeCertificate) for record in ordered)
     of_node = [body for body in bodies if body.node == house.config.node]
-    store.node_keys = frozenset(key_id(body.key) for body in of_node)
-    key = SigningKey.from_seed(house.node_seed).public
+    store.node_keys = frozenset(compute_key_id(body.key) for body in of_node)
+    key = SigningKey.from_seed(house.node_seed).public_key
     if not (own.origin or may_sign) or not any(body.key == key for body in of_node):
         return
-    is_lost = house.home.has_run.exists() and _is_empty(store)
+    is_lost = house.home.run_marker.exists() and _is_store_empty(store)
     # Each restore gives the node a new key. The node may have joined with that key, or an earlier log may name it.
-    used = {key_id(of_node[0].key), *(earlier.key for earlier in own.logs)}
+    used = {compute_key_id(of_node[0].key), *(earlier.key for earlier in own.logs)}
     unused = {node_key.hex() for node_key in store.node_keys - used}
-    noted = max([0, *(int(note.parameters.get("restored", 0)) for note in controls(store, "log_begins"))])
+    noted = max(
+        [0, *(int(note.parameters.get("restored", 0)) for note in list_control_records(store, "log_begins"))]
+    )
     # A damaged note names no key.
     since = [r for r in read_restores(house.home) if r.at > noted and unused and r.key in {"", *unused}]
     restored = (min(restore.backup for restore in since), since[-1].at) if since else None
     if restored and not (own.origin or is_lost) and any(restore.set_back for restore in since):
         # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
-        store.take_for_copy(now)
+        store.mark_as_copy(now)
         lost = max(restored[0], of_node[0].not_before) - MARGIN_S
         store.save(RecordLossRow(house.file.coalition or b"", store.incarnation, lost))
-    own.begin(of_node, is_lost=is_lost, restored=restored)
+    own.start_or_verify(of_node, is_lost=is_lost, restored=restored)
 
 
-def _is_empty(store: Store) -> bool:
-    return not store.ids(bytes(DIGEST_BYTES), b"\xff" * DIGEST_BYTES, 1)
+def _is_store_empty(store: Store) -> bool:
+    return not store.list_ids_in_range(bytes(DIGEST_BYTES), b"\xff" * DIGEST_BYTES, 1)
 
 
-def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[SignedRecord, ...]:
+def _merge_epoch_chains(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[SignedRecord, ...]:
     """Return the epochs of the coalition file, followed by newer epochs from the store."""
     known = {record.header.number: record for record in stored}
     for record in file.epochs:
@@ -418,20 +437,21 @@ def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[Signed
     return tuple(chain)
 
 
-def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
+def _require_plausible_clock(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
     """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
     body = decode_body(certificate, NodeCertificate)
     if not body.not_before <= now < body.not_after:
         kind = CertificateExpiredError if now >= body.not_after else ConfigError
         raise kind(
-            f"This node's certificate is valid from {date_of(body.not_before)} to {date_of(body.not_after)},"
-            f" but the system time is {date_of(now)}. Correct the clock, or renew the certificate with"
+            f"This node's certificate is valid from {format_utc_timestamp(body.not_before)} to"
+            f" {format_utc_timestamp(body.not_after)},"
+            f" but the system time is {format_utc_timestamp(now)}. Correct the clock, or renew the certificate with"
             " `comity renew`."
         )
     # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
-    started = epoch_of(epochs[0]).started
+    started = decode_epoch(epochs[0]).started
     if now < started - ASK_AHEAD_S:
         raise ConfigError(
-            f"The system time, {date_of(now)}, is earlier than the coalition's creation time,"
-            f" {date_of(started)}. Correct the clock."
+            f"The system time, {format_utc_timestamp(now)}, is earlier than the coalition's creation time,"
+            f" {format_utc_timestamp(started)}. Correct the clock."
         )

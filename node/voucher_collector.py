@@ -17,22 +17,27 @@ import trio
 
 from comity.attestation.state_machines.requester import RevoteRequested
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.attestation.state_machines.voucher_lookup import standing_vouchers
+from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.attestation.state_machines.voucher_planning import CrossingCheck, PendingVoucher, VoucherPlanner
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import own_heads
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.heads import list_environment_heads
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.service import PULL_TIMEOUT_S, CoalitionService
-from comity.node.core.voucher_state import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
-from comity.node.intents.execution.vouchers import voucher_request
-from comity.node.messages.coded_reasons import cause_form
+from comity.node.core.voucher_state import (
+    CARRIED,
+    LACKS_KEPT_MAX,
+    iter_inputs_to_vouch,
+    list_recognized_source_cores,
+)
+from comity.node.intents.execution.vouchers import build_voucher_access_request
+from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.decision_inputs.vouchers import VoucherCandidate
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import ProblemFrame, VoucherRequestFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import ProblemFrame, VoucherRequestFrame, decode_response, encode_frame
 from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
 
 log = structlog.get_logger("comity.node")
@@ -86,14 +91,14 @@ class _VoucherCollector:
             self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author
         )
 
-    async def go_on(self, *, is_called: bool) -> None:
+    async def run_due_rounds(self, *, is_called: bool) -> None:
         """Make the rounds that are due."""
         if is_called:
-            await self._round([])
+            await self._run_collection_round([])
         upper, lower = self.upper.core, self.lower.core
         if self._vouchers != (count := upper.carried.arrived["voucher"]):
-            self._vouchers, self._doubted = count, await self.upper.call(self._from_before_restore)
-        if self._connected != (connected := self.lower.connected()):
+            self._vouchers, self._doubted = count, await self.upper.call(self._find_pre_restore_vouchers)
+        if self._connected != (connected := self.lower.get_connected_members()):
             self._connected = connected
             if self._pause:
                 # A member that is back may say that it is starting. It is asked again soon.
@@ -104,24 +109,28 @@ class _VoucherCollector:
         )
         if seen != self._seen or trio.current_time() >= self._due:
             self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
-            while await self.upper.call(self._read_crossed):
+            while await self.upper.call(self._load_next_version_batch):
                 pass
             crossings: list[VoucherCandidate] = []
             for at in range(0, len(self._crossed), AT_ONCE):
-                crossings += await self.upper.call(self._still_wanted, self._crossed[at : at + AT_ONCE])
-            await self._round(crossings, self._doubted)
+                crossings += await self.upper.call(
+                    self._list_crossings_to_renew, self._crossed[at : at + AT_ONCE]
+                )
+            await self._run_collection_round(crossings, self._doubted)
 
-    def _from_before_restore(self) -> frozenset[bytes]:
+    def _find_pre_restore_vouchers(self) -> frozenset[bytes]:
         """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
         core, restores = self.upper.core, self.upper.core.restored.read()
-        own = standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
+        own = iter_valid_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
         vouchers = (held.record for held in own if held.recognition.coalition == self.lower.core.coalition)
-        return frozenset(voucher.id for voucher in vouchers if not restores[-1].predates(voucher.record))
+        return frozenset(
+            voucher.id for voucher in vouchers if not restores[-1].is_before_record(voucher.record)
+        )
 
-    def _read_crossed(self) -> bool:
+    def _load_next_version_batch(self) -> bool:
         """Read some more of the own versions that have crossings. Returns whether there were any."""
         core = self.upper.core
-        filed = core.store.filed(CARRIED, self._place, AT_ONCE)
+        filed = core.store.list_rows_by_subject(CARRIED, self._place, AT_ONCE)
         for version in core.holdings.get_all((entry.id for entry in filed), MaterializationRecord):
             body, output = version.body, (version.body.intent, version.body.asset)
             if (
@@ -129,54 +138,58 @@ class _VoucherCollector:
                 and (intent := core.holdings.get(body.intent, Intent)) is not None
             ):
                 groups = (group for group in intent.body.classes if group.asset == body.asset)
-                self._crossings[output] = tuple(crossings_from(core, self.lower.core, intent, groups))
+                self._crossings[output] = tuple(iter_inputs_to_vouch(core, self.lower.core, intent, groups))
             if crossings := self._crossings.get(output):
                 slot = body.asset, body.partition, version.header.realm
                 self._crossed.append(_CrossCoalitionVersion(version.id, version.header.at, slot, crossings))
         self._place = filed[-1].place if filed else self._place
         return bool(filed)
 
-    def _still_wanted(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
+    def _list_crossings_to_renew(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
         """The crossings of those versions that are the newest of their slot, or younger than `RENEWED_DAYS`."""
         core = self.upper.core
         since = core.clock.now() - RENEWED_DAYS * DAY_S
         wanted = (
-            m for m in versions if since < m.at or any(h.actuation == m.id for h in own_heads(core, *m.slot))
+            m
+            for m in versions
+            if since < m.at or any(h.actuation == m.id for h in list_environment_heads(core, *m.slot))
         )
         return [crossing for version in wanted for crossing in version.crossings]
 
-    def _crossings_under_way(self) -> list[VoucherCandidate]:
+    def _list_pending_crossings(self) -> list[VoucherCandidate]:
         """The crossings of the intents that wait, or may still begin."""
         core, now = self.upper.core, self.upper.core.clock.now()
         crossings: list[VoucherCandidate] = []
-        for tracked in core.requester.tracked_intents():
+        for tracked in core.requester.list_tracked_intents():
             permit, intent = tracked.permit, tracked.intent
             if tracked.standing in UNDECIDED or (permit is not None and now < permit.body.expires):
-                crossings += crossings_from(core, self.lower.core, intent, intent.body.classes)
+                crossings += iter_inputs_to_vouch(core, self.lower.core, intent, intent.body.classes)
         return crossings
 
-    async def _round(
+    async def _run_collection_round(
         self, crossed: Sequence[VoucherCandidate], doubted: frozenset[bytes] = frozenset()
     ) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
-        under_way = await upper.call(self._crossings_under_way)
+        under_way = await upper.call(self._list_pending_crossings)
         crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
         checks: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), AT_ONCE):
-            checks |= await upper.call(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
+            checks |= await upper.call(
+                self._carrier.check_crossings, crossings[at : at + AT_ONCE], core.clock.now()
+            )
         collections = await upper.call(self._plan_round, checks, doubted)
-        held = await self._not_cleared(
+        held = await self._find_denied_entries(
             [crossing for due in collections for crossing in due.request.crossings]
         )
         if held:
             # The other crossings of a statement do not wait for them.
             cleared = {entry: checks[entry] for entry in checks.keys() - held}
-            collections = await upper.call(self._carrier.plan, cleared, core.clock.now())
+            collections = await upper.call(self._carrier.plan_vouchers, cleared, core.clock.now())
         is_whole = not held
         for collection in collections:
-            await self._collect(collection)
-            is_whole &= await upper.call(self._publish, collection)
+            await self._collect_signatures(collection)
+            is_whole &= await upper.call(self._publish_if_complete, collection)
         if not is_whole:
             self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
             self._due = min(self._due, trio.current_time() + self._pause)
@@ -190,51 +203,59 @@ class _VoucherCollector:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
-                self._note_why_missing([entry], check.objection)
-        if taken_back := carrier.to_take_back(checks, now, doubted):
+                self._record_missing_voucher_cause([entry], check.objection)
+        if taken_back := carrier.build_voucher_revocations(checks, now, doubted):
             log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
-        if records := [*carrier.newer_epochs(now), *taken_back]:
+        if records := [*carrier.list_unpublished_epochs(now), *taken_back]:
             core.publish(records)
-        return carrier.plan(checks, now)
+        return carrier.plan_vouchers(checks, now)
 
-    async def _not_cleared(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
+    async def _find_denied_entries(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
         """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
 
-        def held_back(some: Sequence[VoucherCandidate]) -> list[bytes]:
-            held = (crossing for crossing in some if self._cleared([crossing]) is None)
-            return [crossing.entry(self.upper.core.coalition) for crossing in held]
+        def find_denied_in_batch(some: Sequence[VoucherCandidate]) -> list[bytes]:
+            held = (crossing for crossing in some if self._check_voucher_access([crossing]) is None)
+            return [crossing.compute_entry_digest(self.upper.core.coalition) for crossing in held]
 
         entries: set[bytes] = set()
         for at in range(0, len(crossings), AT_ONCE):
-            entries.update(await self.upper.call(held_back, crossings[at : at + AT_ONCE]))
+            entries.update(await self.upper.call(find_denied_in_batch, crossings[at : at + AT_ONCE]))
         return entries
 
-    def _cleared(self, crossings: Sequence[VoucherCandidate]) -> AccessGrant[Literal["voucher"]] | None:
+    def _check_voucher_access(
+        self, crossings: Sequence[VoucherCandidate]
+    ) -> AccessGrant[Literal["voucher"]] | None:
         """The clearance of some crossings. Without one, the reason is noted."""
         try:
-            return clear(voucher_request(self.lower.core, crossings))
+            return authorize_access(build_voucher_access_request(self.lower.core, crossings))
         except AccessDeniedError as refusal:
-            entries = [crossing.entry(self.upper.core.coalition) for crossing in crossings]
-            self._note_why_missing(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
+            entries = [crossing.compute_entry_digest(self.upper.core.coalition) for crossing in crossings]
+            self._record_missing_voucher_cause(
+                entries, Cause("voucher_held", parameters={"cause": refusal.code})
+            )
             return None
 
-    async def _collect(self, collection: PendingVoucher) -> None:
+    async def _collect_signatures(self, collection: PendingVoucher) -> None:
         """Ask all members, until a quorum has signed or all have answered."""
         lower, own = self.lower, self.lower.core.identity.member
 
-        async def ask(member: str) -> None:
+        async def request_signature(member: str) -> None:
             request: VoucherRequestFrame | None = collection.request
             while request is not None:
                 payload = encode_frame(request)
                 if member == own:
-                    answer = await lower.call(answer_peer, lower.core, payload, admitted=True)
+                    answer = await lower.call(handle_peer_request, lower.core, payload, admitted=True)
                 else:
-                    answer = await lower.answer_of(member, payload)
-                request = await lower.call(_take_answer, collection, member, answer) if answer else None
+                    answer = await lower.request_from_member(member, payload)
+                request = (
+                    await lower.call(_process_voucher_response, collection, member, answer)
+                    if answer
+                    else None
+                )
             if collection.is_complete:
                 nursery.cancel_scope.cancel()
 
-        members = collection.epoch.members.keys() & {own, *lower.connected()}
+        members = collection.epoch.members.keys() & {own, *lower.get_connected_members()}
         if len(members) < collection.epoch.quorum:
             # Each word is a record. Nobody has to sign in vain, again and again.
             collection.declined = dict.fromkeys(members, "")
@@ -242,68 +263,79 @@ class _VoucherCollector:
         with trio.move_on_after(3 * PULL_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for member in sorted(members):
-                    nursery.start_soon(lower.unharmed, member, partial(ask, member))
+                    nursery.start_soon(lower.run_and_log_errors, member, partial(request_signature, member))
 
-    def _publish(self, collection: PendingVoucher) -> bool:
+    def _publish_if_complete(self, collection: PendingVoucher) -> bool:
         """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
         if not collection.is_complete:
-            self._note_why_missing(collection.request.statement.entries, collection.lack())
+            self._record_missing_voucher_cause(
+                collection.request.statement.entries, collection.describe_missing_signatures()
+            )
             return False
-        cleared = self._cleared(collection.request.crossings)
+        cleared = self._check_voucher_access(collection.request.crossings)
         if cleared is not None:
-            self._sign(cleared, collection)
+            self._sign_and_publish_voucher(cleared, collection)
         return cleared is not None
 
-    def _sign(self, cleared: AccessGrant[Literal["voucher"]], collection: PendingVoucher) -> None:
-        self._note_why_missing(collection.request.statement.entries, None)
-        self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
+    def _sign_and_publish_voucher(
+        self, cleared: AccessGrant[Literal["voucher"]], collection: PendingVoucher
+    ) -> None:
+        self._record_missing_voucher_cause(collection.request.statement.entries, None)
+        self.upper.core.publish(self._carrier.assemble_voucher(collection, cleared.request.core.clock.now()))
 
-    def _note_why_missing(self, entries: Sequence[bytes], cause: Cause | None) -> None:
+    def _record_missing_voucher_cause(self, entries: Sequence[bytes], cause: Cause | None) -> None:
         """Keep the reason why some crossings have no voucher, and log it if it is new."""
         for entry in entries:
-            self.upper.core.carried.lacks(entry, cause)
-        if cause is not None and (reason := cause_form(cause).in_words()) not in self._logged:
+            self.upper.core.carried.set_missing_reason(entry, cause)
+        if cause is not None and (reason := convert_cause_to_reason(cause).describe()) not in self._logged:
             self._logged.append(reason)
             log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
 
 
-def _take_answer(collection: PendingVoucher, member: str, answer: object) -> VoucherRequestFrame | None:
+def _process_voucher_response(
+    collection: PendingVoucher, member: str, answer: object
+) -> VoucherRequestFrame | None:
     try:
-        frame = decode_answer(answer if isinstance(answer, bytes) else b"")
+        frame = decode_response(answer if isinstance(answer, bytes) else b"")
     except DecodeError:
         frame = ProblemFrame("frame_wrong")
-    return collection.take(member, frame)
+    return collection.handle_response(member, frame)
 
 
-async def carry(service: CoalitionService) -> None:
+async def run_voucher_collectors(service: CoalitionService) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
     core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
-    called, changed, looked_at = service.vouchers_wanted(), None, 0.0
+    called, changed, looked_at = service.get_vouchers_needed_event(), None, 0.0
     while True:
-        is_called, called = called.is_set(), service.vouchers_wanted()
+        is_called, called = called.is_set(), service.get_vouchers_needed_event()
         is_due = trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
         if is_called or changed is None or changed.is_set() or is_due:
-            changed, looked_at = service.governance_changed(), trio.current_time()
-            lower = await service.call(carried_from, core) if service.beside else []
+            changed, looked_at = service.get_governance_change_event(), trio.current_time()
+            lower = await service.call(list_recognized_source_cores, core) if service.beside else []
             collectors = {
-                below: collectors.get(below) or _VoucherCollector(service, service.of(below))
+                below: collectors.get(below)
+                or _VoucherCollector(service, service.get_service_for_core(below))
                 for below in lower
             }
-        waiting = await service.call(_waiting_intents, core) if is_called else []
-        if not core.is_set_back:
+        waiting = await service.call(_list_intents_awaiting_vouchers, core) if is_called else []
+        if not core.is_disk_reverted:
             for collector in collectors.values():
-                await service.unharmed("this node", partial(collector.go_on, is_called=is_called))
+                await service.run_and_log_errors(
+                    "this node", partial(collector.run_due_rounds, is_called=is_called)
+                )
         for intent in waiting:
-            await service.call(_ask_first_time, core, intent)
+            await service.call(_send_first_vote_request, core, intent)
         with trio.move_on_after(LOOK_EVERY_S):
             await called.wait()
 
 
-def _waiting_intents(core: CoalitionCore) -> list[bytes]:
+def _list_intents_awaiting_vouchers(core: CoalitionCore) -> list[bytes]:
     """The intents whose first ask waits for vouchers."""
-    return [filed.intent.id for filed in core.requester.under_way() if filed.collects and not filed.asks]
+    return [
+        filed.intent.id for filed in core.requester.list_active_intents() if filed.collects and not filed.asks
+    ]
 
 
-def _ask_first_time(core: CoalitionCore, intent: bytes) -> None:
+def _send_first_vote_request(core: CoalitionCore, intent: bytes) -> None:
     if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
-        core.request(RevoteRequested(intent))
+        core.dispatch_requester_event(RevoteRequested(intent))

@@ -21,7 +21,7 @@ import pytest
 
 import comity
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue
-from comity.node.api.app import api_document
+from comity.node.api.app import build_api_document
 from comity.node.cli.authority import mcp_server
 from comity.node.client.agent_schemas import TOOLS
 from comity.node.coalition import invitation_messages
@@ -77,7 +77,7 @@ def test_cli_options_match_snapshot():
 
 
 def test_openapi_operation_ids_and_schema_names_match_snapshot():
-    document = api_document()
+    document = build_api_document()
     operations = (operation for path in document["paths"].values() for operation in path.values())
     schemas = document["components"]["schemas"]
     assert set(re.findall(r"#/components/schemas/(\w+)", str(document))) == schemas.keys()
@@ -94,7 +94,7 @@ def test_openapi_operation_ids_and_schema_names_match_snapshot():
 def test_mcp_schema_names_match_snapshot():
     lines = []
     for tool, types in TOOLS.items():
-        for schema in map(mcp_server._schema, types):
+        for schema in map(mcp_server._build_json_schema, types):
             assert set(re.findall(r"#/\$defs/(\w+)", str(schema))) == schema.get("$defs", {}).keys()
             lines.append(" ".join([tool, schema["title"], *sorted(schema.get("$defs", ()))]))
     assert_matches_snapshot("mcp_names", lines)

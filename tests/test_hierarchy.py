@@ -68,7 +68,7 @@ def test_the_partitions_of_one_step_cross_a_second_border_in_linear_time():
         made = partitions(first.upper, NORTH, "shared/regional", count, crossings)
         wanted = [second.crossing(each, asset="shared/national")[1] for each in made]
         with cProfile.Profile() as profile:
-            looked = second.carrier.look(wanted, START)
+            looked = second.carrier.check_crossings(wanted, START)
         assert [each.objection for each in looked.values()] == [None] * count
         return sum(each.callcount for each in profile.getstats())
 

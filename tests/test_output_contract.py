@@ -24,7 +24,7 @@ from agents import agent, serving
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import NotFoundError
 from comity.node.coalition.entry_settings import PERSONAL_RULE
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from dagster_runs import failure
 from exec_runs import Bench
 from file_contents import text_of
@@ -353,13 +353,13 @@ class Clinic:
     @staticmethod
     def check_withheld(case, version):
         """The record names the columns that the step's table had and the stored one lacks, and no other."""
-        stored = {column_as_written(name).casefold() for name in version["columns"]}
+        stored = {unescape_column_name(name).casefold() for name in version["columns"]}
         if not stored:
             # Dagster's own IO manager for DuckDB stores no table without rows.
             assert (version["rows"], version["columns_withheld"]) == (0, ["email"])
             return
         missing = {name for name in table_of(CASES[case].sql).column_names if name.casefold() not in stored}
-        assert set(map(column_as_written, version["columns_withheld"])) == missing
+        assert set(map(unescape_column_name, version["columns_withheld"])) == missing
         assert version.get("columns_unnamed") == 0 or not missing
 
     def outcome(self, case, way):
@@ -375,7 +375,7 @@ class Clinic:
             assert version["rows"] == len(rows)
             self.check_withheld(case, version)
             reasons = {
-                column: self.node.reader().why(f"out/{name}", column)["intents"][0]
+                column: self.node.reader().get_explanation(f"out/{name}", column)["intents"][0]
                 for column in set().union(*rows)
             }
             classes = {

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from comity.attestation.bundles.roots import fingerprint, parse_roots
-from comity.attestation.evaluation.weighting import combine
+from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
+from comity.attestation.evaluation.weighting import combine_weights
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.gossip import framing
 from comity.node.cli.app import app
@@ -488,7 +488,7 @@ def test_example_roots_have_the_fingerprint_of_the_page() -> None:
     written = re.search(r"^    name = .+?\n\n", page, re.MULTILINE | re.DOTALL)
     assert written is not None
     roots = parse_roots(re.sub(r"^    ", "", written[0], flags=re.MULTILINE))
-    assert f"`{fingerprint(roots).hex()}`" in page
+    assert f"`{compute_roots_fingerprint(roots).hex()}`" in page
 
 
 def test_example_decision_and_bundle_are_those_of_the_story() -> None:
@@ -496,7 +496,7 @@ def test_example_decision_and_bundle_are_those_of_the_story() -> None:
     story = Pooled.told()
     bundle = story.bundle()
     page = (SPEC / "bundle.md").read_text(encoding="utf-8").partition("## Example")[2].partition("\n## ")[0]
-    assert f"{len(bundle.records)} records, {len(bundle.encoded()):,} bytes" in page
+    assert f"{len(bundle.records)} records, {len(bundle.to_bytes()):,} bytes" in page
     assert f"targets: [{bundle.targets[0].hex()[:8]}...]" in page
     counted = Counter(record.header.kind for record in bundle.records)
     listed = re.search(r"records: \[(.+?), by their ids", page, re.DOTALL)
@@ -538,7 +538,7 @@ def test_example_weight_is_right() -> None:
     total = re.search(r"weight +1000000 - [0-9]+ = ([0-9]+)$", page, re.MULTILINE)
     assert weights is not None
     assert total is not None
-    assert combine([int(weight) for weight in weights[1].split(", ")]) == int(total[1])
+    assert combine_weights([int(weight) for weight in weights[1].split(", ")]) == int(total[1])
 
 
 # Commands

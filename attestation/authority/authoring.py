@@ -14,12 +14,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from comity.attestation.authority.signing import Signer, sign_record
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import SALT_BYTES
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
-from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.kinds import KIND_OF, KINDS
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -44,7 +44,7 @@ class SigningIdentity:
     authority: bytes | None = None
     coalition: bytes | None = None
 
-    def write(
+    def create_record(
         self,
         kind: str,
         body: CanonicalStruct,
@@ -62,22 +62,22 @@ class SigningIdentity:
         Raises:
             LocalProtocolError, DecodeError: the header or body does not have the form of its kind.
         """
-        header = self._header(kind, at, realm, name, number)
+        header = self._build_header(kind, at, realm, name, number)
         header = replace(header, subject=tuple(sorted(set(subject))), outcome=outcome, governance=governance)
         salt = hmac.digest(self.salt_key, encode(header) + encode(body), "sha256")
-        return self._sign(header, encode(replace(body, salt=salt)))
+        return self._sign_record(header, encode(replace(body, salt=salt)))
 
-    def write_exact(
+    def create_presalted_record(
         self, kind: str, body: CanonicalStruct, at: int, *, name: str = "", number: int = 0
     ) -> SignedRecord:
         """Sign a record whose body already has its salt, because an epoch names the digest of the body."""
-        header = self._header(kind, at, PRODUCTION, name, number)
-        return self._sign(header, encode(body))
+        header = self._build_header(kind, at, PRODUCTION, name, number)
+        return self._sign_record(header, encode(body))
 
-    def _sign(self, header: Header, body_bytes: bytes) -> SignedRecord:
-        return sign_record(replace(header, body=body_reference(body_bytes)), body_bytes, self.signer)
+    def _sign_record(self, header: Header, body_bytes: bytes) -> SignedRecord:
+        return sign_record(replace(header, body=build_body_reference(body_bytes)), body_bytes, self.signer)
 
-    def _header(self, kind: str, at: int, realm: str, name: str, number: int) -> Header:
+    def _build_header(self, kind: str, at: int, realm: str, name: str, number: int) -> Header:
         return Header(
             v=1,
             kind=KINDS[kind].name,
@@ -85,7 +85,7 @@ class SigningIdentity:
             key=self.signer.key_id,
             at=at,
             realm=realm,
-            body=body_reference(b""),
+            body=build_body_reference(b""),
             authority=self.authority,
             coalition=self.coalition,
             scopes=(self.coalition,) if self.coalition is not None else (),
@@ -93,6 +93,10 @@ class SigningIdentity:
             number=number,
         )
 
-    def write_verified(self, directory: KeyDirectory, body: B, at: int, **header: Any) -> VerifiedRecord[B]:
+    def create_verified_record(
+        self, directory: KeyDirectory, body: B, at: int, **header: Any
+    ) -> VerifiedRecord[B]:
         """As `write`, and verify the record: a node trusts its own records no more than those of others."""
-        return verify(self.write(KIND_OF[type(body)], body, at, **header), directory).as_a(type(body))
+        return verify_record(self.create_record(KIND_OF[type(body)], body, at, **header), directory).as_type(
+            type(body)
+        )

@@ -14,15 +14,20 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.findings import Finding, defer, refuse, short
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.findings import Finding, defer, refuse, shorten_record_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.protocol.bodies.execution import Intent, LaunchTicket
 from comity.protocol.bodies.governance import Credential, Taxonomy
 from comity.protocol.bodies.outcome import Need
-from comity.protocol.decision_inputs.launch_tickets import ticket_named
+from comity.protocol.decision_inputs.launch_tickets import get_ticket_id
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.serialization.identifiers import pattern_matches, pattern_within
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.identifiers import is_pattern_within, matches_pattern
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
 DependencyRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
@@ -34,12 +39,12 @@ class CredentialChain:
     links: tuple[VerifiedRecord[Credential], ...]
 
     @property
-    def own(self) -> Credential:
+    def subject_credential(self) -> Credential:
         return self.links[0].body
 
     @property
     def subject(self) -> str:
-        return self.own.subject
+        return self.subject_credential.subject
 
     @property
     def subjects(self) -> frozenset[str]:
@@ -49,11 +54,11 @@ class CredentialChain:
     @property
     def keys(self) -> frozenset[bytes]:
         """The keys of the subject and everybody who delegated to it. One key under two names is still one holder."""
-        return frozenset(key_id(link.body.key) for link in self.links)
+        return frozenset(compute_key_id(link.body.key) for link in self.links)
 
     @property
     def classes(self) -> tuple[str, ...]:
-        return self.own.classes
+        return self.subject_credential.classes
 
     @property
     def ids(self) -> frozenset[bytes]:
@@ -63,18 +68,22 @@ class CredentialChain:
         return bool(self.subjects & other.subjects or self.keys & other.keys)
 
 
-def links_from(
+def collect_credential_links(
     credential: bytes | None, find: Callable[[bytes], AnyRecord | None]
 ) -> list[VerifiedRecord[Credential]]:
     """A credential and the credentials above it, up to the first one that is not found. Nothing is checked."""
     links: list[VerifiedRecord[Credential]] = []
-    while credential is not None and len(links) < CHAIN_MAX and is_a(link := find(credential), Credential):
+    while (
+        credential is not None
+        and len(links) < CHAIN_MAX
+        and has_body_type(link := find(credential), Credential)
+    ):
         links.append(link)
         credential = link.authority
     return links
 
 
-def read_chain(
+def verify_credential_chain(
     start: bytes, relied: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
 ) -> CredentialChain | Finding:
     """Follow a chain through the records that an ask names.
@@ -91,22 +100,24 @@ def read_chain(
             return refuse("credential_chain_long", links_max=CHAIN_MAX)
         link = relied.get(wanted)
         if link is None:
-            return defer("credential_missing", Need(code="credential", parameters={"id": short(wanted)}))
-        if not is_a(link, Credential):
-            return refuse("credential_wrong", id=short(wanted))
+            return defer(
+                "credential_missing", Need(code="credential", parameters={"id": shorten_record_id(wanted)})
+            )
+        if not has_body_type(link, Credential):
+            return refuse("credential_wrong", id=shorten_record_id(wanted))
         if links:
-            problem = _link_problem(links[-1], link)
+            problem = _check_delegation(links[-1], link)
             if problem is not None:
                 return problem
-        problem = _time_problem(link, t)
+        problem = _check_validity_period(link, t)
         if problem is not None:
             return problem
         links.append(link)
         wanted = link.authority
-    return _root_problem(links[-1], epoch, taxonomy) or CredentialChain(tuple(links))
+    return _check_root_credential(links[-1], epoch, taxonomy) or CredentialChain(tuple(links))
 
 
-def _time_problem(link: VerifiedRecord[Credential], t: int) -> Finding | None:
+def _check_validity_period(link: VerifiedRecord[Credential], t: int) -> Finding | None:
     if t < link.body.not_before:
         return refuse("credential_early", subject=link.body.subject, not_before=link.body.not_before)
     if t >= link.body.not_after:
@@ -114,18 +125,20 @@ def _time_problem(link: VerifiedRecord[Credential], t: int) -> Finding | None:
     return None
 
 
-def _link_problem(child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]) -> Finding | None:
+def _check_delegation(
+    child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]
+) -> Finding | None:
     """Refuse a link unless a subject of the same member signed it, and it grants no more than the link above it."""
     below, above = child.body, parent.body
     if child.role != "subject" or child.member != parent.member:
         return refuse("credential_not_delegated", subject=below.subject, delegator=above.subject)
-    bound = widened(below, above)
+    bound = find_widened_field(below, above)
     if bound is not None:
         return refuse("credential_widened", subject=below.subject, bound=bound)
     return None
 
 
-def widened(below: Credential, above: Credential) -> str | None:
+def find_widened_field(below: Credential, above: Credential) -> str | None:
     """The field in which a delegated credential grants more than the one above it, or None."""
     if below.delegations >= above.delegations:
         return "delegations"
@@ -139,14 +152,16 @@ def widened(below: Credential, above: Credential) -> str | None:
         return "realms"
     if above.purposes and not (below.purposes and set(below.purposes) <= set(above.purposes)):
         return "purposes"
-    if not all(any(pattern_within(inner, outer) for outer in above.assets) for inner in below.assets):
+    if not all(any(is_pattern_within(inner, outer) for outer in above.assets) for inner in below.assets):
         return "assets"
     return None
 
 
-def _root_problem(root: VerifiedRecord[Credential], epoch: EpochState, taxonomy: Taxonomy) -> Finding | None:
+def _check_root_credential(
+    root: VerifiedRecord[Credential], epoch: EpochState, taxonomy: Taxonomy
+) -> Finding | None:
     """Refuse a root unless a current key of its organization signed it, and the taxonomy lets it issue each class."""
-    if root.role != "organization" or root.header.key not in epoch.organization_keys(root.member):
+    if root.role != "organization" or root.header.key not in epoch.get_organization_key_ids(root.member):
         return refuse("credential_unrooted", subject=root.body.subject)
     published = {entry.name: entry for entry in taxonomy.classes}
     for name in root.body.classes:
@@ -158,17 +173,17 @@ def _root_problem(root: VerifiedRecord[Credential], epoch: EpochState, taxonomy:
     return None
 
 
-def bound_problem(
+def check_credential_scope(
     chain: CredentialChain, action: str, asset: str, realm: str, purpose: str
 ) -> Finding | None:
     """A finding that names the bound of a chain that an action would exceed, or None.
 
     No link grants more than the link above it, so only the subject's own credential is checked.
     """
-    own = chain.own
+    own = chain.subject_credential
     if action not in own.actions:
         return refuse("credential_bound", bound="actions", wanted=action, subject=own.subject)
-    if not any(pattern_matches(pattern, asset) for pattern in own.assets):
+    if not any(matches_pattern(pattern, asset) for pattern in own.assets):
         return refuse("credential_bound", bound="assets", wanted=asset, subject=own.subject)
     if realm not in own.realms:
         return refuse("credential_bound", bound="realms", wanted=realm, subject=own.subject)
@@ -177,7 +192,7 @@ def bound_problem(
     return None
 
 
-def ticket_for(
+def find_launch_ticket(
     intent: VerifiedRecord[Intent], chain: CredentialChain, relied: DependencyRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
     """The launch ticket that covers an intent. None if the node's own key holds the credential.
@@ -188,13 +203,13 @@ def ticket_for(
     The ticket must also fit the intent's job and assets, and its purpose and partitions if the ticket names any. A
     second run under one ticket is refused in `evaluation/adverse.py`, not here.
     """
-    own = chain.own
-    if own.subject_kind == "automation" and key_id(own.key) == intent.header.key:
+    own = chain.subject_credential
+    if own.subject_kind == "automation" and compute_key_id(own.key) == intent.header.key:
         return None
     problems: list[Finding] = []
-    for record in only(LaunchTicket, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(LaunchTicket, map(relied.get, sorted(relied))):
         if record.authority == chain.links[0].id:
-            problem = _ticket_problem(record, intent, chain, t)
+            problem = _check_ticket_scope(record, intent, chain, t)
             if problem is None:
                 return record
             problems.append(problem)
@@ -205,21 +220,21 @@ def ticket_for(
     )
 
 
-def _ticket_problem(
+def _check_ticket_scope(
     ticket: VerifiedRecord[LaunchTicket], intent: VerifiedRecord[Intent], chain: CredentialChain, t: int
 ) -> Finding | None:
     body, asked = ticket.body, intent.body
     subject = chain.subject
     if not body.not_before <= t < body.not_after:
         return refuse("ticket_expired", subject=subject, not_after=body.not_after)
-    if body.run != asked.run.run and (body.run or ticket_named(intent) != ticket.id):
+    if body.run != asked.run.run and (body.run or get_ticket_id(intent) != ticket.id):
         return refuse("ticket_bound", bound="run", subject=subject)
     if body.job != asked.run.job:
         return refuse("ticket_bound", bound="job", subject=subject, wanted=asked.run.job)
     if body.purpose and body.purpose != asked.purpose:
         return refuse("ticket_bound", bound="purpose", subject=subject, wanted=asked.purpose)
     for group in asked.classes:
-        if not any(pattern_matches(pattern, group.asset) for pattern in body.assets):
+        if not any(matches_pattern(pattern, group.asset) for pattern in body.assets):
             return refuse("ticket_bound", bound="assets", subject=subject, wanted=group.asset)
         if body.partitions and not {item.partition for item in group.items} <= set(body.partitions):
             return refuse("ticket_bound", bound="partitions", subject=subject, wanted=group.asset)

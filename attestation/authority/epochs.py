@@ -17,13 +17,18 @@ from itertools import zip_longest
 from types import MappingProxyType
 from typing import Final, Literal
 
-from comity.attestation.authority.signing import SUITES, holder_key_problem, key_id, key_problem
-from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
+from comity.attestation.authority.signing import (
+    SUITES,
+    compute_key_id,
+    find_holder_key_problem,
+    find_key_problem,
+)
+from comity.attestation.authority.verification import KeyDirectory, verify_epoch, verify_record
 from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.envelope import SignedRecord, assemble, decode_record
+from comity.protocol.serialization.envelope import SignedRecord, assemble_record, decode_record
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -31,12 +36,12 @@ BALLOT_KEYS: Final = "ballot_keys"
 """The field of an epoch that every reader has to know: an older one would wait for a unanimous successor."""
 
 
-def faults_tolerated(members: int) -> int:
+def compute_fault_tolerance(members: int) -> int:
     """f = floor((n-1)/3)."""
     return (members - 1) // 3
 
 
-def quorum_of(members: int) -> int:
+def compute_quorum_size(members: int) -> int:
     """q = floor(2n/3)+1: n-f >= q, and two quorums share more than f members."""
     return 2 * members // 3 + 1
 
@@ -72,10 +77,10 @@ class EpochState:
 
     @property
     def faults(self) -> int:
-        return min(faults_tolerated(len(self.members)), len(self.members) - self.quorum)
+        return min(compute_fault_tolerance(len(self.members)), len(self.members) - self.quorum)
 
     @property
-    def is_solo(self) -> bool:
+    def has_single_member(self) -> bool:
         return len(self.members) == 1
 
     @property
@@ -83,12 +88,14 @@ class EpochState:
         """Whether the next epoch is chosen in a ballot, instead of by all members."""
         return bool(self.body.ballot_keys)
 
-    def ballot_key(self, member: str) -> bytes | None:
+    def get_ballot_key_id(self, member: str) -> bytes | None:
         """The id of a member's key for the ballots on the next epoch."""
         keys = zip(self.members, self.body.ballot_keys, strict=False)
-        return next((key_id(key) for name, key in keys if name == member), None)
+        return next((compute_key_id(key) for name, key in keys if name == member), None)
 
-    def is_voice(self, member: str, key: bytes, root_key: bytes, certificate: SignedRecord | None) -> bool:
+    def can_sign_ballot(
+        self, member: str, key: bytes, root_key: bytes, certificate: SignedRecord | None
+    ) -> bool:
         """Whether a key speaks for a member in the ballots on the next epoch.
 
         The key that this epoch lists does so. If it is lost or stolen, so does a key that the organization has
@@ -97,32 +104,32 @@ class EpochState:
         Args:
             root_key: the id of the organization's key that signed the certificate.
         """
-        if key == self.ballot_key(member):
+        if key == self.get_ballot_key_id(member):
             return True
-        if certificate is None or root_key not in self.organization_keys(member):
+        if certificate is None or root_key not in self.get_organization_key_ids(member):
             return False
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
-    def counts(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
+    def is_valid_ballot_statement(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
         """Whether a `prepare` or `commit` is by a key that speaks for its member (`is_voice`)."""
         brought = statement.body.certificate
         certificate = decode_record(brought) if brought else None
-        return self.is_voice(statement.member, statement.header.key, statement.root_key, certificate)
+        return self.can_sign_ballot(statement.member, statement.header.key, statement.root_key, certificate)
 
-    def writer_of(self, asset: str) -> str | None:
+    def find_asset_writer(self, asset: str) -> str | None:
         """The member in whose namespace an asset lies."""
-        domain = AssetName.of_id(asset).member
+        domain = AssetName.from_id(asset).member
         for member in self.members.values():
             if domain in member.namespaces:
                 return member.id
         return None
 
-    def organization_keys(self, member: str) -> frozenset[bytes]:
+    def get_organization_key_ids(self, member: str) -> frozenset[bytes]:
         entry = self.members.get(member)
-        return frozenset(key_id(key) for key in entry.keys) if entry else frozenset()
+        return frozenset(compute_key_id(key) for key in entry.keys) if entry else frozenset()
 
 
-def successor_of(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> EpochState | None:
+def find_next_epoch(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> EpochState | None:
     """The next epoch of a chain, or None for the newest one."""
     return next((other for other in epochs.values() if other.number == epoch.number + 1), None)
 
@@ -134,7 +141,7 @@ def verify_genesis(record: SignedRecord) -> EpochState:
         VerificationError: `epoch_wrong`, `epoch_unsigned`, `key_duplicate`, `quorum_low`, ...
         DecodeError: not an epoch.
     """
-    body = _epoch_body(record)
+    body = _decode_valid_epoch(record)
     if record.header.coalition is not None or record.header.number != 0 or body.previous is not None:
         raise VerificationError(
             "epoch_wrong",
@@ -145,11 +152,11 @@ def verify_genesis(record: SignedRecord) -> EpochState:
         raise VerificationError(
             "epoch_wrong", "the genesis epoch must be signed by all of its members", record.id
         )
-    verified = verify_epoch(record, _organization_keys_by_id(body.members))
-    _require_author(record, body.members)
-    _require_none_missing(record, signatures_missing(record, body.members))
-    _require_no_needless_signature(record, body.members, ())
-    return _epoch_state(verified, record.id)
+    verified = verify_epoch(record, _index_organization_keys(body.members))
+    _require_author_signature(record, body.members)
+    _require_all_signatures(record, list_non_signers(record, body.members))
+    _require_no_redundant_signature(record, body.members, ())
+    return _build_epoch_state(verified, record.id)
 
 
 def verify_successor(
@@ -166,18 +173,18 @@ def verify_successor(
     Raises:
         VerificationError, DecodeError: as `verify_genesis`; or `epoch_uncommitted`.
     """
-    verified = verify_proposed(current, record)
-    _require_none_missing(record, signers_missing(current.body, verified.body, record))
-    _require_no_needless_signature(record, current.body.members, verified.body.members)
-    chosen_by = commits_of(current, record.id, commits) if current.has_ballots else ()
+    verified = verify_proposed_epoch(current, record)
+    _require_all_signatures(record, list_pending_signers(current.body, verified.body, record))
+    _require_no_redundant_signature(record, current.body.members, verified.body.members)
+    chosen_by = select_quorum_commits(current, record.id, commits) if current.has_ballots else ()
     if current.has_ballots and not chosen_by:
         raise VerificationError(
             "epoch_uncommitted", "the epoch was not approved in a member ballot", record.id
         )
-    return _epoch_state(verified, current.coalition, chosen_by, current)
+    return _build_epoch_state(verified, current.coalition, chosen_by, current)
 
 
-def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
+def verify_proposed_epoch(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
     """Verify an epoch that could follow the current one, whoever has signed it so far.
 
     Each signature so far must verify under a key of an old or new member, and the author's must be among them. The body
@@ -186,14 +193,14 @@ def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord
     Raises:
         VerificationError, DecodeError: as `verify_successor`.
     """
-    body = _epoch_body(record)
+    body = _decode_valid_epoch(record)
     if record.header.coalition != current.coalition:
         raise VerificationError("epoch_foreign", "the epoch belongs to a different coalition", record.id)
     if record.header.number != current.number + 1 or body.previous != current.id:
         raise VerificationError(
             "epoch_wrong", f"the epoch is not the successor of epoch {current.number}", record.id
         )
-    if body.certificate != certificate_after(current):
+    if body.certificate != get_next_approval_method(current):
         manner = "approved in a ballot" if current.has_ballots else "signed by all members"
         raise VerificationError(
             "epoch_wrong", f"the successor of epoch {current.number} must be {manner}", record.id
@@ -201,45 +208,45 @@ def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord
     if body.started < current.body.started:
         raise VerificationError("epoch_wrong", "the epoch starts before its predecessor", record.id)
     verified = verify_epoch(
-        record, {**_organization_keys_by_id(current.body.members), **_organization_keys_by_id(body.members)}
+        record, {**_index_organization_keys(current.body.members), **_index_organization_keys(body.members)}
     )
-    _require_author(record, current.body.members + body.members)
+    _require_author_signature(record, current.body.members + body.members)
     return verified
 
 
-def certificate_after(current: EpochState) -> Literal["unanimous", "ballot"]:
+def get_next_approval_method(current: EpochState) -> Literal["unanimous", "ballot"]:
     """How the members agree on the successor of an epoch."""
     return "ballot" if current.has_ballots else "unanimous"
 
 
-def signers_missing(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
+def list_pending_signers(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
     """The members of which some, or all, still have to sign the successor of an epoch; empty if enough have signed.
 
     `record` is the successor, and `body` its body. With ballots, a quorum of the members signs; otherwise all do.
     A newcomer always signs. So does a member whose keys, key for ballots or namespaces change.
     """
-    absent = signatures_missing(record, before.members)
-    own = own_signatures_missing(before, body, record)
+    absent = list_non_signers(record, before.members)
+    own = list_missing_mandatory_signers(before, body, record)
     if not before.ballot_keys:
         return tuple(sorted({*absent, *own}))
-    is_short = len(before.members) - len(absent) < (before.quorum or quorum_of(len(before.members)))
+    is_short = len(before.members) - len(absent) < (before.quorum or compute_quorum_size(len(before.members)))
     return tuple(sorted({*(absent if is_short else ()), *own}))
 
 
-def own_signatures_missing(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
+def list_missing_mandatory_signers(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
     """The members of a successor that have not signed it, and for which no other member's signature will do."""
     if not before.ballot_keys:
-        return signatures_missing(record, body.members)
+        return list_non_signers(record, body.members)
     known = [
         *zip(before.members, before.ballot_keys, strict=True),
         *((member, None) for member in before.members),
     ]
     entries = zip_longest(body.members, body.ballot_keys)
     changed = tuple(member for member, ballot_key in entries if (member, ballot_key) not in known)
-    return signatures_missing(record, changed)
+    return list_non_signers(record, changed)
 
 
-def commits_of(
+def select_quorum_commits(
     current: EpochState, epoch: bytes, commits: Iterable[SignedRecord]
 ) -> tuple[SignedRecord, ...]:
     """The commits by which a ballot chose the successor of an epoch: a quorum of one ballot; empty if there is none.
@@ -249,7 +256,7 @@ def commits_of(
     A commit counts if its key is the member's key for ballots, or was certified by the member since that was listed.
     """
     directory = KeyDirectory()
-    directory.admit_members(current.body.members, current.body.ballot_keys)
+    directory.add_member_keys(current.body.members, current.body.ballot_keys)
     ballots: dict[int, list[tuple[bool, bytes, SignedRecord]]] = {}
     for commit in commits:
         header = commit.header
@@ -266,7 +273,7 @@ def commits_of(
         counted: dict[str, tuple[bool, SignedRecord]] = {}
         for is_certified, _, commit in sorted(ballots[ballot], key=lambda candidate: candidate[:2]):
             with suppress(VerificationError, DecodeError):
-                if current.counts(verify(commit, directory).as_a(Commit)):
+                if current.is_valid_ballot_statement(verify_record(commit, directory).as_type(Commit)):
                     counted.setdefault(commit.header.member, (is_certified, commit))
         if len(counted) >= current.quorum:
             first = sorted(counted, key=lambda member: (counted[member][0], member))[: current.quorum]
@@ -274,16 +281,18 @@ def commits_of(
     return ()
 
 
-def without_idle(current: EpochState, record: SignedRecord) -> SignedRecord:
+def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
     """An epoch record without the signatures that nobody needs. Copies that were signed in parallel may have some."""
-    members = _epoch_body(record).members
-    while (idle := _needless_signing_key(record, current.body.members, members)) is not None:
+    members = _decode_valid_epoch(record).members
+    while (idle := _find_redundant_signing_key(record, current.body.members, members)) is not None:
         kept = tuple(signature for signature in record.signatures if signature.key != idle)
-        record = assemble(record.header_bytes, record.body_bytes, kept)
+        record = assemble_record(record.header_bytes, record.body_bytes, kept)
     return record
 
 
-def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = ()) -> tuple[EpochState, ...]:
+def verify_epoch_chain(
+    records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = ()
+) -> tuple[EpochState, ...]:
     """Verify a whole chain from its genesis. The commits that chose its epochs may come in any order.
 
     Raises:
@@ -301,13 +310,13 @@ def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = (
     return tuple(states)
 
 
-def signatures_missing(record: SignedRecord, members: tuple[Member, ...]) -> tuple[str, ...]:
+def list_non_signers(record: SignedRecord, members: tuple[Member, ...]) -> tuple[str, ...]:
     """The members that have not signed an epoch record yet."""
     signed = {signature.key for signature in record.signatures}
-    return tuple(m.id for m in members if not signed & {key_id(key) for key in m.keys})
+    return tuple(m.id for m in members if not signed & {compute_key_id(key) for key in m.keys})
 
 
-def epoch_problem(body: Epoch) -> tuple[str, str] | None:
+def find_epoch_problem(body: Epoch) -> tuple[str, str] | None:
     """The reason why an epoch is invalid, whoever signed it: a code and a sentence, or None."""
     members = body.members
     ids = [member.id for member in members]
@@ -317,7 +326,7 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
     domains: set[str] = set()
     for member in members:
         for key in member.keys:
-            problem = key_problem(key)
+            problem = find_key_problem(key)
             if problem is not None:
                 return "key_inadmissible", f"{member.id}: {problem}"
             if key.suite not in body.suites:
@@ -325,9 +334,9 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
                     "key_inadmissible",
                     f"{member.id}: the epoch does not allow the signature suite {key.suite}",
                 )
-            if key_id(key) in seen:
+            if compute_key_id(key) in seen:
                 return "key_duplicate", f"a key of {member.id} is listed more than once"
-            seen.add(key_id(key))
+            seen.add(compute_key_id(key))
         for domain in member.namespaces:
             if domain in domains:
                 return "epoch_wrong", f"the namespace {domain} is assigned to two members"
@@ -337,63 +346,63 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
             "suite_unknown",
             f"one or more of these signature suites are not supported: {', '.join(body.suites)}",
         )
-    if body.quorum and not quorum_of(len(members)) <= body.quorum <= len(members):
+    if body.quorum and not compute_quorum_size(len(members)) <= body.quorum <= len(members):
         return "quorum_low", f"invalid quorum of {body.quorum} for {len(members)} members"
     if body.council:
         return "epoch_wrong", "councils are not supported in this version of Comity"
     if not set(body.publishers) <= set(ids):
         return "epoch_wrong", "every publisher of reference values must be a member"
-    return _ballot_keys_problem(body, seen) if body.ballot_keys else None
+    return _find_ballot_keys_problem(body, seen) if body.ballot_keys else None
 
 
-def _ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | None:
+def _find_ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | None:
     """Each member needs an admissible key for ballots that is unique, also among the organizations' keys (`others`)."""
     if len(body.ballot_keys) != len(body.members) or BALLOT_KEYS not in body.critical:
         return "epoch_wrong", "every member must have a ballot key, and the field must be marked critical"
     for key in body.ballot_keys:
-        problem = holder_key_problem(key)
+        problem = find_holder_key_problem(key)
         if problem is not None or key.suite not in body.suites:
             return "key_inadmissible", f"invalid ballot key: {problem or f'{key.suite} is not allowed'}"
-    ids = {key_id(key) for key in body.ballot_keys}
+    ids = {compute_key_id(key) for key in body.ballot_keys}
     if len(ids) != len(body.ballot_keys) or ids & others:
         return "key_duplicate", "a ballot key is shared by two members or is also an organization key"
     return None
 
 
-def _epoch_body(record: SignedRecord) -> Epoch:
+def _decode_valid_epoch(record: SignedRecord) -> Epoch:
     body = decode_body(record)
     if not isinstance(body, Epoch):
         raise VerificationError("epoch_wrong", "not an epoch record", record.id)
-    problem = epoch_problem(body)
+    problem = find_epoch_problem(body)
     if problem is not None:
         raise VerificationError(problem[0], problem[1], record.id)
     return body
 
 
-def _organization_keys_by_id(members: tuple[Member, ...]) -> dict[bytes, PublicKey]:
-    return {key_id(key): key for member in members for key in member.keys}
+def _index_organization_keys(members: tuple[Member, ...]) -> dict[bytes, PublicKey]:
+    return {compute_key_id(key): key for member in members for key in member.keys}
 
 
-def _require_author(record: SignedRecord, members: tuple[Member, ...]) -> None:
+def _require_author_signature(record: SignedRecord, members: tuple[Member, ...]) -> None:
     """Require that the author in the header is a member, and that its key is the member's own and has signed."""
     header = record.header
-    keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
+    keys = {compute_key_id(key) for member in members if member.id == header.member for key in member.keys}
     if header.authority is not None or header.key not in keys & {s.key for s in record.signatures}:
         raise VerificationError(
             "author_wrong", f"the author, {header.member}, has not signed the epoch", record.id
         )
 
 
-def _require_none_missing(record: SignedRecord, missing: tuple[str, ...]) -> None:
+def _require_all_signatures(record: SignedRecord, missing: tuple[str, ...]) -> None:
     if missing:
         raise VerificationError("epoch_unsigned", f"missing signatures from {', '.join(missing)}", record.id)
 
 
-def _require_no_needless_signature(
+def _require_no_redundant_signature(
     record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> None:
     """Require that every signature is needed, so that every byte of a certificate is checked."""
-    if _needless_signing_key(record, old, new) is not None:
+    if _find_redundant_signing_key(record, old, new) is not None:
         raise VerificationError(
             "epoch_wrong",
             "the epoch has an unnecessary signature; its signer is not a member, or has also signed with"
@@ -402,16 +411,16 @@ def _require_no_needless_signature(
         )
 
 
-def _needless_signing_key(
+def _find_redundant_signing_key(
     record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> bytes | None:
     """The key of a signature without which the same members would still have signed; None if there is none."""
     signed = {signature.key for signature in record.signatures}
-    key_sets = [{key_id(key) for key in member.keys} for members in (old, new) for member in members]
+    key_sets = [{compute_key_id(key) for key in member.keys} for members in (old, new) for member in members]
     return min((key for key in signed if not any(signed & keys == {key} for keys in key_sets)), default=None)
 
 
-def _epoch_state(
+def _build_epoch_state(
     verified: VerifiedRecord[Epoch],
     coalition: bytes,
     commits: tuple[SignedRecord, ...] = (),
@@ -421,7 +430,7 @@ def _epoch_state(
     started = verified.body.started
     listed_since = {
         member: before.listed_since[member]
-        if before is not None and before.ballot_key(member) == key_id(key)
+        if before is not None and before.get_ballot_key_id(member) == compute_key_id(key)
         else started
         for member, key in zip(members, verified.body.ballot_keys, strict=False)
     }
@@ -429,7 +438,7 @@ def _epoch_state(
         verified=verified,
         coalition=coalition,
         number=verified.header.number,
-        quorum=verified.body.quorum or quorum_of(len(members)),
+        quorum=verified.body.quorum or compute_quorum_size(len(members)),
         members=members,
         commits=commits,
         listed_since=MappingProxyType(listed_since),

@@ -9,7 +9,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.bodies.outcome import Cause, Extent, Need, Outcome, OutcomeKind, Parameter, normal, union
+from comity.protocol.bodies.outcome import (
+    Cause,
+    Extent,
+    Need,
+    Outcome,
+    OutcomeKind,
+    Parameter,
+    merge_reasons,
+    normalize_outcome,
+)
 from comity.protocol.serialization.verified import AnyRecord
 
 
@@ -22,12 +31,12 @@ class Finding:
     needs: tuple[Need, ...] = ()
 
 
-def short(record_id: bytes) -> str:
+def shorten_record_id(record_id: bytes) -> str:
     """A record id as a parameter: the first 16 hex digits."""
     return record_id.hex()[:16]
 
 
-def version_named(version: AnyRecord | None) -> dict[str, Parameter]:
+def build_version_parameters(version: AnyRecord | None) -> dict[str, Parameter]:
     """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
     if version is None or not isinstance(version.body, MaterializationRecord):
         return {}
@@ -55,9 +64,9 @@ class FindingCollector:
     def extend(self, findings: Iterable[Finding]) -> None:
         self.collected.extend(findings)
 
-    def outcome(self, full: Extent) -> Outcome:
+    def to_outcome(self, full: Extent) -> Outcome:
         """The meet of all findings with *execute*."""
         mode = min((f.mode for f in self.collected), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
-        needs = union(*(finding.needs for finding in self.collected))
-        causes = union(tuple(finding.cause for finding in self.collected))
-        return normal(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)
+        needs = merge_reasons(*(finding.needs for finding in self.collected))
+        causes = merge_reasons(tuple(finding.cause for finding in self.collected))
+        return normalize_outcome(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)

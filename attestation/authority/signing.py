@@ -22,9 +22,9 @@ from comity.protocol.serialization.envelope import (
     Header,
     Signature,
     SignedRecord,
-    assemble,
+    assemble_record,
+    encode_dsse_pae,
     encode_header,
-    pre_authentication_encoding,
 )
 from comity.protocol.serialization.identifiers import sha256
 
@@ -48,13 +48,13 @@ _KEY_ID_DOMAIN: Final = b"comity key v1\x00"
 
 
 @lru_cache(maxsize=_KEYS_REMEMBERED_MAX)
-def key_id(key: PublicKey) -> bytes:
+def compute_key_id(key: PublicKey) -> bytes:
     """SHA-256 over domain, suite, a zero byte and the public key."""
     return sha256(_KEY_ID_DOMAIN + key.suite.encode() + b"\x00" + key.value)
 
 
 @lru_cache(maxsize=_KEYS_REMEMBERED_MAX)
-def key_problem(key: PublicKey) -> str | None:
+def find_key_problem(key: PublicKey) -> str | None:
     """Why a key may not be admitted, or None.
 
     An Ed25519 key is a canonical encoding of a point of the prime-order group other than the identity. A P-256
@@ -65,7 +65,7 @@ def key_problem(key: PublicKey) -> str | None:
     if key.suite == P256:
         if len(key.value) != _P256_KEY_BYTES:
             return f"a P-256 key must be {_P256_KEY_BYTES} bytes, got {len(key.value)}"
-        return None if _p256_key(key.value) is not None else "the key is not a compressed P-256 point"
+        return None if _load_p256_key(key.value) is not None else "the key is not a compressed P-256 point"
     if len(key.value) != _ED25519_KEY_BYTES:
         return f"an Ed25519 key must be {_ED25519_KEY_BYTES} bytes, got {len(key.value)}"
     if not nacl.bindings.crypto_core_ed25519_is_valid_point(key.value):
@@ -73,7 +73,7 @@ def key_problem(key: PublicKey) -> str | None:
     return None
 
 
-def holder_key_problem(key: PublicKey) -> str | None:
+def find_holder_key_problem(key: PublicKey) -> str | None:
     """Why a key may not be that of a node, a person or an agent, or None.
 
     An epoch turns a further suite on only for the keys that it lists. A member whose release lacks the suite then
@@ -81,15 +81,15 @@ def holder_key_problem(key: PublicKey) -> str | None:
     """
     if key.suite == P256:
         return "this key must be an Ed25519 key, because P-256 is supported only for organization keys"
-    return key_problem(key)
+    return find_key_problem(key)
 
 
 def verify_signature(key: PublicKey, message: bytes, signature: bytes) -> bool:
     """Whether `signature` is the key's signature over `message`. Never raises, whatever a stranger has sent."""
-    if key_problem(key) is not None or len(signature) != _SIGNATURE_BYTES:
+    if find_key_problem(key) is not None or len(signature) != _SIGNATURE_BYTES:
         return False
     if key.suite == P256:
-        return signature == low_s(signature) and _is_ecdsa(key.value, message, signature)
+        return signature == normalize_to_low_s(signature) and _verify_ecdsa(key.value, message, signature)
     try:
         nacl.bindings.crypto_sign_open(signature + message, key.value)
     except (nacl.exceptions.BadSignatureError, nacl.exceptions.CryptoError):
@@ -97,7 +97,7 @@ def verify_signature(key: PublicKey, message: bytes, signature: bytes) -> bool:
     return True
 
 
-def low_s(signature: bytes) -> bytes:
+def normalize_to_low_s(signature: bytes) -> bytes:
     """A P-256 signature `r || s` with the smaller of `s` and its negative. ECDSA accepts both, and Comity only this."""
     r, s = signature[:_P256_SCALAR_BYTES], int.from_bytes(signature[_P256_SCALAR_BYTES:])
     if len(signature) != _SIGNATURE_BYTES or not _P256_ORDER // 2 < s < _P256_ORDER:
@@ -105,7 +105,7 @@ def low_s(signature: bytes) -> bytes:
     return r + (_P256_ORDER - s).to_bytes(_P256_SCALAR_BYTES)
 
 
-def _p256_key(value: bytes) -> EllipticCurvePublicKey | None:
+def _load_p256_key(value: bytes) -> EllipticCurvePublicKey | None:
     # Most coalitions have no such key, and each command would pay for the import.
     from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -115,12 +115,12 @@ def _p256_key(value: bytes) -> EllipticCurvePublicKey | None:
         return None
 
 
-def _is_ecdsa(value: bytes, message: bytes, signature: bytes) -> bool:
+def _verify_ecdsa(value: bytes, message: bytes, signature: bytes) -> bool:
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric import ec, utils
     from cryptography.hazmat.primitives.hashes import SHA256
 
-    key = _p256_key(value)
+    key = _load_p256_key(value)
     r, s = int.from_bytes(signature[:_P256_SCALAR_BYTES]), int.from_bytes(signature[_P256_SCALAR_BYTES:])
     if key is None:
         return False
@@ -135,7 +135,7 @@ class Signer(Protocol):
     """A holder of a private key: a file, an agent or a hardware token."""
 
     @property
-    def public(self) -> PublicKey: ...
+    def public_key(self) -> PublicKey: ...
 
     @property
     def key_id(self) -> bytes: ...
@@ -153,7 +153,7 @@ class SigningKey:
             raise ConfigError(f"An Ed25519 seed must be {_ED25519_KEY_BYTES} bytes, got {len(seed)}.")
         public, self._secret = nacl.bindings.crypto_sign_seed_keypair(seed)
         self._public = PublicKey(suite=ED25519, value=public)
-        self._key_id = key_id(self._public)
+        self._key_id = compute_key_id(self._public)
 
     @classmethod
     def from_seed(cls, seed: bytes) -> SigningKey:
@@ -161,7 +161,7 @@ class SigningKey:
         return cls(seed)
 
     @property
-    def public(self) -> PublicKey:
+    def public_key(self) -> PublicKey:
         return self._public
 
     @property
@@ -178,8 +178,8 @@ class SigningKey:
 
 def sign_header(header_bytes: bytes, signer: Signer) -> Signature:
     """One signature over the pre-authentication encoding of a header."""
-    message = pre_authentication_encoding(PAYLOAD_TYPE, header_bytes)
-    return Signature(key=signer.key_id, suite=signer.public.suite, value=signer.sign(message))
+    message = encode_dsse_pae(PAYLOAD_TYPE, header_bytes)
+    return Signature(key=signer.key_id, suite=signer.public_key.suite, value=signer.sign(message))
 
 
 def sign_record(header: Header, body_bytes: bytes, signer: Signer) -> SignedRecord:
@@ -189,18 +189,18 @@ def sign_record(header: Header, body_bytes: bytes, signer: Signer) -> SignedReco
         LocalProtocolError, DecodeError: the header or body has a form that this version does not write.
     """
     header_bytes = encode_header(header)
-    return assemble(header_bytes, body_bytes, (sign_header(header_bytes, signer),))
+    return assemble_record(header_bytes, body_bytes, (sign_header(header_bytes, signer),))
 
 
 def add_signature(record: SignedRecord, signer: Signer) -> SignedRecord:
     """The record with one more signature (an epoch carries one per member). A valid one by the key stays."""
-    message = pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes)
-    own = (s.value for s in record.signatures if (s.key, s.suite) == (signer.key_id, signer.public.suite))
-    if any(verify_signature(signer.public, message, value) for value in own):
+    message = encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes)
+    own = (s.value for s in record.signatures if (s.key, s.suite) == (signer.key_id, signer.public_key.suite))
+    if any(verify_signature(signer.public_key, message, value) for value in own):
         return record
     others = tuple(s for s in record.signatures if s.key != signer.key_id)
     signatures = tuple(sorted((*others, sign_header(record.header_bytes, signer))))
-    return assemble(record.header_bytes, record.body_bytes, signatures)
+    return assemble_record(record.header_bytes, record.body_bytes, signatures)
 
 
 def merge_signatures(left: SignedRecord, right: SignedRecord) -> SignedRecord:
@@ -214,4 +214,4 @@ def merge_signatures(left: SignedRecord, right: SignedRecord) -> SignedRecord:
             "record_foreign", "cannot merge signatures from two different records", right.id
         )
     both = {s.key: s for s in (*left.signatures, *right.signatures)}
-    return assemble(left.header_bytes, left.body_bytes, tuple(both[key] for key in sorted(both)))
+    return assemble_record(left.header_bytes, left.body_bytes, tuple(both[key] for key in sorted(both)))

@@ -12,9 +12,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.signing import holder_key_problem, key_id, verify_signature
+from comity.attestation.authority.signing import compute_key_id, find_holder_key_problem, verify_signature
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import RULES, contradict, records_in_proof
+from comity.protocol.bodies.contradictions import RULES, are_contradictory, decode_proof_records
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Commit,
@@ -36,11 +36,11 @@ from comity.protocol.serialization.envelope import (
     Signature,
     SignedRecord,
     decode_record,
-    pre_authentication_encoding,
+    encode_dsse_pae,
 )
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.kinds import KINDS
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.protocol.serialization.verified import AnyRecord, Role, VerifiedRecord
 
 
@@ -79,17 +79,17 @@ class KeyDirectory:
         self._vouched: dict[bytes, KnownKey] = {}
         self._ballot_keys: dict[tuple[str, bytes], KnownKey] = {}
 
-    def admit_members(self, members: tuple[Member, ...], ballot_keys: tuple[PublicKey, ...] = ()) -> None:
+    def add_member_keys(self, members: tuple[Member, ...], ballot_keys: tuple[PublicKey, ...] = ()) -> None:
         """Add the organizations' own keys, and their keys for ballots, from a verified epoch."""
         for member in members:
             for key in member.keys:
-                own_key_id = key_id(key)
+                own_key_id = compute_key_id(key)
                 self._own[member.id, own_key_id] = KnownKey(member.id, key, "organization", own_key_id)
         for member, key in zip(members, ballot_keys, strict=False):
-            ballot_key_id = key_id(key)
+            ballot_key_id = compute_key_id(key)
             self._ballot_keys[member.id, ballot_key_id] = KnownKey(member.id, key, "ballot", ballot_key_id)
 
-    def admit(self, verified: AnyRecord) -> None:
+    def add_certified_key(self, verified: AnyRecord) -> None:
         """Add the key that a verified node certificate or credential vouches for."""
         body = verified.body
         if isinstance(body, NodeCertificate | Credential):
@@ -102,18 +102,22 @@ class KeyDirectory:
                 valid_until=min(verified.valid_until, body.not_after),
             )
 
-    def find(self, header: Header) -> KnownKey | None:
+    def find_author_key(self, header: Header) -> KnownKey | None:
         """The author's key, by the source that the header names."""
         if header.authority is None:
             # A key for ballots signs nothing else, even if it is the key of a node, too.
             keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._own
             return keys.get((header.member, header.key))
         author_key = self._vouched.get(header.authority)
-        if author_key is None or author_key.member != header.member or key_id(author_key.key) != header.key:
+        if (
+            author_key is None
+            or author_key.member != header.member
+            or compute_key_id(author_key.key) != header.key
+        ):
             return None
         return author_key
 
-    def wants(self, record: SignedRecord) -> bytes | None:
+    def find_missing_authority(self, record: SignedRecord) -> bytes | None:
         """The id of a missing authority that the verification of a record needs. None if no authority is missing.
 
         A proof also needs the authorities of both records that it shows.
@@ -121,10 +125,14 @@ class KeyDirectory:
         authority = record.header.authority
         if authority is not None and authority not in self._vouched:
             return authority
-        return next((needed for needed in _authorities_in_proof(record) if needed not in self._vouched), None)
+        return next(
+            (needed for needed in _list_proof_authorities(record) if needed not in self._vouched), None
+        )
 
 
-def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False) -> AnyRecord:
+def verify_record(
+    record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False
+) -> AnyRecord:
     """Verify any record but an epoch, under a key of the directory or of the certificate that a ballot record encloses.
 
     The record needs exactly one signature, by its author's key, whose role must be allowed to sign this kind.
@@ -148,21 +156,21 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
     signature = record.signatures[0]
     if signature.key != header.key:
         raise VerificationError("author_wrong", "the record was not signed with its author's key", record.id)
-    author_key = directory.find(header) or _certified_ballot_key(record, directory)
+    author_key = directory.find_author_key(header) or _find_certified_ballot_key(record, directory)
     if author_key is None:
         raise VerificationError(
             "key_unknown", f"the signing key is not a known key of {header.member}", record.id
         )
     if author_key.role not in allowed_roles:
-        detail = f"{with_article(author_key.role)} key is not allowed to sign {header.kind} records"
+        detail = f"{add_indefinite_article(author_key.role)} key is not allowed to sign {header.kind} records"
         raise VerificationError("author_wrong", detail, record.id)
     if not verified_before:
-        _require_signature(record, signature, author_key.key)
+        _require_valid_signature(record, signature, author_key.key)
     body = decode_body(record)
     if not verified_before:
         _require_valid_name_and_key(record, body)
         if isinstance(body, MisbehaviorProof):
-            _require_proof(record, body, directory)
+            _require_valid_proof(record, body, directory)
     return VerifiedRecord(
         record=record,
         body=body,
@@ -185,14 +193,14 @@ def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> Verified
             raise VerificationError(
                 "key_unknown", "the epoch was signed with a key that does not belong to any member", record.id
             )
-        _require_signature(record, signature, key)
+        _require_valid_signature(record, signature, key)
     body = decode_body(record)
     if not isinstance(body, Epoch):
         raise VerificationError("author_wrong", "not an epoch record", record.id)
     return VerifiedRecord(record=record, body=body, role="members", root_key=record.header.key)
 
 
-def _certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
+def _find_certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
     """The author's key of a prepare or commit, from the node certificate in its body.
 
     None unless that certificate verifies, names the author's key, and is of the same member and coalition.
@@ -205,23 +213,23 @@ def _certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> Know
         body = decode_body(record)
         if not isinstance(body, Prepare | Commit) or not body.certificate:
             return None
-        certificate_record = verify(decode_record(body.certificate), directory)
+        certificate_record = verify_record(decode_record(body.certificate), directory)
     except (VerificationError, DecodeError):
         return None
     certificate = certificate_record.body
-    if not isinstance(certificate, NodeCertificate) or key_id(certificate.key) != header.key:
+    if not isinstance(certificate, NodeCertificate) or compute_key_id(certificate.key) != header.key:
         return None
     if (certificate_record.member, certificate_record.header.coalition) != (header.member, header.coalition):
         return None
     return KnownKey(header.member, certificate.key, "ballot", certificate_record.root_key)
 
 
-def _require_signature(record: SignedRecord, signature: Signature, key: PublicKey) -> None:
+def _require_valid_signature(record: SignedRecord, signature: Signature, key: PublicKey) -> None:
     if signature.suite != key.suite:
         raise VerificationError(
             "signature_wrong", "the signature and its key use different signature suites", record.id
         )
-    message = pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes)
+    message = encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes)
     if not verify_signature(key, message, signature.value):
         raise VerificationError(
             "signature_wrong", f"invalid signature from {record.header.member}", record.id
@@ -239,18 +247,18 @@ def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> 
         holder, key = body.subject, body.key
     else:
         return
-    if member_of(holder) != record.header.member:
+    if get_member_id(holder) != record.header.member:
         raise VerificationError(
             "author_wrong",
             f"{record.header.member} cannot certify {holder}, which belongs to another member",
             record.id,
         )
-    problem = holder_key_problem(key)
+    problem = find_holder_key_problem(key)
     if problem is not None:
         raise VerificationError("key_inadmissible", problem, record.id)
 
 
-def _require_proof(record: SignedRecord, proof: MisbehaviorProof, directory: KeyDirectory) -> None:
+def _require_valid_proof(record: SignedRecord, proof: MisbehaviorProof, directory: KeyDirectory) -> None:
     """Raise `proof_wrong` unless the two records in a proof of misbehaviour verify and contradict each other.
 
     Both must be of the proof's coalition and of the kind that its rule is about, and must be its only subjects.
@@ -262,7 +270,7 @@ def _require_proof(record: SignedRecord, proof: MisbehaviorProof, directory: Key
     if kind is None:
         return
     try:
-        pair = records_in_proof(proof)
+        pair = decode_proof_records(proof)
         for exhibit in pair:
             if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
                 raise VerificationError(
@@ -270,10 +278,10 @@ def _require_proof(record: SignedRecord, proof: MisbehaviorProof, directory: Key
                     f"a proof of {proof.rule} requires two {kind} records from the same coalition as"
                     " evidence of the violation",
                 )
-        one, other = (verify(exhibit, directory) for exhibit in pair)
+        one, other = (verify_record(exhibit, directory) for exhibit in pair)
     except (VerificationError, DecodeError) as exc:
         raise VerificationError("proof_wrong", str(exc), record.id) from exc
-    if not contradict(one, other):
+    if not are_contradictory(one, other):
         raise VerificationError(
             "proof_wrong",
             f"the two records do not prove {proof.rule}, because they do not contradict each other",
@@ -288,7 +296,7 @@ def _require_proof(record: SignedRecord, proof: MisbehaviorProof, directory: Key
         )
 
 
-def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:
+def _list_proof_authorities(record: SignedRecord) -> tuple[bytes, ...]:
     """The authorities over the keys of the records that a proof shows.
 
     Empty if the proof cannot be read. `verify` then reports the error.
@@ -296,7 +304,7 @@ def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:
     if record.header.kind != "misbehaviour":
         return ()
     try:
-        pair = records_in_proof(decode_body(record, MisbehaviorProof))
+        pair = decode_proof_records(decode_body(record, MisbehaviorProof))
     except DecodeError:
         return ()
     return tuple(exhibit.header.authority for exhibit in pair if exhibit.header.authority is not None)

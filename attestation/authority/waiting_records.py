@@ -31,39 +31,39 @@ class WaitingRecords:
         self._sources: OrderedDict[str, OrderedDict[_CopyKey, tuple[SignedRecord, bytes]]] = OrderedDict()
         self._bytes: dict[str, int] = {}
 
-    def park(self, record: SignedRecord, source: str, wanted: bytes) -> None:
+    def enqueue(self, record: SignedRecord, source: str, wanted: bytes) -> None:
         """Let a record wait for the authority `wanted`. Beyond the limits, the oldest record or source is dropped."""
         share = self._sources.setdefault(source, OrderedDict())
         copy = (record.id, record.signatures, record.body_bytes is None)
         if copy in share:
             return
         share[copy] = (record, wanted)
-        self._bytes[source] = self._bytes.get(source, 0) + _size(record)
+        self._bytes[source] = self._bytes.get(source, 0) + _compute_record_size(record)
         while len(share) > PARKED_MAX or self._bytes[source] > PARKED_BYTES_MAX:
             _, (oldest, _) = share.popitem(last=False)
-            self._bytes[source] -= _size(oldest)
+            self._bytes[source] -= _compute_record_size(oldest)
         while len(self._sources) > SOURCES_MAX:
             forgotten, _ = self._sources.popitem(last=False)
             del self._bytes[forgotten]
 
-    def unpark(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
+    def pop_for_authority(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
         """Remove the records that waited for an authority, and return them with their sources."""
         released: list[tuple[SignedRecord, str]] = []
         for source, share in self._sources.items():
             for copy in [c for c, (_, wanted) in share.items() if wanted == authority]:
                 record, _ = share.pop(copy)
-                self._bytes[source] -= _size(record)
+                self._bytes[source] -= _compute_record_size(record)
                 released.append((record, source))
         return sorted(released, key=lambda pair: (pair[0].id, pair[1]))
 
-    def wanted(self) -> tuple[bytes, ...]:
+    def list_missing_authorities(self) -> tuple[bytes, ...]:
         """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""
         turns = [dict.fromkeys(wanted for _, wanted in share.values()) for share in self._sources.values()]
         ordered = (wanted for turn in zip_longest(*turns) for wanted in turn if wanted is not None)
         return tuple(dict.fromkeys(ordered))
 
 
-def _size(record: SignedRecord) -> int:
+def _compute_record_size(record: SignedRecord) -> int:
     return (
         len(record.header_bytes)
         + len(record.body_bytes or b"")

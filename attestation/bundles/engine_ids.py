@@ -13,15 +13,15 @@ from functools import cache
 from importlib import resources
 from typing import Final
 
-from comity.attestation.bundles.offline import case_of, read_unpinned
+from comity.attestation.bundles.offline import build_vote_context, read_bundle_without_roots
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import only
+from comity.protocol.serialization.verified import filter_by_body_type
 
 NEWEST: Final = max(Edition)
 _RELEASED: Final = {
@@ -34,37 +34,37 @@ _RELEASED: Final = {
 """The ids that earlier editions had when they were released. They only say which id to compute first."""
 
 
-def vectors_file(edition: Edition) -> str:
+def get_vectors_filename(edition: Edition) -> str:
     """The name of an edition's conformance vectors in this package."""
     return f"conformance-{edition}.bundle"
 
 
-def vectors(edition: Edition = NEWEST) -> bytes:
+def read_conformance_vectors(edition: Edition = NEWEST) -> bytes:
     """The conformance vectors of an edition: a bundle whose votes are to be judged again."""
-    return resources.files("comity.attestation.bundles").joinpath(vectors_file(edition)).read_bytes()
+    return resources.files("comity.attestation.bundles").joinpath(get_vectors_filename(edition)).read_bytes()
 
 
 @cache
-def vectors_digest(edition: Edition = NEWEST) -> bytes:
-    return sha256(vectors(edition))
+def compute_vectors_digest(edition: Edition = NEWEST) -> bytes:
+    return sha256(read_conformance_vectors(edition))
 
 
 @cache
-def engine_id(edition: Edition = NEWEST) -> bytes:
+def compute_engine_id(edition: Edition = NEWEST) -> bytes:
     """The digest of this engine's results over the vectors, in the order of the votes' ids.
 
     Raises:
         LocalProtocolError: this engine cannot judge a vector. Such an engine may not vote.
     """
-    return results_digest(vectors(edition), edition)
+    return compute_results_digest(read_conformance_vectors(edition), edition)
 
 
-def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
+def compute_results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
     """SHA-256 over the judgements of every vote of a bundle, in the order of their ids."""
-    held, governances = read_unpinned(data, edition)
+    held, governances = read_bundle_without_roots(data, edition)
     results: list[bytes] = []
-    for vote in only(Vote, map(held.get, sorted(held))):
-        judgement = judge(case_of(vote, held, governances[vote.body.epoch]))
+    for vote in filter_by_body_type(Vote, map(held.get, sorted(held))):
+        judgement = evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch]))
         if isinstance(judgement, EvaluationFault):
             raise LocalProtocolError(
                 f"cannot evaluate the conformance vector {vote.id.hex()[:16]}: {judgement.code}"
@@ -78,12 +78,12 @@ class _LazyEngineMap(Mapping[bytes, Edition]):
 
     def __getitem__(self, engine: bytes) -> Edition:
         for edition in (_RELEASED.get(engine, NEWEST), *reversed(Edition)):
-            if engine_id(edition) == engine:
+            if compute_engine_id(edition) == engine:
                 return edition
         raise KeyError(engine)
 
     def __iter__(self) -> Iterator[bytes]:
-        return map(engine_id, reversed(Edition))
+        return map(compute_engine_id, reversed(Edition))
 
     def __len__(self) -> int:
         return len(Edition)

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
-from comity.attestation.authority.epochs import commits_of
+from comity.attestation.authority.epochs import select_quorum_commits
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Vote
-from comity.protocol.decision_inputs.record_dependencies import with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import collect_with_dependencies
 from comity.protocol.errors import VerificationError
-from comity.protocol.exchange.bundle import Bundle, governing_bodies
+from comity.protocol.exchange.bundle import Bundle, collect_taxonomy_and_policy_digests
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord
 
@@ -25,23 +25,25 @@ def export_bundle(targets: Iterable[bytes], holdings: RecordSet) -> Bundle:
         VerificationError: `record_missing`: something that a target depends on is not held.
     """
     target_ids = tuple(sorted(set(targets)))
-    records = {record_id: record.record for record_id, record in records_behind(target_ids, holdings).items()}
-    records |= {commit.id: commit for commit in _epoch_commits(holdings)}
+    records = {
+        record_id: record.record for record_id, record in collect_bundle_records(target_ids, holdings).items()
+    }
+    records |= {commit.id: commit for commit in _iter_epoch_commits(holdings)}
     return Bundle(
         coalition=holdings.epoch.coalition,
         targets=target_ids,
-        epochs=holdings.epoch_records(),
+        epochs=holdings.list_epoch_records(),
         records=tuple(records[record_id] for record_id in sorted(records)),
     )
 
 
-def records_behind(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes, AnyRecord]:
+def collect_bundle_records(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes, AnyRecord]:
     """The targets, all that they depend on, and the taxonomies and policies under which their votes were cast.
 
     Raises:
         VerificationError: `record_missing`.
     """
-    records, missing = with_dependencies(targets, holdings.get)
+    records, missing = collect_with_dependencies(targets, holdings.get)
     if missing:
         raise VerificationError(
             "record_missing",
@@ -50,16 +52,16 @@ def records_behind(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes,
             missing[0],
         )
     voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
-    bodies = governing_bodies(
+    bodies = collect_taxonomy_and_policy_digests(
         {epoch_id: epoch.body for epoch_id, epoch in holdings.epochs.items()}, voted_epochs
     )
     governing: list[bytes] = []
     for kind, digest in sorted(bodies):
-        record = holdings.with_body(kind, digest)
+        record = holdings.find_by_body_digest(kind, digest)
         if record is None:
             raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]} is missing")
         governing.append(record.id)
-    governing_records, missing = with_dependencies(governing, holdings.get)
+    governing_records, missing = collect_with_dependencies(governing, holdings.get)
     if missing:
         raise VerificationError(
             "record_missing", "a record that a policy or taxonomy depends on is missing", missing[0]
@@ -67,13 +69,13 @@ def records_behind(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes,
     return records | governing_records
 
 
-def _epoch_commits(holdings: RecordSet) -> Iterator[SignedRecord]:
+def _iter_epoch_commits(holdings: RecordSet) -> Iterator[SignedRecord]:
     """The commits that chose the epochs.
 
     They are selected from all held commits, in the way that a verifier selects from the commits of the bundle. So both
     select the same commits, even if a further commit is a target.
     """
-    commits = [record.record for record in holdings.state.of_kind("commit")]
+    commits = [record.record for record in holdings.state.list_by_kind("commit")]
     for previous, epoch in pairwise(holdings.epochs.values()):
         if previous.has_ballots:
-            yield from commits_of(previous, epoch.id, (*epoch.commits, *commits))
+            yield from select_quorum_commits(previous, epoch.id, (*epoch.commits, *commits))

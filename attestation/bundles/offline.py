@@ -18,29 +18,29 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.epochs import EpochState, chain
+from comity.attestation.authority.epochs import EpochState, verify_epoch_chain
 from comity.attestation.authority.findings import Finding
-from comity.attestation.bundles.exporting import records_behind
+from comity.attestation.bundles.exporting import collect_bundle_records
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.evaluation.claims import read_version
+from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.evaluation_context import (
     Evaluation,
     EvaluationContext,
     EvaluationFault,
     Governance,
 )
-from comity.attestation.evaluation.evaluator import code_counted, judge
-from comity.attestation.evaluation.lineage import PermitCheckCache, actuation_problem
-from comity.attestation.evaluation.recognition import VouchedOrigins, vouchings
-from comity.attestation.evaluation.reporting_rights import links_above
+from comity.attestation.evaluation.evaluator import evaluate_vote_request, list_valid_code_statements
+from comity.attestation.evaluation.lineage import PermitCheckCache, find_materialization_problem
+from comity.attestation.evaluation.recognition import VouchedOrigins, list_vouched_origins
+from comity.attestation.evaluation.reporting_rights import collect_reporter_credentials
 from comity.attestation.evaluation.reviews import ValidCodeStatements
-from comity.attestation.evaluation.tally import is_superseded, refusal_problem
-from comity.attestation.logs.witness import with_two_histories
-from comity.attestation.state_machines.evaluation_context import authority_ids
-from comity.attestation.state_machines.record_set import RecordSet, require_rules
-from comity.attestation.state_machines.voter import vote_body
+from comity.attestation.evaluation.tally import find_refusal_problem, is_superseded
+from comity.attestation.logs.witness import verify_fork_proof
+from comity.attestation.state_machines.evaluation_context import collect_authority_ids
+from comity.attestation.state_machines.record_set import RecordSet, validate_policy_rules
+from comity.attestation.state_machines.voter import build_vote_body
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import VersionSlot, accused_by, slot_of
+from comity.protocol.bodies.contradictions import VersionSlot, get_accused_members, get_version_slot
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -53,13 +53,18 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.record_dependencies import relied_on
+from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.toml_values import date_of
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
 OnProgress: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
@@ -135,22 +140,24 @@ def verify_bundle(
             versions share a generation of a partition, or a known engine does not reproduce a vote.
     """
     bundle = decode_bundle(data)
-    epochs = _pinned_epochs(bundle, roots)
+    epochs = _verify_epochs_against_roots(bundle, roots)
     progress("verifying signatures", 0, len(bundle.records))
     holdings = _verify_records(bundle, epochs.values())
-    records = _closure(bundle, holdings, epochs)
-    _require_rules(records, epochs)
+    records = _require_exact_dependencies(bundle, holdings, epochs)
+    _require_compilable_rules(records, epochs)
     # The targets, and the votes, permits, starts and inputs behind them. Another record's flaw may explain a refusal.
-    must_be_valid = _ids_to_check(bundle.targets, records)
+    must_be_valid = _collect_ids_to_validate(bundle.targets, records)
     certificates = PermitCheckCache(records)
     for done, record_id in enumerate(sorted(must_be_valid)):
         progress("checking rules", done, len(must_be_valid))
-        _check_record(records[record_id], records, epochs, certificates)
-    _check_slots(records, must_be_valid)
-    rejudged, why_not_rejudged = _rejudge(records, must_be_valid, holdings, epochs, engines, progress)
-    code = {} if why_not_rejudged else _code_behind(bundle.targets, records, holdings, epochs)
-    versions = only(MaterializationRecord, map(records.get, sorted(must_be_valid)))
-    vouched = [] if why_not_rejudged else _vouchings_of(versions, records, holdings)
+        _require_record_justified(records[record_id], records, epochs, certificates)
+    _require_unique_versions(records, must_be_valid)
+    rejudged, why_not_rejudged = _reevaluate_votes(
+        records, must_be_valid, holdings, epochs, engines, progress
+    )
+    code = {} if why_not_rejudged else _describe_target_code(bundle.targets, records, holdings, epochs)
+    versions = filter_by_body_type(MaterializationRecord, map(records.get, sorted(must_be_valid)))
+    vouched = [] if why_not_rejudged else _find_vouched_origins(versions, records, holdings)
     return BundleReport(
         level="signed" if why_not_rejudged else "re-judged",
         coalition=bundle.coalition,
@@ -160,62 +167,67 @@ def verify_bundle(
         why_not_rejudged=why_not_rejudged,
         kinds=dict(sorted(Counter(record.header.kind for record in records.values()).items())),
         targets=tuple(
-            _describe(records[target], records, epochs) | code.get(target, {}) for target in bundle.targets
+            _describe_target(records[target], records, epochs) | code.get(target, {})
+            for target in bundle.targets
         ),
-        notes=tuple(_late_permit_notes((records[record_id] for record_id in must_be_valid), epochs)),
-        members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
-        crossed_into=tuple(sorted(_crossed_into(versions, records, vouched))),
+        notes=tuple(_iter_late_permit_notes((records[record_id] for record_id in must_be_valid), epochs)),
+        members_changed=tuple(_iter_membership_changes(epochs.values(), roots.epoch_number)),
+        crossed_into=tuple(sorted(_find_unvouched_assets(versions, records, vouched))),
         vouched=tuple(vouching for _, vouching in vouched),
     )
 
 
-def _code_behind(
+def _describe_target_code(
     targets: Iterable[bytes], records: _Records, holdings: RecordSet, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
     descriptions: dict[bytes, dict[str, str]] = {}
     by_permit: dict[bytes, list[ValidCodeStatements]] = {}
-    for version in only(MaterializationRecord, map(records.get, targets)):
-        body, permit = version.body, records[version.body.permit].as_a(Permit)
-        for index, group in enumerate(records[body.intent].as_a(Intent).body.classes):
+    for version in filter_by_body_type(MaterializationRecord, map(records.get, targets)):
+        body, permit = version.body, records[version.body.permit].as_type(Permit)
+        for index, group in enumerate(records[body.intent].as_type(Intent).body.classes):
             if not group.source:
                 continue
-            includes_version = group.asset == body.asset and group.index_of(body.partition) is not None
+            includes_version = (
+                group.asset == body.asset and group.find_partition_index(body.partition) is not None
+            )
             if not includes_version:
                 continue
             if permit.id not in by_permit:
-                governance = holdings.governance_at(epochs[permit.body.epoch], (b"", Edition.FOURTH))
-                votes = only(Vote, map(records.get, permit.body.votes))
-                cases = (case_of(vote, records, governance) for vote in votes if governance)
-                by_permit[permit.id] = counted_by(cases)
+                governance = holdings.compile_governance(epochs[permit.body.epoch], (b"", Edition.FOURTH))
+                votes = filter_by_body_type(Vote, map(records.get, permit.body.votes))
+                cases = (build_vote_context(vote, records, governance) for vote in votes if governance)
+                by_permit[permit.id] = find_common_code_statements(cases)
             code = by_permit[permit.id][index]
             forges = (review.chain.subject for review in code.reviews if not review.by_person)
             descriptions[version.id] = {
                 "code_digest": group.source.hex(),
-                "authors": ", ".join(code.facts().authors),
-                "reviewers": ", ".join(code.facts().reviewers),
+                "authors": ", ".join(code.to_code_facts().authors),
+                "reviewers": ", ".join(code.to_code_facts().reviewers),
                 "forge_reviews": ", ".join(forges),
             }
     return descriptions
 
 
-def counted_by(cases: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
+def find_common_code_statements(cases: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
     """For each class: the statements about its code that count in every one of these cases.
 
     The cases of one ask can differ, because a voter may know that a statement was withdrawn.
     """
     distinct_cases = {(case.ask.id, *(record.id for record in case.candidates)): case for case in cases}
-    by_class = zip(*map(code_counted, distinct_cases.values()), strict=True)
-    return [reduce(_counted_in_both, by_case) for by_case in by_class]
+    by_class = zip(*map(list_valid_code_statements, distinct_cases.values()), strict=True)
+    return [reduce(_intersect_code_statements, by_case) for by_case in by_class]
 
 
-def _counted_in_both(first: ValidCodeStatements, second: ValidCodeStatements) -> ValidCodeStatements:
+def _intersect_code_statements(
+    first: ValidCodeStatements, second: ValidCodeStatements
+) -> ValidCodeStatements:
     authorships = tuple(authorship for authorship in first.authorships if authorship in second.authorships)
     reviews = tuple(review for review in first.reviews if review in second.reviews)
     return ValidCodeStatements(first.writer, authorships, reviews)
 
 
-def _vouchings_of(
+def _find_vouched_origins(
     versions: Iterable[VerifiedRecord[MaterializationRecord]],
     records: Mapping[bytes, AnyRecord],
     holdings: RecordSet,
@@ -224,32 +236,32 @@ def _vouchings_of(
     vouched: list[tuple[bytes, VouchedOrigins]] = []
 
     @cache
-    def governance_at(epoch: bytes) -> Governance | None:
-        return holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH))
+    def get_epoch_governance(epoch: bytes) -> Governance | None:
+        return holdings.compile_governance(holdings.epochs[epoch], (b"", Edition.FOURTH))
 
     crossing_classes: dict[tuple[bytes, str], dict[int, PartitionGroup]] = {}
     for version in versions:
-        permitted = read_version(version.body, records.get)
+        permitted = find_permitted_partition(version.body, records.get)
         if permitted is not None and permitted.group.crossings:
             classes = crossing_classes.setdefault((version.body.permit, version.body.asset), {})
             classes[permitted.claim.index] = permitted.group
     for (permit_id, asset), classes in sorted(crossing_classes.items()):
-        permit, groups = records[permit_id].as_a(Permit).body, list(classes.values())
+        permit, groups = records[permit_id].as_type(Permit).body, list(classes.values())
         origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
         if not origins:
             continue
-        governance = governance_at(permit.epoch)
+        governance = get_epoch_governance(permit.epoch)
         if governance is None:
             continue
         vouched += (
             (permit.intent, vouching)
-            for vouching in vouchings(permit, groups, records.get, governance)
+            for vouching in list_vouched_origins(permit, groups, records.get, governance)
             if vouching.asset == asset and not origins.isdisjoint(vouching.origins)
         )
     return sorted(vouched, key=lambda pair: (pair[1].asset, pair[1].by.record.body.not_after))
 
 
-def _crossed_into(
+def _find_unvouched_assets(
     versions: Iterable[VerifiedRecord[MaterializationRecord]],
     records: Mapping[bytes, AnyRecord],
     vouched: Iterable[tuple[bytes, VouchedOrigins]],
@@ -261,7 +273,7 @@ def _crossed_into(
         vouched_origins.setdefault((intent_id, vouching.asset), set()).update(vouching.origins)
     assets: set[str] = set()
     for intent_id in {intent for intent, _ in outputs}:
-        for group in records[intent_id].as_a(Intent).body.classes:
+        for group in records[intent_id].as_type(Intent).body.classes:
             if (intent_id, group.asset) not in outputs:
                 continue
             covered = vouched_origins.get((intent_id, group.asset), ())
@@ -270,7 +282,7 @@ def _crossed_into(
     return assets
 
 
-def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembershipChange]:
+def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembershipChange]:
     chained = sorted(epochs, key=lambda state: state.number)[pinned:]
     for before, after in pairwise(chained):
         old, new = before.members, after.members
@@ -282,32 +294,32 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
             yield MembershipChange(after.number, after.body.started, joined, left, rekeyed)
 
 
-def _late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
+def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
     """Notes on permits that were given more than `LEASE_S` after the next epoch was drafted.
 
     Either the members signed the next epoch slowly, or somebody used old keys.
     """
     numbered = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
-    for permit in only(Permit, records):
+    for permit in filter_by_body_type(Permit, records):
         after = epochs[permit.body.epoch].number + 1
         if is_superseded(permit.body, numbered.get(after)):
             late.setdefault(after, []).append(permit.body.t)
     for after, times in sorted(late.items()):
-        drafted = date_of(numbered[after].body.started)
+        drafted = format_utc_timestamp(numbered[after].body.started)
         yield (
             f"permits issued under epoch {after - 1} after epoch {after} was drafted ({drafted}):"
-            f" {len(times)}, most recently on {date_of(max(times))}"
+            f" {len(times)}, most recently on {format_utc_timestamp(max(times))}"
         )
 
 
-def _pinned_epochs(bundle: Bundle, roots: Roots) -> _Epochs:
+def _verify_epochs_against_roots(bundle: Bundle, roots: Roots) -> _Epochs:
     """The epochs of the bundle, by id. Their chain must contain the epoch that the roots pin."""
     if bundle.epochs[0].id != bundle.coalition or bundle.coalition != roots.coalition:
         raise VerificationError(
             "roots_other", "the bundle and the roots file belong to different coalitions", bundle.coalition
         )
-    states = _epoch_chain(bundle)
+    states = _verify_bundle_epochs(bundle)
     if roots.epoch_number >= len(states):
         detail = (
             f"the bundle ends at epoch {states[-1].number}, but the roots file pins epoch"
@@ -323,15 +335,17 @@ def _pinned_epochs(bundle: Bundle, roots: Roots) -> _Epochs:
     return {state.id: state for state in states}
 
 
-def _epoch_chain(bundle: Bundle) -> tuple[EpochState, ...]:
-    return chain(bundle.epochs, (record for record in bundle.records if record.header.kind == "commit"))
+def _verify_bundle_epochs(bundle: Bundle) -> tuple[EpochState, ...]:
+    return verify_epoch_chain(
+        bundle.epochs, (record for record in bundle.records if record.header.kind == "commit")
+    )
 
 
 def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
     """Verify all records under the epochs' keys. Raise if one is rejected, or lacks the record that names its key."""
     holdings = RecordSet({b"": max(Edition)}, examines=False)
     for state in epochs:
-        holdings.adopt(state.verified.record, commits=state.commits)
+        holdings.adopt_epoch(state.verified.record, commits=state.commits)
     # Records that vouch for keys come first, so that no record has to wait for its authority.
     authorities = [
         record for record in bundle.records if record.header.kind in ("node_certificate", "credential")
@@ -352,9 +366,9 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
     return holdings
 
 
-def _closure(bundle: Bundle, holdings: RecordSet, epochs: _Epochs) -> _Records:
+def _require_exact_dependencies(bundle: Bundle, holdings: RecordSet, epochs: _Epochs) -> _Records:
     """The records that the targets depend on. The bundle must hold exactly these."""
-    records = records_behind(bundle.targets, holdings)
+    records = collect_bundle_records(bundle.targets, holdings)
     commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
     records |= {commit.id: commit for commit in map(holdings.peek, commit_ids) if commit is not None}
     for record in bundle.records:
@@ -365,12 +379,12 @@ def _closure(bundle: Bundle, holdings: RecordSet, epochs: _Epochs) -> _Records:
                 " the bundle is meant to prove)",
                 record.id,
             )
-    if any(vote.body.epoch not in epochs for vote in only(Vote, records.values())):
+    if any(vote.body.epoch not in epochs for vote in filter_by_body_type(Vote, records.values())):
         raise VerificationError("epoch_missing", "a vote refers to an epoch that is not in the chain")
     return records
 
 
-def _require_rules(records: _Records, epochs: _Epochs) -> None:
+def _require_compilable_rules(records: _Records, epochs: _Epochs) -> None:
     """Require that the rules of owners and of the epochs' policies compile.
 
     This runs after the closure, so that no time is spent on records that do not belong to the bundle.
@@ -381,12 +395,12 @@ def _require_rules(records: _Records, epochs: _Epochs) -> None:
         if record.header.kind == "policy" and record.header.body.digest not in epoch_policies:
             continue
         try:
-            require_rules(record)
+            validate_policy_rules(record)
         except DecodeError as exc:
             raise VerificationError("record_unreadable", str(exc), record_id) from exc
 
 
-def _ids_to_check(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
+def _collect_ids_to_validate(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
     """The records that the targets rest on. These have to be valid themselves.
 
     Records that an ask relied on, or that a vote counted against it, may be invalid. This can be the reason why a
@@ -398,15 +412,15 @@ def _ids_to_check(targets: Iterable[bytes], records: _Records) -> frozenset[byte
         record_id = pending.pop()
         if record_id not in must_be_valid:
             must_be_valid.add(record_id)
-            pending += _rests_on(records[record_id], records)
+            pending += _list_supporting_ids(records[record_id], records)
     return frozenset(must_be_valid)
 
 
-def _rests_on(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
+def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
     body = record.body
     match body:
         case Permit():
-            return (*body.votes, *_inputs_of(body, records))
+            return (*body.votes, *_list_permit_inputs(body, records))
         case Refusal():
             return body.votes
         case Start():
@@ -417,23 +431,23 @@ def _rests_on(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
             return ()
 
 
-def _inputs_of(permit: Permit, records: _Records) -> tuple[bytes, ...]:
+def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     """The inputs of the classes that a permit claims, if its ask relied on them."""
     intent, ask = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(ask, VoteRequest):
         return ()
     classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
-    input_ids = {input_id for group in classes for input_id in group.all_inputs()}
+    input_ids = {input_id for group in classes for input_id in group.collect_input_ids()}
     return tuple(input_ids if ask.lineage else input_ids.intersection(ask.relied))
 
 
-def _raise_problem(problem: Finding | None, record: AnyRecord) -> None:
+def _raise_if_problem(problem: Finding | None, record: AnyRecord) -> None:
     if problem is not None:
         parameters = ", ".join(f"{name}={value}" for name, value in sorted(problem.cause.parameters.items()))
         raise VerificationError(problem.cause.code, parameters or record.header.kind, record.id)
 
 
-def _check_record(
+def _require_record_justified(
     record: AnyRecord, records: _Records, epochs: _Epochs, certificates: PermitCheckCache
 ) -> None:
     """Raise a `VerificationError` unless the records behind a record justify it. Kinds not named here always pass.
@@ -447,7 +461,7 @@ def _check_record(
             epoch = epochs.get(body.epoch)
             intent = records[body.intent]
             ask = records[body.ask]
-            if epoch is None or not is_a(intent, Intent) or not is_a(ask, VoteRequest):
+            if epoch is None or not has_body_type(intent, Intent) or not has_body_type(ask, VoteRequest):
                 raise VerificationError(
                     "permit_wrong",
                     "the decision does not refer to a valid intent, vote request, and epoch",
@@ -455,10 +469,12 @@ def _check_record(
                 )
             if ask.body.intent != intent.id or ask.body.t != body.t or ask.member != intent.member:
                 raise VerificationError("ask_mixed", "the vote request does not match the intent", record.id)
-            if is_a(record, Permit):
-                _raise_problem(certificates.problem(record, intent, records, epoch), record)
+            if has_body_type(record, Permit):
+                _raise_if_problem(certificates.check_permit(record, intent, records, epoch), record)
             else:
-                _raise_problem(refusal_problem(record.as_a(Refusal), intent, records, epoch), record)
+                _raise_if_problem(
+                    find_refusal_problem(record.as_type(Refusal), intent, records, epoch), record
+                )
         case Start():
             permit = records[body.permit]
             if not isinstance(permit.body, Permit) or permit.member != record.member:
@@ -476,12 +492,12 @@ def _check_record(
                     "permit_expired", "the step started after its permit expired", record.id
                 )
         case MaterializationRecord():
-            _check_actuation(record.as_a(MaterializationRecord), records, epochs, certificates)
+            _check_materialization(record.as_type(MaterializationRecord), records, epochs, certificates)
         case _:
             pass
 
 
-def _check_actuation(
+def _check_materialization(
     record: VerifiedRecord[MaterializationRecord],
     records: _Records,
     epochs: _Epochs,
@@ -489,7 +505,10 @@ def _check_actuation(
 ) -> None:
     body = record.body
     permit, intent = records[body.permit], records[body.intent]
-    _raise_problem(actuation_problem(record, permit, intent, records, epochs, certificates.problem), record)
+    _raise_if_problem(
+        find_materialization_problem(record, permit, intent, records, epochs, certificates.check_permit),
+        record,
+    )
     for input_id in body.inputs:
         version = records[input_id]
         if not isinstance(version.body, MaterializationRecord) or version.header.outcome != "promoted":
@@ -500,11 +519,11 @@ def _check_actuation(
             )
 
 
-def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
+def _require_unique_versions(records: _Records, must_be_valid: frozenset[bytes]) -> None:
     """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
     slots: dict[VersionSlot, bytes] = {}
     for record_id in sorted(must_be_valid):
-        slot = slot_of(records[record_id])
+        slot = get_version_slot(records[record_id])
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
             raise VerificationError(
                 "slot_twice",
@@ -514,7 +533,7 @@ def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
             )
 
 
-def _rejudge(
+def _reevaluate_votes(
     records: _Records,
     must_be_valid: frozenset[bytes],
     holdings: RecordSet,
@@ -528,7 +547,7 @@ def _rejudge(
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     judged: _EvaluationCache = {}
-    votes = only(Vote, map(records.get, sorted(must_be_valid)))
+    votes = filter_by_body_type(Vote, map(records.get, sorted(must_be_valid)))
     for count, vote in enumerate(votes):
         progress("re-evaluating votes", count, len(votes))
         engine = vote.body.engine
@@ -536,24 +555,24 @@ def _rejudge(
             return count, "a vote was evaluated by an engine that this version of Comity does not recognize"
         governance = compiled.get((vote.body.epoch, engine))
         if governance is None:
-            governance = holdings.governance_at(epochs[vote.body.epoch], (engine, engines[engine]))
+            governance = holdings.compile_governance(epochs[vote.body.epoch], (engine, engines[engine]))
             if governance is None:
                 raise VerificationError(
                     "record_missing", "a taxonomy or policy of the vote's epoch is missing", vote.id
                 )
             compiled[vote.body.epoch, engine] = governance
-        _rejudge_vote(vote, records, governance, judged)
+        _reevaluate_vote(vote, records, governance, judged)
     return len(votes), ""
 
 
-def case_of(
+def build_vote_context(
     vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance
 ) -> EvaluationContext:
     """The case that a vote was cast on, from the records of a bundle."""
-    ask, intent = records[vote.body.ask].as_a(VoteRequest), records[vote.body.intent].as_a(Intent)
-    relied, _ = relied_on(ask.body, intent, records.get)
+    ask, intent = records[vote.body.ask].as_type(VoteRequest), records[vote.body.intent].as_type(Intent)
+    relied, _ = collect_request_dependencies(ask.body, intent, records.get)
     relied.pop(vote.body.intent, None)
-    authorities = authority_ids(intent, ask, relied, records.get)
+    authorities = collect_authority_ids(intent, ask, relied, records.get)
     adverse = tuple(records[record_id] for record_id in vote.body.adverse)
     return EvaluationContext(
         governance=governance,
@@ -562,11 +581,13 @@ def case_of(
         relied=relied,
         candidates=adverse,
         known={record_id: records[record_id] for record_id in authorities if record_id in records},
-        links=links_above((*adverse, *relied.values()), records.get),
+        links=collect_reporter_credentials((*adverse, *relied.values()), records.get),
     )
 
 
-def read_unpinned(data: bytes, edition: Edition = Edition.FOURTH) -> tuple[_Records, dict[bytes, Governance]]:
+def read_bundle_without_roots(
+    data: bytes, edition: Edition = Edition.FOURTH
+) -> tuple[_Records, dict[bytes, Governance]]:
     """The records of a bundle that is trusted by other means, and its epochs' governance by the rules of `edition`.
 
     Raises:
@@ -574,16 +595,18 @@ def read_unpinned(data: bytes, edition: Edition = Edition.FOURTH) -> tuple[_Reco
             are compared, no permit is checked against its votes, and no vote is judged again.
     """
     bundle = decode_bundle(data)
-    epochs = {state.id: state for state in _epoch_chain(bundle)}
+    epochs = {state.id: state for state in _verify_bundle_epochs(bundle)}
     holdings = _verify_records(bundle, epochs.values())
-    records = _closure(bundle, holdings, epochs)
-    compiled = {epoch_id: holdings.governance_at(state, (b"", edition)) for epoch_id, state in epochs.items()}
+    records = _require_exact_dependencies(bundle, holdings, epochs)
+    compiled = {
+        epoch_id: holdings.compile_governance(state, (b"", edition)) for epoch_id, state in epochs.items()
+    }
     return records, {
         epoch_id: governance for epoch_id, governance in compiled.items() if governance is not None
     }
 
 
-def _rejudge_vote(
+def _reevaluate_vote(
     vote: VerifiedRecord[Vote], records: _Records, governance: Governance, judged: _EvaluationCache
 ) -> None:
     """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
@@ -596,16 +619,16 @@ def _rejudge_vote(
         )
     key = (body.intent, body.ask, body.epoch, body.engine, body.adverse)
     if key not in judged:
-        case = case_of(vote, records, governance)
-        judgement = judge(case)
+        case = build_vote_context(vote, records, governance)
+        judgement = evaluate_vote_request(case)
         if isinstance(judgement, EvaluationFault):
             raise VerificationError("judgement_fault", judgement.code, vote.id)
-        judged[key] = (case, judgement, vote_body(case, judgement))
+        judged[key] = (case, judgement, build_vote_body(case, judgement))
     case, judgement, expected = judged[key]
     if encode(msgspec.structs.replace(expected, salt=body.salt)) == vote.record.body_bytes:
         return
     # The vote may still be right, for example with a field that is not known here.
-    differs = differences(case, judgement, vote)
+    differs = list_differing_vote_fields(case, judgement, vote)
     if differs:
         raise VerificationError(
             "judgement_differs",
@@ -614,11 +637,11 @@ def _rejudge_vote(
         )
 
 
-def differences(
+def list_differing_vote_fields(
     case: EvaluationContext, judgement: Evaluation, vote: VerifiedRecord[Vote]
 ) -> tuple[str, ...]:
     """The fields in which a signed vote differs from a judgement of its case, to the byte."""
-    body = vote_body(case, judgement)
+    body = build_vote_body(case, judgement)
     return tuple(
         name
         for name in ("judgements", "adverse", "working", "expires", "engine", "epoch", "scope")
@@ -626,7 +649,7 @@ def differences(
     )
 
 
-def _describe(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str, str]:
+def _describe_target(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str, str]:
     body = record.body
     described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
     if isinstance(body, MaterializationRecord):
@@ -634,9 +657,13 @@ def _describe(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str
     if record.header.governance is not None:
         described["tier"] = str(record.header.governance.tier)
     if isinstance(body, MisbehaviorProof):
-        certificates = [certificate.body for certificate in only(NodeCertificate, records.values())]
-        forked_log = with_two_histories(body, certificates)
-        accused = accused_by(body) if forked_log is None else [member_of(forked_log.certificate.node)]
+        certificates = [
+            certificate.body for certificate in filter_by_body_type(NodeCertificate, records.values())
+        ]
+        forked_log = verify_fork_proof(body, certificates)
+        accused = (
+            get_accused_members(body) if forked_log is None else [get_member_id(forked_log.certificate.node)]
+        )
         described |= {"rule": body.rule, "accused": ", ".join(sorted(accused))}
     if record.header.outcome is not None:
         described["outcome"] = record.header.outcome

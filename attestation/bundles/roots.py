@@ -18,7 +18,14 @@ from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest, Natural, ShortText, Timestamp, sha256
 from comity.protocol.serialization.toml_document import ROOTS, TomlFormat, parse_toml
-from comity.protocol.serialization.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
+from comity.protocol.serialization.toml_values import (
+    DATE,
+    DIGEST,
+    format_utc_timestamp,
+    parse_hex_digest,
+    quote_toml_string,
+    to_unix_seconds,
+)
 
 FINGERPRINT_DIGITS: Final = 64
 FINGERPRINT_DIGITS_MIN: Final = 32
@@ -40,21 +47,23 @@ class Roots(CanonicalStruct, frozen=True):
         made: when the pinned epoch was drafted, in whole seconds since 1970: all members write the same roots.
     """
 
-    coalition: Annotated[Digest, TomlFormat(f"the ID of the genesis epoch record, as {DIGEST}", digest_of)]
+    coalition: Annotated[
+        Digest, TomlFormat(f"the ID of the genesis epoch record, as {DIGEST}", parse_hex_digest)
+    ]
     epoch_number: Annotated[Natural, TomlFormat("a non-negative integer")]
     epoch: Annotated[
-        Digest, TomlFormat(f"the ID of the record for that epoch number, as {DIGEST}", digest_of)
+        Digest, TomlFormat(f"the ID of the record for that epoch number, as {DIGEST}", parse_hex_digest)
     ]
     name: Annotated[ShortText, TomlFormat("a string of at most 255 characters")]
-    made: Annotated[Timestamp, TomlFormat(DATE, seconds_of)]
+    made: Annotated[Timestamp, TomlFormat(DATE, to_unix_seconds)]
 
 
-def fingerprint(roots: Roots) -> bytes:
+def compute_roots_fingerprint(roots: Roots) -> bytes:
     """SHA-256 over the canonical encoding. People compare it."""
     return sha256(encode(roots))
 
 
-def roots_at(epochs: Sequence[SignedRecord], number: int) -> Roots:
+def build_roots(epochs: Sequence[SignedRecord], number: int) -> Roots:
     """The roots that pin one epoch of a chain. Nothing is verified. Raises: DecodeError: the record is no epoch."""
     pinned = epochs[number]
     body = decode_body(pinned, Epoch)
@@ -74,7 +83,7 @@ def require_fingerprint(given: str, roots: Roots, source: str = "roots.toml") ->
             f"Invalid fingerprint {given[: 2 * FINGERPRINT_DIGITS]!r}. Provide all {FINGERPRINT_DIGITS} hex"
             f" digits, or at least the first {FINGERPRINT_DIGITS_MIN}."
         )
-    actual = fingerprint(roots).hex()
+    actual = compute_roots_fingerprint(roots).hex()
     if not actual.startswith(digits):
         raise VerificationError(
             "roots_other",
@@ -91,13 +100,13 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
             coalition.
     """
     try:
-        document = parse_toml(_from_utf16(text), ROOTS_BYTES_MAX, source)
+        document = parse_toml(_decode_if_utf16(text), ROOTS_BYTES_MAX, source)
     except ConfigError as exc:
         raise ConfigError(f"Expected {ROOTS}: {exc}") from exc
     document.require_kind(ROOTS)
     roots: Roots = document.read(Roots)
     if roots.epoch_number == 0 and roots.epoch != roots.coalition:
-        raise document.error(
+        raise document.build_error(
             ("epoch",),
             "epoch 0 is the genesis epoch, which creates the coalition, so its ID must equal the coalition"
             " ID",
@@ -105,7 +114,7 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
     return roots
 
 
-def _from_utf16(text: str | bytes) -> str | bytes:
+def _decode_if_utf16(text: str | bytes) -> str | bytes:
     """Decode a file that `>` of Windows PowerShell wrote. Return any other text unchanged."""
     if isinstance(text, str):
         return text
@@ -119,10 +128,10 @@ def format_roots(roots: Roots) -> str:
     """The text of a roots file, from which `parse_roots` reads the same."""
     return (
         f"{_HEADING}"
-        f"# Fingerprint: {fingerprint(roots).hex()}\n\n"
-        f"name = {quote(roots.name)}\n"
-        f"coalition = {quote(roots.coalition.hex())}\n"
+        f"# Fingerprint: {compute_roots_fingerprint(roots).hex()}\n\n"
+        f"name = {quote_toml_string(roots.name)}\n"
+        f"coalition = {quote_toml_string(roots.coalition.hex())}\n"
         f"epoch_number = {roots.epoch_number}\n"
-        f"epoch = {quote(roots.epoch.hex())}\n"
-        f"made = {date_of(roots.made)}\n"
+        f"epoch = {quote_toml_string(roots.epoch.hex())}\n"
+        f"made = {format_utc_timestamp(roots.made)}\n"
     )

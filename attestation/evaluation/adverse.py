@@ -18,19 +18,19 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Final
 
-from comity.attestation.authority.findings import Finding, refuse, short, version_named
-from comity.attestation.authority.recognized_coalitions import is_replaced_by
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.findings import Finding, build_version_parameters, refuse, shorten_record_id
+from comity.attestation.authority.recognized_coalitions import is_voucher_superseded
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.evaluation.reporting_rights import (
     ReportingRights,
-    credentials_above,
+    collect_author_credentials,
     is_report,
     may_report,
-    way_up,
+    trace_report_credentials,
 )
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -45,18 +45,23 @@ from comity.protocol.decision_inputs.governance_index import (
     NODES,
     ORGANIZATION,
     TAKING_BACK,
-    number_key,
-    signed_as,
+    get_sequence_key,
+    get_signer_keys,
 )
-from comity.protocol.decision_inputs.launch_tickets import is_second_run, ticket_named
+from comity.protocol.decision_inputs.launch_tickets import get_ticket_id, is_second_run
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.pooling.records import Offer
-from comity.protocol.serialization.kinds import kinds_with
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.kinds import list_kinds_with_trait
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
-_LAPSING: Final = kinds_with("lapses")
-_REVOCABLE: Final = kinds_with("revocable")
+_LAPSING: Final = list_kinds_with_trait("lapses")
+_REVOCABLE: Final = list_kinds_with_trait("revocable")
 
 ANCESTOR_FAILED: Final = "ancestor_failed"
 """Claim of a report that marks an actuation, because an input of it was found wrong later."""
@@ -85,7 +90,7 @@ class AdverseEffects:
     overflows: bool = False
     marked: frozenset[bytes] = frozenset()
 
-    def counts(self) -> bool:
+    def has_effect(self) -> bool:
         return bool(self.ids or self.struck or self.against or self.marked)
 
 
@@ -97,14 +102,16 @@ def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
     return any(finding.cause.code == OUT_OF_DATE for finding in adverse.against.get(version, ()))
 
 
-def says_out_of_date(body: object) -> bool:
+def is_out_of_date_report(body: object) -> bool:
     """Whether the body of a report names a withdrawal as its cause."""
     if isinstance(body, Observation):
         return body.claim == ANCESTOR_FAILED and body.parameters.get("cause") == OUT_OF_DATE
     return isinstance(body, Verification) and [check.code for check in body.checks] == [OUT_OF_DATE]
 
 
-def concerned_ids(records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecord | None) -> frozenset[bytes]:
+def collect_relevant_ids(
+    records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecord | None
+) -> frozenset[bytes]:
     """The ids that an adverse record must name to concern an ask.
 
     They are the ids of the records that the ask relies on, of the intent and of the ask. The authorities over the
@@ -135,7 +142,7 @@ class _EffectCollector:
     marked: set[bytes] = field(default_factory=set[bytes])
 
 
-def authorities_of_inputs(
+def collect_input_authorities(
     relied: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, dict[bytes, AnyRecord]]:
     """The authorities of each intent that is relied on, by the id of the intent.
@@ -144,14 +151,14 @@ def authorities_of_inputs(
     made under these authorities. If one of the authorities is taken back, the inputs are marked.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
-    for record in only(Intent, relied.values()):
+    for record in filter_by_body_type(Intent, relied.values()):
         named = (record.body.credential, record.authority)
         first = [held for i in named if i is not None and (held := find(i)) is not None]
-        by_intent[record.id] = {link.id: link for link in first} | credentials_above(first, find)
+        by_intent[record.id] = {link.id: link for link in first} | collect_author_credentials(first, find)
     return by_intent
 
 
-def weigh_adverse(
+def evaluate_adverse_records(
     candidates: Iterable[AnyRecord],
     intent: AnyRecord,
     ask: VerifiedRecord[VoteRequest] | None,
@@ -174,19 +181,19 @@ def weigh_adverse(
     everything = {**known, **relied, intent.id: intent}
     if ask is not None:
         everything[ask.id] = ask
-    concerned = concerned_ids(relied.values(), intent, ask)
+    concerned = collect_relevant_ids(relied.values(), intent, ask)
     # Reports about other records have no effect. A member that voted for a permit could otherwise fill later votes
     # with reports about its own vote.
     reported = {i for i, r in relied.items() if isinstance(r.body, MaterializationRecord | Observation)} | {
         intent.id
     }
     effects = _EffectCollector()
-    places, vouchers = _ConflictIndex(relied.values()), only(Voucher, relied.values())
-    under = authorities_of_inputs(relied, everything.get)
+    places, vouchers = _ConflictIndex(relied.values()), filter_by_body_type(Voucher, relied.values())
+    under = collect_input_authorities(relied, everything.get)
     # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
     whole = {**{r.id: r for r in candidates}, **relied}
     t = ask.body.t if ask is not None else now
-    silent = _withdrawn_reports(whole, relied, speakers.links, t)
+    silent = _find_withdrawn_reports(whole, relied, speakers.links, t)
     ordered = [whole[i] for i in sorted(whole) if i not in silent]
     fallen: frozenset[bytes] = frozenset()
     # Reports come last: a report has no effect if it was struck, or rests on an authority that was struck.
@@ -197,22 +204,22 @@ def weigh_adverse(
             if record.id not in relied and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
                 # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
                 continue
-            if is_a(record, MisbehaviorProof):
-                hit = _apply_proof(record, relied, ask, effects)
-            elif is_a(record, RecognizedEpoch):
-                hit = _strike_superseded_vouchers(record, vouchers, relied, effects, t)
+            if has_body_type(record, MisbehaviorProof):
+                hit = _apply_misbehavior_proof(record, relied, ask, effects)
+            elif has_body_type(record, RecognizedEpoch):
+                hit = _void_superseded_vouchers(record, vouchers, relied, effects, t)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
                 hit = _apply_to_subjects(record, subjects, everything, speakers, effects, t)
-                hit = _mark_intents(record, under, everything, effects, t) or hit
-            elif is_a(record, Intent):
+                hit = _taint_affected_intents(record, under, everything, effects, t) or hit
+            elif has_body_type(record, Intent):
                 hit = _refuse_second_run(record, intent, relied, effects)
             else:
-                hit = places.effect_of(record, effects)
+                hit = places.void_conflicting_records(record, effects)
             if hit and record.id not in relied:
                 effects.ids.append(record.id)
         if not reporting:
-            _strike_under_struck_authorities(relied.values(), effects.struck)
+            _void_records_under_voided_authorities(relied.values(), effects.struck)
             fallen = frozenset(effects.struck)
     overflows = len(effects.ids) >= ADVERSE_PER_VOTE_MAX
     return AdverseEffects(
@@ -225,7 +232,7 @@ def weigh_adverse(
     )
 
 
-def _withdrawn_reports(
+def _find_withdrawn_reports(
     whole: Mapping[bytes, AnyRecord],
     relied: Mapping[bytes, AnyRecord],
     links: Mapping[bytes, AnyRecord],
@@ -249,15 +256,19 @@ def _withdrawn_reports(
     for record_id, record in whole.items():
         if record_id in relied or not is_report(record):
             continue
-        way = way_up(record, links)
-        if any(takes_back(taking, step, links, t) for step in way for taking in about.get(step.id, ())):
+        way = trace_report_credentials(record, links)
+        if any(
+            is_effective_revocation(taking, step, links, t)
+            for step in way
+            for taking in about.get(step.id, ())
+        ):
             silent.add(record_id)
     return frozenset(silent)
 
 
-def _number_of(record: AnyRecord) -> object | None:
+def _get_governance_sequence_key(record: AnyRecord) -> object | None:
     """Only governance records have a number key here, so votes that share a name are not rivals."""
-    return number_key(record) if record.record.kind.log == "governance" else None
+    return get_sequence_key(record) if record.record.kind.log == "governance" else None
 
 
 class _ConflictIndex:
@@ -267,20 +278,23 @@ class _ConflictIndex:
         self._numbered: dict[object, list[AnyRecord]] = {}
         self._policies: dict[tuple[str, str], list[AnyRecord]] = {}
         for record in relied:
-            for key in (_number_of(record), slot_of(record)):
+            for key in (_get_governance_sequence_key(record), get_version_slot(record)):
                 if key is not None:
                     self._numbered.setdefault(key, []).append(record)
             if isinstance(record.body, OwnerPolicy):
                 self._policies.setdefault((record.member, record.header.name), []).append(record)
 
-    def effect_of(self, record: AnyRecord, effects: _EffectCollector) -> bool:
+    def void_conflicting_records(self, record: AnyRecord, effects: _EffectCollector) -> bool:
         """Strike relied records that conflict with a record. Returns whether the record had an effect.
 
         If two records have the same number or the same slot, both are struck. An owner policy with a higher number
         strikes the lower one and takes its place.
         """
         hit = False
-        for key, code in ((_number_of(record), "rivalled"), (slot_of(record), "slot_twice")):
+        for key, code in (
+            (_get_governance_sequence_key(record), "rivalled"),
+            (get_version_slot(record), "slot_twice"),
+        ):
             if key is None:
                 continue
             for other in self._numbered.get(key, ()):
@@ -320,7 +334,7 @@ def _apply_to_subjects(
             # A repeated revocation has no effect, so nobody can make a decision overflow by repeating it.
             code = "revoked" if record.header.kind == "revocation" else "suspended"
             is_new = effects.struck.get(subject) not in (code, "revoked")
-            if is_new and takes_back(record, target, everything, t):
+            if is_new and is_effective_revocation(record, target, everything, t):
                 effects.struck[subject] = code
                 hit = True
         elif record.header.outcome is not None and may_report(record, target, speakers):
@@ -330,17 +344,17 @@ def _apply_to_subjects(
                 effects.struck.setdefault(subject, record.header.outcome)
                 continue
             is_version = isinstance(target.body, MaterializationRecord)
-            if is_version and speakers.edition >= Edition.FOURTH and says_out_of_date(record.body):
+            if is_version and speakers.edition >= Edition.FOURTH and is_out_of_date_report(record.body):
                 earlier = effects.against.get(subject, ())
                 if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
-                    finding = refuse("out_of_date", member=record.member, **version_named(target))
+                    finding = refuse("out_of_date", member=record.member, **build_version_parameters(target))
                     effects.against[subject], hit = (*earlier, finding), True
                 continue
-            if is_mark(record, target):
+            if is_taint_report(record, target):
                 hit = hit or subject not in effects.marked
                 effects.marked.add(subject)
                 continue
-            about = version_named(target) | _name_of_failed_check(record)
+            about = build_version_parameters(target) | _get_failed_check_parameter(record)
             code = f"{record.header.kind}_{record.header.outcome}"
             finding = refuse(code, member=record.member, **about)
             effects.against[subject] = (*effects.against.get(subject, ()), finding)
@@ -348,7 +362,7 @@ def _apply_to_subjects(
     return hit
 
 
-def _name_of_failed_check(report: AnyRecord) -> dict[str, Parameter]:
+def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
     """The check that a report names as its source, if it names one. If it names several, the first."""
     name: object = None
     if isinstance(report.body, Verification) and report.body.checks:
@@ -358,13 +372,13 @@ def _name_of_failed_check(report: AnyRecord) -> dict[str, Parameter]:
     return {"check": name} if isinstance(name, str) else {}
 
 
-def is_mark(report: AnyRecord, target: AnyRecord) -> bool:
+def is_taint_report(report: AnyRecord, target: AnyRecord) -> bool:
     """Whether a report only marks an actuation, because an input of the actuation was found wrong later."""
     says = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
     return says and isinstance(target.body, MaterializationRecord)
 
 
-def _mark_intents(
+def _taint_affected_intents(
     record: AnyRecord,
     under: Mapping[bytes, Mapping[bytes, AnyRecord]],
     everything: Mapping[bytes, AnyRecord],
@@ -380,13 +394,16 @@ def _mark_intents(
         intent
         for intent, authorities in under.items()
         if intent not in effects.marked
-        and any(takes_back(record, authorities[i], everything, t) for i in subjects & authorities.keys())
+        and any(
+            is_effective_revocation(record, authorities[i], everything, t)
+            for i in subjects & authorities.keys()
+        )
     }
     effects.marked |= hit
     return bool(hit)
 
 
-def _apply_proof(
+def _apply_misbehavior_proof(
     proof: VerifiedRecord[MisbehaviorProof],
     relied: Mapping[bytes, AnyRecord],
     ask: VerifiedRecord[VoteRequest] | None,
@@ -403,7 +420,11 @@ def _apply_proof(
     hit = False
     for subject in proof.header.subject:
         target = relied.get(subject)
-        if proof.body.rule == "two_actuations" and target is not None and slot_of(target) is not None:
+        if (
+            proof.body.rule == "two_actuations"
+            and target is not None
+            and get_version_slot(target) is not None
+        ):
             hit = hit or effects.struck.get(subject) != "slot_twice"
             effects.struck[subject] = "slot_twice"
         elif proof.body.rule == "two_asks" and ask is not None and subject == ask.id:
@@ -415,7 +436,7 @@ def _apply_proof(
     return hit
 
 
-def _strike_superseded_vouchers(
+def _void_superseded_vouchers(
     later: VerifiedRecord[RecognizedEpoch],
     vouchers: Iterable[VerifiedRecord[Voucher]],
     relied: Mapping[bytes, AnyRecord],
@@ -431,7 +452,7 @@ def _strike_superseded_vouchers(
         for voucher in vouchers
         if voucher.id not in effects.struck
         and voucher.body.statement.epoch in later.header.subject
-        and is_replaced_by(voucher.body, later.body, relied.get, t)
+        and is_voucher_superseded(voucher.body, later.body, relied.get, t)
     ]
     effects.struck.update(dict.fromkeys(ended, "superseded"))
     return bool(ended)
@@ -448,18 +469,18 @@ def _refuse_second_run(
     Returns whether a finding was added. One finding per intent is enough.
     This applies only if the ticket names no run, and both intents are of one member.
     """
-    ticket = relied.get(ticket_named(intent) or b"")
+    ticket = relied.get(get_ticket_id(intent) or b"")
     earlier = effects.against.get(intent.id, ())
     if ticket is None or not is_second_run(intent, record, ticket):
         return False
     if any(finding.cause.code == "ticket_used" for finding in earlier):
         return False
-    finding = refuse("ticket_used", ticket=short(ticket.id), run=record.body.run.run)
+    finding = refuse("ticket_used", ticket=shorten_record_id(ticket.id), run=record.body.run.run)
     effects.against[intent.id] = (*earlier, finding)
     return True
 
 
-def _strike_under_struck_authorities(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
+def _void_records_under_voided_authorities(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
     """Strike every record whose authority is struck, down the whole chain of authorities."""
     records = [r for r in relied if r.authority is not None and r.header.kind in _LAPSING]
     for _ in range(CHAIN_MAX + 1):
@@ -470,7 +491,7 @@ def _strike_under_struck_authorities(relied: Iterable[AnyRecord], struck: dict[b
             struck[record.id] = struck[record.authority or b""]
 
 
-def may_take_back(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
+def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
     """The keys that may take a record back, as pairs of member and key id.
 
     `ORGANIZATION` stands for the organization's own key, and `NODES` for the keys of its nodes.
@@ -483,12 +504,12 @@ def may_take_back(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozen
     above = target.authority
     while above is not None and (link := links.get(above)) is not None:
         if isinstance(link.body, Credential):
-            keys.add(key_id(link.body.key))
+            keys.add(compute_key_id(link.body.key))
         above = link.authority
     return frozenset((target.member, key) for key in keys)
 
 
-def takes_back(
+def is_effective_revocation(
     record: AnyRecord, target: AnyRecord, everything: Mapping[bytes, AnyRecord], t: int | None
 ) -> bool:
     """Whether a record revokes another record that it names, or suspends it at t, and is entitled to it.
@@ -506,4 +527,4 @@ def takes_back(
         return False
     if target.id not in record.header.subject or record.member != target.member:
         return False
-    return not may_take_back(target, everything).isdisjoint(signed_as(record))
+    return not get_allowed_revokers(target, everything).isdisjoint(get_signer_keys(record))

@@ -17,15 +17,15 @@ from typing import Final
 from comity.attestation.authority.credentials import (
     CredentialChain,
     DependencyRecords,
-    bound_problem,
-    read_chain,
+    check_credential_scope,
+    verify_credential_chain,
 )
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.bodies.outcome import Cause, OutcomeKind
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 DECLINED: Final = "approval_declined"
 """The claim of a person who declines to give an approval. It counts neither for nor against the intent."""
@@ -33,7 +33,7 @@ OWN_INTENT: Final = "own_intent"
 """The reason why an approval does not count if approver and requester share a subject or a key in their chains."""
 
 
-def approvals_for(
+def evaluate_approvals(
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
     relied: DependencyRecords,
@@ -48,10 +48,10 @@ def approvals_for(
     """
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
-    for record in only(Observation, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(Observation, map(relied.get, sorted(relied))):
         if record.body.claim != "approval":
             continue
-        chain = _approver(record, intent, requester, relied, epoch, taxonomy, t)
+        chain = _validate_approval(record, intent, requester, relied, epoch, taxonomy, t)
         if isinstance(chain, CredentialChain):
             classes.update(chain.classes)
         else:
@@ -61,7 +61,7 @@ def approvals_for(
     return frozenset(classes), tuple(notes[member] for member in sorted(notes))
 
 
-def _approver(
+def _validate_approval(
     record: VerifiedRecord[Observation],
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
@@ -77,14 +77,14 @@ def _approver(
     """
     if record.header.outcome != "approved":
         return "not_an_approval"
-    credential = approving_credential(record, intent, t)
+    credential = get_approval_credential(record, intent, t)
     if isinstance(credential, str):
         return credential
-    chain = approving_chain(credential, intent, requester, relied, epoch, taxonomy, t)
+    chain = verify_approver_chain(credential, intent, requester, relied, epoch, taxonomy, t)
     return chain.cause.code if isinstance(chain, Finding) else chain
 
 
-def approving_credential(
+def get_approval_credential(
     record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int
 ) -> bytes | str:
     """The id of the credential under which a person has answered an intent, or why the answer does not count at t."""
@@ -99,7 +99,7 @@ def approving_credential(
     return record.authority
 
 
-def approving_chain(
+def verify_approver_chain(
     credential: bytes,
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
@@ -113,13 +113,15 @@ def approving_chain(
     A finding comes from `read_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.
     That text means that the two chains share a subject or a key, also among their delegators.
     """
-    chain = read_chain(credential, relied, epoch, taxonomy, t)
+    chain = verify_credential_chain(credential, relied, epoch, taxonomy, t)
     if isinstance(chain, Finding):
         return chain
     if chain.overlaps(requester):
         return OWN_INTENT
     for group in intent.body.classes:
-        problem = bound_problem(chain, "approve", group.asset, intent.header.realm, intent.body.purpose)
+        problem = check_credential_scope(
+            chain, "approve", group.asset, intent.header.realm, intent.body.purpose
+        )
         if problem is not None:
             return problem
     return chain

@@ -15,24 +15,24 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.findings import Finding, defer, refuse, short
+from comity.attestation.authority.findings import Finding, defer, refuse, shorten_record_id
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, Governance
 from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.attestation.evaluation.owners import SourceVersion, was_member
 from comity.attestation.evaluation.recognition import (
     VoucherKey,
-    classes_behind,
-    covers,
-    key_of,
-    keys_in,
-    translated,
-    untranslated,
-    vouchers_among,
+    collect_voucher_keys,
+    compute_voucher_key,
+    index_valid_vouchers,
+    is_at_least_as_restrictive,
+    list_groups_with_ancestors,
+    list_untranslated_classes,
+    translate_state,
 )
 from comity.protocol.bodies.execution import Crossing, Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.serialization.verified import AnyRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 LACKS_NAMED_MAX: Final = 4
 """Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""
@@ -55,35 +55,37 @@ class ValidVouchers:
 
     def __init__(self, case: EvaluationContext, relied: Mapping[bytes, AnyRecord]) -> None:
         self._case, t = case, case.ask.body.t
-        self.recognitions = case.governance.recognitions(t)
+        self.recognitions = case.governance.get_active_recognitions(t)
         self.held = (
-            vouchers_among(relied, case.governance, t).keys()
+            index_valid_vouchers(relied, case.governance, t).keys()
             if self.recognitions
             else frozenset[VoucherKey]()
         )
         self._behind: dict[tuple[bytes, str], set[VoucherKey]] = {}
 
-    def has(self, key: VoucherKey) -> bool:
+    def has_voucher(self, key: VoucherKey) -> bool:
         return key in self.held or key[2] in self._case.foreseen
 
-    def lacking(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
+    def find_unvouched_inputs(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
         """The reasons why `input_vouched` is false for a class; empty if it is true."""
         lacks = {
-            source.asset: lack for source in sources if (lack := self._voucher_problem(source)) is not None
+            source.asset: lack
+            for source in sources
+            if (lack := self._find_voucher_problem(source)) is not None
         }
         if not sources:
             return [defer("input_not_vouched", input=group.asset)]
         return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
 
-    def _voucher_problem(self, source: SourceVersion) -> Finding | None:
+    def _find_voucher_problem(self, source: SourceVersion) -> Finding | None:
         keys: Iterable[VoucherKey] = ()
         if isinstance(source, CrossingSource) and source.needs is not None:
             keys = (source.needs,)
         elif isinstance(source, CrossingSource) or not source.state.vouched:
             return defer("input_not_vouched", input=source.asset)
         elif isinstance(source, VerifiedInput):
-            keys = self._keys_behind(source.actuation.body)
-        if missing := [key for key in keys if not self.has(key)]:
+            keys = self._get_upstream_keys(source.actuation.body)
+        if missing := [key for key in keys if not self.has_voucher(key)]:
             carrier, coalition, _ = min(missing)
             if coalition not in self.recognitions:
                 return defer("input_not_vouched", input=source.asset)
@@ -91,14 +93,16 @@ class ValidVouchers:
             return defer("voucher_missing", input=source.asset, coalition=name, member=carrier)
         return None
 
-    def _keys_behind(self, version: MaterializationRecord) -> set[VoucherKey]:
+    def _get_upstream_keys(self, version: MaterializationRecord) -> set[VoucherKey]:
         which, intent = (version.intent, version.asset), self._case.relied.get(version.intent)
-        if which not in self._behind and is_a(intent, Intent):
-            self._behind[which] = keys_in(intent, classes_behind(intent.body, version.asset))
+        if which not in self._behind and has_body_type(intent, Intent):
+            self._behind[which] = collect_voucher_keys(
+                intent, list_groups_with_ancestors(intent.body, version.asset)
+            )
         return self._behind.get(which, set())
 
 
-def crossing_sources(
+def build_crossing_sources(
     case: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
 ) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
@@ -108,56 +112,60 @@ def crossing_sources(
     """
     governance, sources = case.governance, list[CrossingSource]()
     for crossing in group.crossings:
-        rules = governance.rules_for(crossing.asset) if crossing.asset else []
+        rules = governance.list_asset_rules(crossing.asset) if crossing.asset else []
         named = {rule.data_class for rule in rules}
         state = msgspec.structs.replace(
             crossing.state,
             owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
             data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
         )
-        key, vouched = key_of(case.intent, group, crossing), crossing.vouched
-        has_voucher = key is not None and vouchers.has(key)
+        key, vouched = compute_voucher_key(case.intent, group, crossing), crossing.vouched
+        has_voucher = key is not None and vouchers.has_voucher(key)
         if has_voucher and vouched is not None and vouched.coalition in vouchers.recognitions:
             tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
             state = msgspec.structs.replace(state, tier=tier, weight=vouched.state.weight)
         elif len(governance.epoch.members) > 1:
             state = msgspec.structs.replace(state, tier=0, weight=0)
         sources.append(
-            CrossingSource(_name(crossing), state, crossing.marked, crossing.asset is not None, key)
+            CrossingSource(
+                _format_crossing_name(crossing), state, crossing.marked, crossing.asset is not None, key
+            )
         )
     return sources
 
 
-def as_stated(case: EvaluationContext, group: PartitionGroup) -> list[CrossingSource]:
+def build_declared_crossing_sources(case: EvaluationContext, group: PartitionGroup) -> list[CrossingSource]:
     """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
-        owners = heard_here(case.governance, crossing.state.owners)
+        owners = filter_to_member_owners(case.governance, crossing.state.owners)
         state = msgspec.structs.replace(crossing.state, owners=owners)
-        sources.append(CrossingSource(_name(crossing), state, crossing.marked))
+        sources.append(CrossingSource(_format_crossing_name(crossing), state, crossing.marked))
     return sources
 
 
-def crossing_findings(case: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
+def check_crossings(case: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
     """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
-    recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
+    recognitions = case.governance.get_active_recognitions(case.ask.body.t) if group.crossings else {}
     epoch = case.governance.epoch
     for crossing in group.crossings:
         if (stated := crossing.vouched) is not None and (recognition := recognitions.get(stated.coalition)):
-            if names := untranslated(stated.state, recognition):
+            if names := list_untranslated_classes(stated.state, recognition):
                 yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
-            elif not covers(crossing.state, translated(stated.state, recognition, epoch.members)):
+            elif not is_at_least_as_restrictive(
+                crossing.state, translate_state(stated.state, recognition, epoch.members)
+            ):
                 yield refuse("crossing_altered", coalition=recognition.name)
-        if crossing.asset is not None and epoch.writer_of(crossing.asset) != case.intent.member:
+        if crossing.asset is not None and epoch.find_asset_writer(crossing.asset) != case.intent.member:
             yield refuse("not_the_writer", asset=crossing.asset, member=case.intent.member)
 
 
-def heard_here(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:
+def filter_to_member_owners(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:
     """The owners that a coalition hears. Those that were never its members are heard in another one."""
     if governance.edition < Edition.THIRD:
         return owners
     return tuple(owner for owner in owners if was_member(governance.epochs.values(), owner))
 
 
-def _name(crossing: Crossing) -> str:
-    return crossing.asset or f"crossing {short(crossing.origin)}"
+def _format_crossing_name(crossing: Crossing) -> str:
+    return crossing.asset or f"crossing {shorten_record_id(crossing.origin)}"

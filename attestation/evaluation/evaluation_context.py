@@ -15,14 +15,14 @@ import msgspec
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.policy.engine import CodeFacts
-from comity.attestation.policy.exports import lines_of
+from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.bodies.execution import GroupEvaluation, Intent, VoteRequest
 from comity.protocol.bodies.governance import AssetRule, Export, Policy, Recognition, Taxonomy
 from comity.protocol.bodies.outcome import Need, Outcome
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.pooling.records import is_for_questions, is_of_another
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.pooling.records import belongs_to_other_coalition, is_pooled_query_pattern
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Code, Digest, Natural
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -46,27 +46,29 @@ class CompiledPolicy:
     edition: Edition
     coalition: bytes = b""
 
-    def rule_for(self, asset: str) -> AssetRule | None:
+    def find_asset_rule(self, asset: str) -> AssetRule | None:
         """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
         if self.edition >= Edition.THIRD:
-            asset = source_of(asset) or asset
-        if self.policy.tables and is_of_another(asset, self.coalition):
-            others = tuple(entry for entry in self.policy.assets if not is_for_questions(entry.pattern))
-            return msgspec.structs.replace(self.policy, assets=others).entry_for(asset)
-        return self.policy.entry_for(asset)
+            asset = get_extract_source(asset) or asset
+        if self.policy.tables and belongs_to_other_coalition(asset, self.coalition):
+            others = tuple(
+                entry for entry in self.policy.assets if not is_pooled_query_pattern(entry.pattern)
+            )
+            return msgspec.structs.replace(self.policy, assets=others).find_entry(asset)
+        return self.policy.find_entry(asset)
 
-    def export_for(self, asset: str) -> Export | None:
+    def find_export(self, asset: str) -> Export | None:
         """The export of an asset's entry. Extracts and pooled figures have none: other terms list their columns."""
         if self.edition < Edition.SIXTH:
             return None
-        if source_of(asset):
+        if get_extract_source(asset):
             return None
-        if is_for_questions(asset):
+        if is_pooled_query_pattern(asset):
             return None
-        rule = self.rule_for(asset)
+        rule = self.find_asset_rule(asset)
         return rule.export if rule is not None else None
 
-    def columns_of(self, purpose: str) -> frozenset[str]:
+    def get_purpose_columns(self, purpose: str) -> frozenset[str]:
         """The columns that a purpose names as needed."""
         return frozenset(
             column for entry in self.policy.purposes if entry.name == purpose for column in entry.columns
@@ -93,30 +95,32 @@ class Governance:
         return frozenset(member for bundle in self.bundles for member in bundle.policy.observers)
 
     @property
-    def sentences(self) -> dict[str, str]:
+    def rule_explanations(self) -> dict[str, str]:
         """The sentences for people that the policies give their rules, by the id of the rule."""
         return {rule: text for bundle in self.bundles for rule, text in bundle.policy.sentences.items()}
 
-    def rules_for(self, asset: str) -> list[AssetRule]:
-        rules = (bundle.rule_for(asset) for bundle in self.bundles)
+    def list_asset_rules(self, asset: str) -> list[AssetRule]:
+        rules = (bundle.find_asset_rule(asset) for bundle in self.bundles)
         return [rule for rule in rules if rule is not None]
 
-    def exports_for(self, asset: str) -> list[Export]:
-        exports = (bundle.export_for(asset) for bundle in self.bundles)
+    def list_exports(self, asset: str) -> list[Export]:
+        exports = (bundle.find_export(asset) for bundle in self.bundles)
         return [export for export in exports if export is not None]
 
-    def list_for(self, asset: str) -> tuple[str, ...] | None:
+    def get_export_allowlist(self, asset: str) -> tuple[str, ...] | None:
         """The columns that all lists of an export have; None if no policy has a list for the asset."""
-        lists = [lines_of(export) for export in self.exports_for(asset) if not export.any_column]
+        lists = [get_export_settings(export) for export in self.list_exports(asset) if not export.any_column]
         if not lists:
             return None
-        return tuple(name for name in lists[0].export.columns if all(lines.lists(name) for lines in lists))
+        return tuple(
+            name for name in lists[0].export.columns if all(lines.is_allowlisted(name) for lines in lists)
+        )
 
-    def governs(self, asset: str) -> bool:
+    def is_governed(self, asset: str) -> bool:
         """Whether a policy in force has a rule for an asset."""
-        return any(bundle.rule_for(asset) is not None for bundle in self.bundles)
+        return any(bundle.find_asset_rule(asset) is not None for bundle in self.bundles)
 
-    def recognitions(self, t: int) -> dict[bytes, Recognition]:
+    def get_active_recognitions(self, t: int) -> dict[bytes, Recognition]:
         """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
         policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
@@ -140,7 +144,7 @@ class AssumedNeeds:
     inputs: tuple[VerifiedInput, ...] = ()
     """Inputs that every class reads beside those of the intent, as if they had been made under a permit."""
 
-    def reviewed(self, writer: str, owners: Iterable[str]) -> CodeFacts:
+    def build_assumed_code_facts(self, writer: str, owners: Iterable[str]) -> CodeFacts:
         """The facts of the supposed reviews. A review without a member is supposed of the writer and of each owner."""
         members = {
             name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
@@ -175,7 +179,7 @@ class EvaluationContext:
     granted: AssumedNeeds = AssumedNeeds()
     foreseen: frozenset[bytes] = frozenset()
 
-    def speakers(self) -> ReportingRights:
+    def build_reporting_rights(self) -> ReportingRights:
         governance = self.governance
         return ReportingRights(
             governance.epoch, governance.taxonomy, governance.observers, self.links, governance.edition

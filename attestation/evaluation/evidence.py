@@ -16,19 +16,19 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.epochs import EpochState, faults_tolerated
-from comity.attestation.authority.findings import Finding, refuse, short
-from comity.attestation.authority.signing import ED25519, key_problem
+from comity.attestation.authority.epochs import EpochState, compute_fault_tolerance
+from comity.attestation.authority.findings import Finding, refuse, shorten_record_id
+from comity.attestation.authority.signing import ED25519, find_key_problem
 from comity.attestation.evidence.verdict import (
     TIER_MAX,
     Check,
     CheckLine,
     EvidenceVerdict,
     VerifierContext,
-    firmware_lines,
-    platform_of,
+    check_firmware_requirements,
+    compute_platform_digest,
 )
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.bodies.execution import Attestation, Challenge, ContextMeasurement, Intent
 from comity.protocol.bodies.governance import Endorsement, PublicKey, ReferenceValues
 from comity.protocol.decision_inputs.editions import Edition
@@ -36,14 +36,14 @@ from comity.protocol.decision_inputs.evidence import (
     QUOTED_BYTES_MAX,
     Hardware,
     HardwareEvidence,
-    binding_of,
-    tpm_digest,
+    compute_evidence_binding,
+    compute_tpm_digest,
 )
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
 from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 AFFIRMING: Final = 2
 NONE: Final = 0
@@ -86,38 +86,38 @@ class _AppraisalContext:
     requester: str
     edition: Edition
 
-    def references(self) -> list[VerifiedRecord[ReferenceValues]]:
+    def list_reference_values(self) -> list[VerifiedRecord[ReferenceValues]]:
         return [
             record
-            for record in only(ReferenceValues, map(self.relied.get, sorted(self.relied)))
+            for record in filter_by_body_type(ReferenceValues, map(self.relied.get, sorted(self.relied)))
             if record.member in self.epoch.body.publishers
-            and record.header.key in self.epoch.organization_keys(record.member)
+            and record.header.key in self.epoch.get_organization_key_ids(record.member)
             and (record.body.not_after == 0 or self.t < record.body.not_after)
         ]
 
-    def endorsements(self, kind: str) -> tuple[bytes, ...]:
+    def list_endorsements(self, kind: str) -> tuple[bytes, ...]:
         """The files for a kind of evidence. Their makers have signed them, so anybody may have published them."""
         bodies = (self.relied[i].body for i in sorted(self.relied))
         valid = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
         return tuple(body.blob for body in valid if body.type == kind)[:ENDORSEMENTS_MAX]
 
-    def challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
+    def list_challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
         """The challenges of other members that evidence is bound to."""
         return [
             record
-            for record in only(Challenge, map(self.relied.get, evidence.challenges))
+            for record in filter_by_body_type(Challenge, map(self.relied.get, evidence.challenges))
             if record.member != self.requester
-            and record.root_key in self.epoch.organization_keys(record.member)
-            and record.in_force(self.t)
+            and record.root_key in self.epoch.get_organization_key_ids(record.member)
+            and record.is_in_force(self.t)
         ]
 
 
-def challengers_needed(epoch: EpochState) -> int:
+def count_required_challengers(epoch: EpochState) -> int:
     """f+1: so many other members include an honest one."""
-    return faults_tolerated(len(epoch.members)) + 1
+    return compute_fault_tolerance(len(epoch.members)) + 1
 
 
-def appraise(
+def appraise_evidence(
     intent: VerifiedRecord[Intent],
     relied: Mapping[bytes, AnyRecord],
     epoch: EpochState,
@@ -135,29 +135,31 @@ def appraise(
     is_third = edition >= Edition.THIRD
     # One device for each ask: its signatures take milliseconds to check.
     devices_left = int(is_third)
-    for record in only(Attestation, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(Attestation, map(relied.get, sorted(relied))):
         body = record.body
         # Earlier editions do not know the lock file.
         context = body.context if is_third else msgspec.structs.replace(body.context, lock=None)
         if edition < Edition.FOURTH:
             context = msgspec.structs.replace(context, sources=())
-        expected = binding_of(intent.id, intent.header.key, body.context_key, context, body.challenges)
+        expected = compute_evidence_binding(
+            intent.id, intent.header.key, body.context_key, context, body.challenges
+        )
         if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
         appraisal = _appraise_software(context, held)
         if body.type == "software":
             lines = (
                 *appraisal.lines,
-                *_image_lines(context, EvidenceVerdict(), ()),
+                *_check_container_image(context, EvidenceVerdict(), ()),
                 _NO_DEVICE if is_third else _TOO_EARLY,
             )
             appraisal = replace(appraisal, tier=min(appraisal.tier, 1), lines=lines)
         elif devices_left:
-            appraisal, devices_left = _with_device(appraisal, body, body.type, held), 0
+            appraisal, devices_left = _add_device_checks(appraisal, body, body.type, held), 0
         else:
             continue
         appraisal = replace(appraisal, sources=frozenset(context.sources))
-        results.append(_with_freshness(appraisal, body, held) if is_third else appraisal)
+        results.append(_add_freshness_check(appraisal, body, held) if is_third else appraisal)
     best = max(results, key=lambda result: (result.tier, result.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None
 
@@ -170,7 +172,7 @@ _TOO_EARLY: Final = CheckLine(
 )
 
 
-def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool:
+def matches_software(values: ReferenceValues, context: ContextMeasurement) -> bool:
     return context.distributions in values.distributions and context.code in values.code
 
 
@@ -180,19 +182,19 @@ def _appraise_software(context: ContextMeasurement, held: _AppraisalContext) -> 
     One unexpired record, under a current key of a publisher, must name both code and packages. Else the tier is 0.
     """
 
-    def result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
+    def build_result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
         return EvidenceResult(tier, executables, lines=(CheckLine(check, tier, text),))
 
     if not held.epoch.body.publishers:
-        return result(
+        return build_result(
             NONE,
             "code",
             1,
             "The coalition has no designated publisher of reference values to compare the code against.",
         )
-    naming = [record for record in held.references() if names_software(record.body, context)]
+    naming = [record for record in held.list_reference_values() if matches_software(record.body, context)]
     if not naming:
-        return result(
+        return build_result(
             UNRECOGNISED,
             "code",
             0,
@@ -201,21 +203,25 @@ def _appraise_software(context: ContextMeasurement, held: _AppraisalContext) -> 
     if held.edition >= Edition.THIRD:
         naming = [r for r in naming if not r.body.locks or context.lock in r.body.locks]
     if not naming:
-        lock = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
-        return result(
+        lock = (
+            f"the lock file {shorten_record_id(context.lock)}"
+            if context.lock
+            else "a project without a lock file"
+        )
+        return build_result(
             UNRECOGNISED, "lock", 0, f"The published reference values for this code do not allow {lock}."
         )
-    text = f"The code and packages match published reference values ({_record_ids_text(naming)})."
-    return result(AFFIRMING, "code", TIER_MAX, text)
+    text = f"The code and packages match published reference values ({_format_record_ids(naming)})."
+    return build_result(AFFIRMING, "code", TIER_MAX, text)
 
 
-def _record_ids_text(references: Sequence[AnyRecord]) -> str:
+def _format_record_ids(references: Sequence[AnyRecord]) -> str:
     noun = "records" if len(references) > 1 else "record"
-    return f"{noun} {', '.join(short(record.id) for record in references)}"
+    return f"{noun} {', '.join(shorten_record_id(record.id) for record in references)}"
 
 
 @lru_cache(maxsize=16)
-def _device_verdict(
+def _verify_device_evidence(
     kind: Hardware, blob: bytes, context: VerifierContext
 ) -> tuple[HardwareEvidence, EvidenceVerdict]:
     """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
@@ -225,10 +231,10 @@ def _device_verdict(
         return HardwareEvidence(b""), EvidenceVerdict(
             [CheckLine("form", 0, "The evidence is not in Comity's evidence format.")]
         )
-    return quoted, verify(kind, quoted, context)
+    return quoted, verify_evidence(kind, quoted, context)
 
 
-def _with_device(
+def _add_device_checks(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AppraisalContext
 ) -> EvidenceResult:
     """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does.
@@ -236,35 +242,43 @@ def _with_device(
     Unsound evidence has tier 0. More than tier 1 needs a recognised platform, a valid context key, and any image that
     the publisher demands. A TPM must also have unwrapped the challenges of f+1 other members.
     """
-    references = [record for record in held.references() if record.body.type == kind]
+    references = [record for record in held.list_reference_values() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
-    context = VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition)
-    quoted, verdict = _device_verdict(kind, evidence.blob, context)
+    context = VerifierContext(held.t, evidence.binding, held.list_endorsements(kind), roots, held.edition)
+    quoted, verdict = _verify_device_evidence(kind, evidence.blob, context)
     if not verdict.tier:
         return replace(software, tier=0, lines=(*verdict.lines, *software.lines))
-    platform = platform_of(kind, verdict)
+    platform = compute_platform_digest(kind, verdict)
     lines = [*verdict.lines, *software.lines]
     if kind == "tpm2":
-        lines.append(_enrolment_line(quoted, evidence, held))
+        lines.append(_check_tpm_enrollment(quoted, evidence, held))
     naming = [record for record in references if platform in record.body.platforms]
-    text = f"The platform {short(platform)} matches published reference values ({_record_ids_text(naming)})."
+    text = (
+        f"The platform {shorten_record_id(platform)} matches published reference values"
+        f" ({_format_record_ids(naming)})."
+    )
     lines.append(
         CheckLine("platform", TIER_MAX, text)
         if naming
         else CheckLine(
-            "platform", 1, f"The platform {short(platform)} does not match any published reference values."
+            "platform",
+            1,
+            f"The platform {shorten_record_id(platform)} does not match any published reference values.",
         )
     )
     demands = (
-        [*firmware_lines(verdict, values.firmware), *_image_lines(evidence.context, verdict, values.images)]
+        [
+            *check_firmware_requirements(verdict, values.firmware),
+            *_check_container_image(evidence.context, verdict, values.images),
+        ]
         for values in (record.body for record in naming)
     )
     lines += max(
         demands,
         key=lambda checks: min((line.tier for line in checks), default=TIER_MAX),
-        default=list(_image_lines(evidence.context, verdict, ())),
+        default=list(_check_container_image(evidence.context, verdict, ())),
     )
-    if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
+    if find_key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
         lines.append(
             CheckLine("context_key", 1, "The attested process has no valid key for signing its output.")
         )
@@ -273,7 +287,7 @@ def _with_device(
     return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
 
 
-def _image_lines(
+def _check_container_image(
     context: ContextMeasurement, verdict: EvidenceVerdict, wanted: Sequence[bytes]
 ) -> Iterator[CheckLine]:
     """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
@@ -286,7 +300,10 @@ def _image_lines(
                 "The reference values require a container image, but the step did not report one.",
             )
         return
-    image, register = f"The image sha256:{context.image.hex()[:16]}", _register_of(context.image, verdict)
+    image, register = (
+        f"The image sha256:{context.image.hex()[:16]}",
+        _find_image_register(context.image, verdict),
+    )
     if not register:
         yield CheckLine(
             "image",
@@ -303,7 +320,7 @@ def _image_lines(
         yield CheckLine("image", TIER_MAX, f"{image} was measured into {register}.")
 
 
-def _register_of(image: bytes, verdict: EvidenceVerdict) -> str:
+def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
     """The register that was extended with an image: by an event of a log, or as its only event. Else empty."""
     wide = hashlib.sha384(image).digest()
     alone = (sha256(bytes(len(image)) + image), hashlib.sha384(bytes(len(wide)) + wide).digest())
@@ -312,34 +329,38 @@ def _register_of(image: bytes, verdict: EvidenceVerdict) -> str:
     )
 
 
-def _enrolment_line(quoted: HardwareEvidence, evidence: Attestation, held: _AppraisalContext) -> CheckLine:
+def _check_tpm_enrollment(
+    quoted: HardwareEvidence, evidence: Attestation, held: _AppraisalContext
+) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
-    named = tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
+    named = compute_tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     opened = {sha256(secret) for secret in quoted.secrets}
     count = len(
-        {r.member for r in held.challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
+        {r.member for r in held.list_challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
     )
-    needed = challengers_needed(held.epoch)
-    text = f"The TPM decrypted challenges from {_members_text(count, needed)}."
+    needed = count_required_challengers(held.epoch)
+    text = f"The TPM decrypted challenges from {_format_member_count(count, needed)}."
     if not quoted.certificates:
         text = "The TPM has no endorsement certificate, so no member could encrypt a challenge for it."
     return CheckLine("enrolment", TIER_MAX if count >= needed else 1, text)
 
 
-def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AppraisalContext) -> EvidenceResult:
+def _add_freshness_check(
+    result: EvidenceResult, evidence: Attestation, held: _AppraisalContext
+) -> EvidenceResult:
     """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
-    ages = [(record.member, held.t - record.header.at) for record in held.challenges(evidence)]
+    ages = [(record.member, held.t - record.header.at) for record in held.list_challenges(evidence)]
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
-    needed = challengers_needed(held.epoch)
+    needed = count_required_challengers(held.epoch)
     freshness: Freshness = "fresh" if count >= needed else "stale" if evidence.challenges else "none"
-    reason = f"It responds to challenges issued in the last minute by {_members_text(count, needed)}."
+    reason = f"It responds to challenges issued in the last minute by {_format_member_count(count, needed)}."
     if len(held.epoch.members) == 1:
         reason = "A single-member coalition has no other member to issue a challenge."
     text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {reason}"
     return replace(result, freshness=freshness, lines=(*result.lines, CheckLine("freshness", TIER_MAX, text)))
 
 
-def _members_text(count: int, needed: int) -> str:
+def _format_member_count(count: int, needed: int) -> str:
     return f"{count} other member{'' if count == 1 else 's'}" + (
         f" ({needed} required)" if count < needed else ""
     )

@@ -15,36 +15,45 @@ from comity.attestation.evaluation.evaluation_context import EvaluationContext
 from comity.attestation.evaluation.inherited_classes import (
     InheritedClasses,
     Label,
-    follow,
-    listing,
-    may_have_given_class,
+    get_listed_column_classes,
+    may_have_assigned_class,
+    propagate_column_classes,
 )
-from comity.attestation.evaluation.owners import SourceVersion, owner_policies
-from comity.attestation.policy.exports import ExportSettings, lines_of
+from comity.attestation.evaluation.owners import SourceVersion, find_latest_owner_policies
+from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.protocol.bodies.execution import PartitionGroup
-from comity.protocol.decision_inputs.column_classes import PERSONAL, column_key, exempting_key, folded
+from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
+    compute_column_key,
+    compute_exemption_key,
+    fold_case,
+)
 from comity.protocol.serialization.verified import AnyRecord
 
 
-def classes_of_output(
+def compute_output_classes(
     case: EvaluationContext,
     group: PartitionGroup,
     sources: Sequence[SourceVersion],
     relied: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
     """The classes that `follow` gives to an output, after the lines of its exports."""
-    followed = follow(case, group, sources, relied)
-    if not case.governance.exports_for(group.asset):
+    followed = propagate_column_classes(case, group, sources, relied)
+    if not case.governance.list_exports(group.asset):
         return followed
-    lines = _ExportSettings(case, group, has_ruling_owner=_has_ruling_owner(case, sources, relied))
-    return lines.on_declared(followed) if group.columns else lines.on_undeclared(followed)
+    lines = _ExportSettings(case, group, has_ruling_owner=_has_other_owner_with_rules(case, sources, relied))
+    return (
+        lines.apply_to_declared_columns(followed)
+        if group.columns
+        else lines.apply_to_undeclared_columns(followed)
+    )
 
 
-def _has_ruling_owner(
+def _has_other_owner_with_rules(
     case: EvaluationContext, sources: Sequence[SourceVersion], relied: Mapping[bytes, AnyRecord]
 ) -> bool:
     others = {owner for source in sources for owner in source.state.owners} - {case.intent.member}
-    policies = owner_policies(relied, case.governance.epoch) if others else {}
+    policies = find_latest_owner_policies(relied, case.governance.epoch) if others else {}
     return any(policy.body.rules for owner, policy in policies.items() if owner in others)
 
 
@@ -53,47 +62,54 @@ class _ExportSettings:
 
     def __init__(self, case: EvaluationContext, group: PartitionGroup, *, has_ruling_owner: bool) -> None:
         self._governance, self._group, self._has_ruling_owner = case.governance, group, has_ruling_owner
-        self._exports = [bundle.export_for(group.asset) for bundle in case.governance.bundles]
-        self._all = [lines_of(export) for export in self._exports if export is not None]
+        self._exports = [bundle.find_export(group.asset) for bundle in case.governance.bundles]
+        self._all = [get_export_settings(export) for export in self._exports if export is not None]
         self._copies = [note for note in group.column_notes if note.copy_of]
 
-    def _agree(self, label: Label, has_line: Callable[[ExportSettings], bool]) -> bool:
+    def _is_set_by_relevant_policies(self, label: Label, has_line: Callable[[ExportSettings], bool]) -> bool:
         """Whether some policy has a line, as does each policy that may have given a class."""
         if self._has_ruling_owner:
             return False
         for bundle, export in zip(self._governance.bundles, self._exports, strict=True):
-            is_giver = may_have_given_class(bundle, label)
-            agrees = export is not None and has_line(lines_of(export))
+            is_giver = may_have_assigned_class(bundle, label)
+            agrees = export is not None and has_line(get_export_settings(export))
             if is_giver and not agrees:
                 return False
         return any(map(has_line, self._all))
 
-    def _is_plain(self, column: str, label: Label) -> bool:
-        return self._agree(label, lambda lines: folded(column) in lines.plain)
+    def _is_declared_plain(self, column: str, label: Label) -> bool:
+        return self._is_set_by_relevant_policies(label, lambda lines: fold_case(column) in lines.plain)
 
     def _is_masked(self, column: str, label: Label, classes: set[str]) -> bool:
         if label[0] != PERSONAL:
             return False
-        return self._agree(label, lambda lines: lines.replaces(column, classes, self._copies))
+        return self._is_set_by_relevant_policies(
+            label, lambda lines: lines.is_replaced(column, classes, self._copies)
+        )
 
-    def on_declared(self, followed: InheritedClasses) -> InheritedClasses:
+    def apply_to_declared_columns(self, followed: InheritedClasses) -> InheritedClasses:
         """Rules do not see the classes of a plain column. They see those of a replaced one, to find it by them."""
-        listed = listing(self._governance, self._group.asset)
+        listed = get_listed_column_classes(self._governance, self._group.asset)
         judged, recorded, stopping = (dict[str, tuple[Label, ...]]() for _ in range(3))
         for column in self._group.columns:
             labels = [
-                label for label in followed.columns.get(column, ()) if not self._is_plain(column, label)
+                label
+                for label in followed.columns.get(column, ())
+                if not self._is_declared_plain(column, label)
             ]
-            with_listed = {*labels, *(label for label, keys in listed.items() if column_key(column) in keys)}
+            with_listed = {
+                *labels,
+                *(label for label, keys in listed.items() if compute_column_key(column) in keys),
+            }
             classes = {name for name, _ in with_listed}
             judged[column] = tuple(labels)
             recorded[column] = tuple(label for label in labels if not self._is_masked(column, label, classes))
             lists = (lines for lines in self._all if not lines.export.any_column)
-            if not all(lines.decides(column, classes, self._copies) for lines in lists):
+            if not all(lines.allows_classified_column(column, classes, self._copies) for lines in lists):
                 stopping[column] = tuple(sorted(label for label in with_listed if label[0] == PERSONAL))
         return InheritedClasses(columns=judged, recorded=recorded, stopping=stopping)
 
-    def on_undeclared(self, followed: InheritedClasses) -> InheritedClasses:
+    def apply_to_undeclared_columns(self, followed: InheritedClasses) -> InheritedClasses:
         """A state may merge the labels of one class. So a name is exempt from all of them, or from none."""
         by_class = defaultdict[str, list[Label]](list)
         for label in followed.classed:
@@ -103,8 +119,9 @@ class _ExportSettings:
         for column in {name for export in exports for name in (*export.plain, *export.replaced)}:
             for labels in by_class.values():
                 if all(
-                    self._is_plain(column, label) or self._is_masked(column, label, set()) for label in labels
+                    self._is_declared_plain(column, label) or self._is_masked(column, label, set())
+                    for label in labels
                 ):
                     for label in labels:
-                        classed[label].add(exempting_key(self._group.asset, column))
+                        classed[label].add(compute_exemption_key(self._group.asset, column))
         return InheritedClasses(classed=classed)

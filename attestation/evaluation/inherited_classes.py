@@ -18,24 +18,24 @@ from functools import lru_cache
 from typing import Final, TypeAlias
 
 from comity.attestation.authority.findings import Finding, refuse
-from comity.attestation.evaluation.claims import permitted_classes
+from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.crossing import CrossingSource
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, EvaluationContext, Governance
 from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput
-from comity.attestation.evaluation.owners import SourceVersion, transitions_for
+from comity.attestation.evaluation.owners import SourceVersion, find_applicable_transitions
 from comity.attestation.policy.engine import ColumnFacts
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.bodies.outcome import Outcome, indices_of
+from comity.protocol.bodies.outcome import Outcome, convert_ranges_to_indices
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
     ClassifiedColumns,
-    classes_withheld,
-    column_key,
-    exempting_key,
-    key_in_policy,
-    keys_of,
-    keys_of_name,
+    compute_column_key,
+    compute_exemption_key,
+    compute_matching_keys,
+    compute_policy_column_key,
+    get_withheld_classes,
+    list_name_and_wildcard_keys,
 )
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, TERMS_MAX, VOTE_BYTES_MAX
@@ -68,17 +68,17 @@ class InheritedClasses:
     stopping: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
     """The personal labels for which an export withholds a listed column. With them, a step can say why."""
 
-    def undeclared(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
+    def build_undeclared_column_facts(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
         """The kinds of classed columns of an output that declares none. `needed` are the purpose's columns."""
-        named = {column_key(name) for name in needed} if self.classed else set[bytes]()
+        named = {compute_column_key(name) for name in needed} if self.classed else set[bytes]()
         return tuple(
-            ColumnFacts("", named=is_named, followed=(label,))
+            ColumnFacts("", named=is_named, inherited_classes=(label,))
             for label, keys in sorted(self.classed.items())
             for is_named in ((False, True) if EVERY in keys else sorted({key in named for key in keys}))
         )
 
 
-def follow(
+def propagate_column_classes(
     case: EvaluationContext,
     group: PartitionGroup,
     sources: Sequence[SourceVersion],
@@ -93,52 +93,68 @@ def follow(
     governance = case.governance
     if governance.edition < Edition.THIRD:
         return InheritedClasses()
-    held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
+    held = find_applicable_transitions(
+        group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t
+    )
     released = {record.member for record in held if record.body.type == "release"}
     is_without_columns = group.listed and not group.columns
-    own: ColumnsByLabel = defaultdict(set) if is_without_columns else naming(governance, group.asset)
+    own: ColumnsByLabel = (
+        defaultdict(set) if is_without_columns else get_pattern_column_classes(governance, group.asset)
+    )
     unreleased = [source for source in sources if not released.issuperset(source.state.owners)]
-    carried = inherited(governance, unreleased, relied, own)
-    _add(carried, own)
+    carried = collect_input_column_classes(governance, unreleased, relied, own)
+    _merge_labels_into(carried, own)
     made_from = defaultdict[bytes, set[bytes]](set)
     stated: ColumnsByLabel = defaultdict(set)
     for note in group.column_notes:
-        made_from[column_key(note.name)].update(
-            *(_inheriting_keys(governance, column) for column in note.sources)
+        made_from[compute_column_key(note.name)].update(
+            *(_get_inheritance_keys(governance, column) for column in note.sources)
         )
         for name in set(note.classes) - {PLAIN}:
-            stated[name, group.asset].add(column_key(note.name))
+            stated[name, group.asset].add(compute_column_key(note.name))
     if group.columns:
-        return InheritedClasses(columns=_declared_labels(governance, group, carried, made_from, stated))
-    labels = _by_key(carried)
+        return InheritedClasses(
+            columns=_compute_declared_column_labels(governance, group, carried, made_from, stated)
+        )
+    labels = _group_labels_by_key(carried)
     for key, read in made_from.items():
         for label in {label for origin in (EVERY, *read) for label in labels[origin]}:
             carried[label].add(key)
     # A state may merge the labels of one class. So a name is exempt only if nothing else gives it that class.
     others = [*stated.items(), *((label, keys) for label, keys in carried.items() if label not in own)]
-    for name in exempt_names(governance, group.asset):
-        classes = {label[0] for label, keys in others if not keys.isdisjoint({EVERY, *keys_of(name)})}
+    for name in list_exempt_columns(governance, group.asset):
+        classes = {
+            label[0] for label, keys in others if not keys.isdisjoint({EVERY, *compute_matching_keys(name)})
+        }
         for label in (label for label in own if label[0] not in classes):
-            carried[label].add(exempting_key(group.asset, name))
-    _add(carried, stated)
+            carried[label].add(compute_exemption_key(group.asset, name))
+    _merge_labels_into(carried, stated)
     return InheritedClasses(classed=carried)
 
 
-def exempt_names(governance: Governance, asset: str) -> list[str]:
+def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
     """The columns that an asset's naming leaves out: each policy with a naming has them as plain in it."""
     if governance.edition < Edition.FIFTH:
         return []
-    rules = (bundle.rule_for(asset) for bundle in governance.bundles if _keys_named(bundle, asset))
+    rules = (
+        bundle.find_asset_rule(asset)
+        for bundle in governance.bundles
+        if _group_pattern_keys_by_class(bundle, asset)
+    )
     plain = [{c.name for c in rule.column_classes if c.column_class == PLAIN} for rule in rules if rule]
     return sorted(plain[0].intersection(*plain)) if plain else []
 
 
-def _inheriting_keys(governance: Governance, name: str) -> frozenset[bytes]:
+def _get_inheritance_keys(governance: Governance, name: str) -> frozenset[bytes]:
     """The keys under which a column inherits classes."""
-    return keys_of(name) if governance.edition >= Edition.FOURTH else frozenset((column_key(name),))
+    return (
+        compute_matching_keys(name)
+        if governance.edition >= Edition.FOURTH
+        else frozenset((compute_column_key(name),))
+    )
 
 
-def _declared_labels(
+def _compute_declared_column_labels(
     governance: Governance,
     group: PartitionGroup,
     carried: ColumnsByLabel,
@@ -151,26 +167,30 @@ def _declared_labels(
     From the fourth edition on, a name also matches without a join's suffix, and by wildcards. From the fifth on, a
     column escapes the asset's own `column_classes` if all policies that have some call it plain there.
     """
-    own_listing = listing(governance, group.asset)
+    own_listing = get_listed_column_classes(governance, group.asset)
     if not (carried or stated or own_listing):
         return {}
-    rules = [bundle.rule_for(group.asset) for bundle in governance.bundles]
+    rules = [bundle.find_asset_rule(group.asset) for bundle in governance.bundles]
     listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
     # One policy does not lower a class that another policy has given.
     givers = {
         label: [
             names
             for names, b in zip(listed, governance.bundles, strict=True)
-            if may_have_given_class(b, label)
+            if may_have_assigned_class(b, label)
         ]
         for label in carried
     }
-    inherited, added, in_other_case = _by_key(carried), _by_key(stated), _by_key(own_listing)
+    inherited, added, in_other_case = (
+        _group_labels_by_key(carried),
+        _group_labels_by_key(stated),
+        _group_labels_by_key(own_listing),
+    )
     by_column: dict[str, tuple[Label, ...]] = {}
-    exempt = set(map(column_key, exempt_names(governance, group.asset)))
-    of_naming = naming(governance, group.asset)
+    exempt = set(map(compute_column_key, list_exempt_columns(governance, group.asset)))
+    of_naming = get_pattern_column_classes(governance, group.asset)
     for name in group.columns:
-        key, named = column_key(name), _inheriting_keys(governance, name)
+        key, named = compute_column_key(name), _get_inheritance_keys(governance, name)
         labels = {label for origin in (EVERY, *named, *made_from.get(key, ())) for label in inherited[origin]}
         if key in exempt:
             labels.difference_update(of_naming)
@@ -183,7 +203,7 @@ def _declared_labels(
     return by_column
 
 
-def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
+def _group_labels_by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     labels = defaultdict[bytes, list[Label]](list)
     for label, keys in classed.items():
         for key in keys:
@@ -191,27 +211,29 @@ def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     return labels
 
 
-def may_have_given_class(bundle: CompiledPolicy, label: Label) -> bool:
+def may_have_assigned_class(bundle: CompiledPolicy, label: Label) -> bool:
     """Whether a policy may have given a class: it classes columns of the origin, or the origin is not known."""
-    rule = bundle.rule_for(label[1]) if label[1] else None
-    return not label[1] or (rule is not None and bool(rule.columns or _keys_named(bundle, label[1])))
-
-
-def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
-    """The columns of an asset that a policy calls plain by name, as does each policy that may have given a class."""
-
-    def plain_in(bundle: CompiledPolicy) -> set[bytes]:
-        rule = bundle.rule_for(asset)
-        columns = rule.classed() if rule else ()
-        return {column_key(column.name) for column in columns if column.column_class == PLAIN}
-
-    named = set[bytes]().union(*map(plain_in, governance.bundles))
-    return named.intersection(
-        *(plain_in(bundle) for bundle in governance.bundles if may_have_given_class(bundle, label))
+    rule = bundle.find_asset_rule(label[1]) if label[1] else None
+    return not label[1] or (
+        rule is not None and bool(rule.columns or _group_pattern_keys_by_class(bundle, label[1]))
     )
 
 
-def inherited(
+def find_plain_column_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
+    """The columns of an asset that a policy calls plain by name, as does each policy that may have given a class."""
+
+    def get_plain_keys(bundle: CompiledPolicy) -> set[bytes]:
+        rule = bundle.find_asset_rule(asset)
+        columns = rule.list_column_classes() if rule else ()
+        return {compute_column_key(column.name) for column in columns if column.column_class == PLAIN}
+
+    named = set[bytes]().union(*map(get_plain_keys, governance.bundles))
+    return named.intersection(
+        *(get_plain_keys(bundle) for bundle in governance.bundles if may_have_assigned_class(bundle, label))
+    )
+
+
+def collect_input_column_classes(
     governance: Governance,
     sources: Iterable[SourceVersion],
     relied: Mapping[bytes, AnyRecord],
@@ -236,40 +258,48 @@ def inherited(
         if kind in seen and version is not None:
             continue
         seen.add(kind)
-        classed = unpacked(governance, source.state.column_classes)
+        classed = unpack_column_classes(governance, source.state.column_classes)
         if isinstance(source, ParentOutput):
-            gone = classes_withheld(source.outcome.obligations)
+            gone = get_withheld_classes(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
         elif isinstance(source, CrossingSource):
-            _add(classed, classes_given(governance, source.asset) if source.is_named else {})
+            _merge_labels_into(
+                classed, get_policy_column_classes(governance, source.asset) if source.is_named else {}
+            )
         elif version is not None and version.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
-            _add(classed, listing(governance, version.asset))
-            named = naming(governance, version.asset)
-            declared = _permitted_columns(version, relied) if classed or named or own else set[str]()
+            _merge_labels_into(classed, get_listed_column_classes(governance, version.asset))
+            named = get_pattern_column_classes(governance, version.asset)
+            declared = _get_permitted_columns(version, relied) if classed or named or own else set[str]()
             names = declared or version.content.columns
             if classed and names:
-                has = {column_key(name) for name in names}
+                has = {compute_column_key(name) for name in names}
                 # The state of declared columns has judged each by its own name already.
                 is_open = not declared and governance.edition >= Edition.FOURTH
-                renamed = {column_key(name): keys_of(name) for name in names} if is_open else {}
+                renamed = (
+                    {compute_column_key(name): compute_matching_keys(name) for name in names}
+                    if is_open
+                    else {}
+                )
                 exempting = {
-                    exempting_key(version.asset, name): column_key(name) for name in names if is_fifth
+                    compute_exemption_key(version.asset, name): compute_column_key(name)
+                    for name in names
+                    if is_fifth
                 }
                 for keys in classed.values():
                     exempt = {exempting[key] for key in keys & exempting.keys()}
                     keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
                     keys.update(has if EVERY in keys else ())
                     keys.intersection_update(has - exempt)
-            _add(
-                classed, _columns_matching_naming(governance, named, names, version.asset) if names else named
+            _merge_labels_into(
+                classed, _match_column_patterns(governance, named, names, version.asset) if names else named
             )
-            _add(classed, _columns_matching_naming(governance, own or {}, names))
-        _add(carried, classed)
+            _merge_labels_into(classed, _match_column_patterns(governance, own or {}, names))
+        _merge_labels_into(carried, classed)
     return carried
 
 
-def _columns_matching_naming(
+def _match_column_patterns(
     governance: Governance, named: Mapping[Label, set[bytes]], names: Collection[str], asset: str = ""
 ) -> dict[Label, set[bytes]]:
     """The keys of those of some columns that a naming matches.
@@ -278,92 +308,97 @@ def _columns_matching_naming(
         asset: if it is given, a column is left out if all policies that name columns of this asset list it,
             or exempt it.
     """
-    naming_it = (b for b in governance.bundles if named and asset and _keys_named(b, asset))
-    listed = [{entry.name for entry in rule.columns} for b in naming_it if (rule := b.rule_for(asset))]
+    naming_it = (b for b in governance.bundles if named and asset and _group_pattern_keys_by_class(b, asset))
+    listed = [{entry.name for entry in rule.columns} for b in naming_it if (rule := b.find_asset_rule(asset))]
     lowered = listed[0].intersection(*listed) if listed else set[str]()
-    exempt = set(map(column_key, exempt_names(governance, asset) if named and asset else ()))
+    exempt = set(map(compute_column_key, list_exempt_columns(governance, asset) if named and asset else ()))
     return {
-        label: {column_key(name) for name in names if name not in lowered and keys & keys_of(name)} - exempt
+        label: {
+            compute_column_key(name)
+            for name in names
+            if name not in lowered and keys & compute_matching_keys(name)
+        }
+        - exempt
         for label, keys in named.items()
     }
 
 
-def _permitted_columns(version: MaterializationRecord, relied: Mapping[bytes, AnyRecord]) -> set[str]:
+def _get_permitted_columns(version: MaterializationRecord, relied: Mapping[bytes, AnyRecord]) -> set[str]:
     """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
-    intent, permit = relied[version.intent].as_a(Intent).body, relied[version.permit].as_a(Permit).body
+    intent, permit = relied[version.intent].as_type(Intent).body, relied[version.permit].as_type(Permit).body
     of_asset = [
-        part for part in permitted_classes(intent, permit.claims) if part.group.asset == version.asset
+        part for part in list_permitted_groups(intent, permit.claims) if part.group.asset == version.asset
     ]
     if not all(part.group.columns for part in of_asset):
         return set()
-    return {name for part in of_asset for name in part.columns_kept()}
+    return {name for part in of_asset for name in part.list_allowed_columns()}
 
 
-def _add(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
+def _merge_labels_into(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
     for label, keys in more.items():
         if keys:
             classed[label] |= keys
 
 
-def listing(governance: Governance, asset: str) -> ColumnsByLabel:
+def get_listed_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that the policies list for the columns of an asset."""
     classed: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
-        rule = bundle.rule_for(asset)
+        rule = bundle.find_asset_rule(asset)
         if rule is not None:
-            for name, keys in _keys_listed(rule).items():
+            for name, keys in _group_listed_keys_by_class(rule).items():
                 classed[name, asset] |= keys
     return classed
 
 
 @lru_cache(maxsize=LISTINGS_KEPT_MAX)
-def _keys_listed(rule: AssetRule) -> Mapping[str, set[bytes]]:
+def _group_listed_keys_by_class(rule: AssetRule) -> Mapping[str, set[bytes]]:
     by_class = defaultdict[str, set[bytes]](set)
     for column in rule.columns:
         if column.column_class != PLAIN:
-            by_class[column.column_class].add(column_key(column.name))
+            by_class[column.column_class].add(compute_column_key(column.name))
     return by_class
 
 
-def naming(governance: Governance, asset: str) -> ColumnsByLabel:
+def get_pattern_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
     classed: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
-        for name, keys in _keys_named(bundle, asset).items():
+        for name, keys in _group_pattern_keys_by_class(bundle, asset).items():
             classed[name, asset] |= keys
     return classed
 
 
-def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
-    rule = bundle.rule_for(asset) if bundle.edition >= Edition.FOURTH else None
+def _group_pattern_keys_by_class(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
+    rule = bundle.find_asset_rule(asset) if bundle.edition >= Edition.FOURTH else None
     by_class = defaultdict[str, set[bytes]](set)
     if rule is not None:
         for column in rule.column_classes:
             if column.column_class != PLAIN:
-                by_class[column.column_class].add(key_in_policy(column.name))
+                by_class[column.column_class].add(compute_policy_column_key(column.name))
     return by_class
 
 
-def classes_given(governance: Governance, asset: str) -> ColumnsByLabel:
+def get_policy_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The listing and the naming of an asset together."""
-    classed = listing(governance, asset)
-    _add(classed, naming(governance, asset))
+    classed = get_listed_column_classes(governance, asset)
+    _merge_labels_into(classed, get_pattern_column_classes(governance, asset))
     return classed
 
 
-def unpacked(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
+def unpack_column_classes(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
     classed: ColumnsByLabel = defaultdict(set)
     for entry in entries:
         label = (entry.column_class, entry.origin or "")
-        classed[label] |= entry.key_set() | ({EVERY} if entry.every else set())
+        classed[label] |= entry.to_key_set() | ({EVERY} if entry.every else set())
         if entry.listing is not None:
-            keys = listing(governance, label[1])[label] if label[1] else set[bytes]()
-            classed[label] |= keys if sha256(_joined(keys)) == entry.listing else {EVERY}
+            keys = get_listed_column_classes(governance, label[1])[label] if label[1] else set[bytes]()
+            classed[label] |= keys if sha256(_join_keys(keys)) == entry.listing else {EVERY}
     return classed
 
 
-def labels_of(
+def get_column_labels(
     governance: Governance,
     entries: Iterable[ClassifiedColumns],
     columns: Iterable[str],
@@ -376,39 +411,39 @@ def labels_of(
     Args:
         of: the asset of the state, if its naming is not wanted. Without any asset, no column is exempt.
     """
-    stated = _by_key(unpacked(governance, entries))
-    named = _by_key(naming(governance, asset) if asset else defaultdict(set))
-    exempt = set(map(column_key, exempt_names(governance, asset) if asset else ()))
+    stated = _group_labels_by_key(unpack_column_classes(governance, entries))
+    named = _group_labels_by_key(get_pattern_column_classes(governance, asset) if asset else defaultdict(set))
+    exempt = set(map(compute_column_key, list_exempt_columns(governance, asset) if asset else ()))
 
-    def labels(name: str) -> set[Label]:
-        keys = (EVERY, *keys_of_name(name))
+    def collect_labels(name: str) -> set[Label]:
+        keys = (EVERY, *list_name_and_wildcard_keys(name))
         own = {label for key in keys for label in stated[key]}.difference(
-            stated[exempting_key(asset or of, name)]
+            stated[compute_exemption_key(asset or of, name)]
         )
-        return own if column_key(name) in exempt else own.union(*(named[key] for key in keys))
+        return own if compute_column_key(name) in exempt else own.union(*(named[key] for key in keys))
 
-    return {name: tuple(sorted(labels(name))) if stated or named else () for name in columns}
+    return {name: tuple(sorted(collect_labels(name))) if stated or named else () for name in columns}
 
 
-def _classes_after(
+def _build_output_class_entries(
     case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassifiedColumns, ...]:
     """The classes of an output's columns, for its state. Withheld declared ones have only `stopping` ones."""
     governance = case.governance
-    kept = [group.columns[i] for i in indices_of(outcome.extent.columns)]
-    classed = listing(governance, group.asset)
+    kept = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
+    classed = get_listed_column_classes(governance, group.asset)
     for keys in classed.values():
-        keys.intersection_update(map(column_key, kept))
-    _add(classed, followed.classed)
+        keys.intersection_update(map(compute_column_key, kept))
+    _merge_labels_into(classed, followed.classed)
     recorded = followed.columns if followed.recorded is None else followed.recorded
     for name, labels in (*((name, recorded.get(name, ())) for name in kept), *followed.stopping.items()):
         for label in labels:
-            classed[label].add(column_key(name))
+            classed[label].add(compute_column_key(name))
     # Half of a vote is for the classes of columns. The outputs of an intent share it.
-    return packed(governance, classed, VOTE_BYTES_MAX // 2 // len(case.intent.body.classes))
+    return pack_column_classes(governance, classed, VOTE_BYTES_MAX // 2 // len(case.intent.body.classes))
 
 
-def packed(
+def pack_column_classes(
     governance: Governance, classed: Mapping[Label, set[bytes]], share: int = COLUMN_CLASSES_BYTES_MAX
 ) -> tuple[ClassifiedColumns, ...]:
     """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
@@ -418,29 +453,29 @@ def packed(
     largest classes are given to every column.
     """
     left = {label: keys for label, keys in classed.items() if keys}
-    entries = _entries(left, {})
-    if _fits(entries, min(share, COLUMN_CLASSES_BYTES_MAX)):
+    entries = _build_state_entries(left, {})
+    if _fits_in_state(entries, min(share, COLUMN_CLASSES_BYTES_MAX)):
         return entries
     listed: dict[Label, bytes] = {}
-    for label in _labels_largest_first(left):
-        if _fits(_entries(_one_label_per_class(left, listed), listed)):
+    for label in _sort_labels_by_size(left):
+        if _fits_in_state(_build_state_entries(_merge_labels_by_class(left, listed), listed)):
             break
-        known = listing(governance, label[1])[label] if label[1] else set[bytes]()
+        known = get_listed_column_classes(governance, label[1])[label] if label[1] else set[bytes]()
         if len(left[label] & known) > LISTING_KEYS:
-            listed[label], left[label] = sha256(_joined(known)), left[label] - known
-    left = _one_label_per_class(left, listed)
-    for label in _labels_largest_first(left):
-        if _fits(_entries(left, listed)):
+            listed[label], left[label] = sha256(_join_keys(known)), left[label] - known
+    left = _merge_labels_by_class(left, listed)
+    for label in _sort_labels_by_size(left):
+        if _fits_in_state(_build_state_entries(left, listed)):
             break
         left[label] = {EVERY}
-    return _entries(left, listed)
+    return _build_state_entries(left, listed)
 
 
-def _labels_largest_first(classed: Mapping[Label, set[bytes]]) -> list[Label]:
+def _sort_labels_by_size(classed: Mapping[Label, set[bytes]]) -> list[Label]:
     return sorted(classed, key=lambda label: (-len(classed[label]), label))[:TERMS_MAX]
 
 
-def _one_label_per_class(
+def _merge_labels_by_class(
     classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
 ) -> dict[Label, set[bytes]]:
     """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
@@ -451,35 +486,35 @@ def _one_label_per_class(
     return merged
 
 
-def _entries(
+def _build_state_entries(
     classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
 ) -> tuple[ClassifiedColumns, ...]:
     return tuple(
         ClassifiedColumns(name, origin or None, every=True)
         if EVERY in keys
-        else ClassifiedColumns(name, origin or None, _joined(keys), listed.get((name, origin)))
+        else ClassifiedColumns(name, origin or None, _join_keys(keys), listed.get((name, origin)))
         for (name, origin), keys in sorted(classed.items())
     )
 
 
-def _joined(keys: Iterable[bytes]) -> bytes:
+def _join_keys(keys: Iterable[bytes]) -> bytes:
     return b"".join(sorted(keys))
 
 
-def _fits(entries: Sequence[ClassifiedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
+def _fits_in_state(entries: Sequence[ClassifiedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
     return len(entries) <= TERMS_MAX and sum(len(encode(entry)) for entry in entries) <= room
 
 
-def classes_to_record(
+def compute_classes_to_record(
     case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
     if case.governance.edition < Edition.THIRD:
         return (), None
-    entries = _classes_after(case, group, followed, outcome)
-    if not _fits(entries):
+    entries = _build_output_class_entries(case, group, followed, outcome)
+    if not _fits_in_state(entries):
         return (), refuse("classes_many", classes_max=TERMS_MAX)
-    withheld = classes_withheld(outcome.obligations)
+    withheld = get_withheld_classes(outcome.obligations)
     if any(entry.column_class in withheld and (entry.every or entry.listing) for entry in entries):
         # Nobody could tell from the state which columns the output must not have.
         return entries, refuse("columns_undeclared", asset=group.asset)

@@ -14,14 +14,20 @@ from typing import TypeAlias
 import msgspec
 
 from comity.attestation.authority.credentials import DependencyRecords
-from comity.attestation.authority.epochs import EpochState, successor_of
-from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
+from comity.attestation.authority.epochs import EpochState, find_next_epoch
+from comity.attestation.authority.findings import (
+    Finding,
+    build_version_parameters,
+    defer,
+    refuse,
+    shorten_record_id,
+)
 from comity.attestation.authority.signing import ED25519, verify_signature
-from comity.attestation.evaluation.claims import PermittedPartition, item_filled
+from comity.attestation.evaluation.claims import PermittedPartition, match_permitted_partition
 from comity.attestation.evaluation.owners import (
     SourceVersion,
 )
-from comity.attestation.evaluation.tally import is_superseded, permit_problem
+from comity.attestation.evaluation.tally import find_permit_problem, is_superseded
 from comity.protocol.bodies.execution import (
     Claim,
     Intent,
@@ -31,13 +37,13 @@ from comity.protocol.bodies.execution import (
     Start,
 )
 from comity.protocol.bodies.governance import PublicKey
-from comity.protocol.bodies.outcome import Need, Obligation, Outcome, union
+from comity.protocol.bodies.outcome import Need, Obligation, Outcome, merge_reasons
 from comity.protocol.decision_inputs.editions import BOUNDS, Edition
-from comity.protocol.decision_inputs.evidence import output_statement
+from comity.protocol.decision_inputs.evidence import encode_output_statement
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 Epochs: TypeAlias = Mapping[bytes, EpochState]
 PermitChecker: TypeAlias = Callable[
@@ -76,7 +82,7 @@ class PermitCheckCache:
         self.held = held
         self._found: dict[tuple[bytes, bytes], Finding | None] = {}
 
-    def problem(
+    def check_permit(
         self,
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
@@ -88,11 +94,11 @@ class PermitCheckCache:
             raise LocalProtocolError("the certificate cache was built for a different set of records")
         which = (permit.id, intent.id)
         if which not in self._found:
-            self._found[which] = permit_problem(permit, intent, held, epoch)
+            self._found[which] = find_permit_problem(permit, intent, held, epoch)
         return self._found[which]
 
 
-def read_input(
+def verify_input(
     actuation_id: bytes, certificates: PermitCheckCache, epochs: Epochs, edition: Edition
 ) -> VerifiedInput | Finding:
     """Check one input through the records that an ask relies on.
@@ -104,39 +110,49 @@ def read_input(
     relied = certificates.held
     actuation = relied.get(actuation_id)
     if actuation is None:
-        return defer("lineage_missing", Need(code="record", parameters={"id": short(actuation_id)}))
+        return defer(
+            "lineage_missing", Need(code="record", parameters={"id": shorten_record_id(actuation_id)})
+        )
     state = actuation.header.governance
-    if not is_a(actuation, MaterializationRecord) or state is None or actuation.header.outcome != "promoted":
-        return refuse("input_not_promoted", id=short(actuation_id), **version_named(actuation))
+    if (
+        not has_body_type(actuation, MaterializationRecord)
+        or state is None
+        or actuation.header.outcome != "promoted"
+    ):
+        return refuse(
+            "input_not_promoted", id=shorten_record_id(actuation_id), **build_version_parameters(actuation)
+        )
     body = actuation.body
     for wanted in (body.permit, body.intent, body.start):
         if wanted not in relied:
-            need = Need(code="record", parameters={"id": short(wanted)})
-            return defer("lineage_missing", need, **version_named(actuation))
+            need = Need(code="record", parameters={"id": shorten_record_id(wanted)})
+            return defer("lineage_missing", need, **build_version_parameters(actuation))
 
-    def usable(
+    def check_permit_is_usable(
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
         held: DependencyRecords,
         epoch: EpochState,
     ) -> Finding | None:
-        problem = certificates.problem(permit, intent, held, epoch)
+        problem = certificates.check_permit(permit, intent, held, epoch)
         late_s = BOUNDS[edition].late_s
-        if problem is None and is_superseded(permit.body, successor_of(epoch, epochs), late_s):
-            return refuse("permit_superseded", id=short(permit.id))
+        if problem is None and is_superseded(permit.body, find_next_epoch(epoch, epochs), late_s):
+            return refuse("permit_superseded", id=shorten_record_id(permit.id))
         return problem
 
-    problem = actuation_problem(actuation, relied[body.permit], relied[body.intent], relied, epochs, usable)
+    problem = find_materialization_problem(
+        actuation, relied[body.permit], relied[body.intent], relied, epochs, check_permit_is_usable
+    )
     return problem or VerifiedInput(actuation, state)
 
 
-def actuation_problem(
+def find_materialization_problem(
     actuation: VerifiedRecord[MaterializationRecord],
     permit: AnyRecord,
     intent: AnyRecord,
     held: Mapping[bytes, AnyRecord],
     epochs: Epochs,
-    certificate_problem: PermitChecker = permit_problem,
+    certificate_problem: PermitChecker = find_permit_problem,
 ) -> Finding | None:
     """Why an actuation is not what a sound permit allowed, or None.
 
@@ -146,7 +162,7 @@ def actuation_problem(
     Args:
         certificate_problem: `permit_problem`, or a function that asks more, or remembers its answers.
     """
-    if not is_a(permit, Permit) or not is_a(intent, Intent):
+    if not has_body_type(permit, Permit) or not has_body_type(intent, Intent):
         return refuse("lineage_wrong", asset=actuation.body.asset)
     epoch = epochs.get(permit.body.epoch)
     if epoch is None:
@@ -156,16 +172,16 @@ def actuation_problem(
     problem = certificate_problem(permit, intent, held, epoch)
     if problem is not None:
         return problem
-    problem = _start_problem(actuation, permit, intent.body, held)
+    problem = _find_start_problem(actuation, permit, intent.body, held)
     if problem is not None:
         return problem
-    permitted = item_filled(actuation.body, intent.body, permit.body)
+    permitted = match_permitted_partition(actuation.body, intent.body, permit.body)
     if permitted is None or actuation.member != intent.member:
         return refuse("not_permitted", asset=actuation.body.asset)
-    return _content_problem(actuation, permitted, held)
+    return _find_content_problem(actuation, permitted, held)
 
 
-def _start_problem(
+def _find_start_problem(
     actuation: VerifiedRecord[MaterializationRecord],
     permit: VerifiedRecord[Permit],
     intent: Intent,
@@ -189,20 +205,20 @@ def _start_problem(
     return None
 
 
-def _is_of_parent(
+def _is_parent_version(
     version: AnyRecord | None,
     child: VerifiedRecord[MaterializationRecord],
     intent: Intent,
     group: PartitionGroup,
 ) -> bool:
     """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
-    if not is_a(version, MaterializationRecord) or version.header.outcome != "promoted":
+    if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
     return version.body.permit == child.body.permit and version.body.asset in parents
 
 
-def _content_problem(
+def _find_content_problem(
     actuation: VerifiedRecord[MaterializationRecord],
     permitted: PermittedPartition,
     held: Mapping[bytes, AnyRecord],
@@ -213,44 +229,46 @@ def _content_problem(
     signature is needed only if the claim names a context key.
     """
     body, group, claim = actuation.body, permitted.group, permitted.claim
-    if beyond := permitted.columns_beyond(body.content.columns):
+    if beyond := permitted.find_disallowed_columns(body.content.columns):
         return refuse("column_not_permitted", asset=body.asset, column=beyond[0])
     others = set(body.inputs).difference(group.inputs)
     if others:
-        others -= group.all_inputs()
-    if any(not _is_of_parent(held.get(other), actuation, permitted.intent, group) for other in others):
+        others -= group.collect_input_ids()
+    if any(not _is_parent_version(held.get(other), actuation, permitted.intent, group) for other in others):
         return refuse("lineage_wrong", asset=body.asset)
-    if actuation.header.governance != state_after(claim):
+    if actuation.header.governance != compute_output_state(claim):
         return refuse("governance_state_wrong", asset=body.asset)
     if actuation.header.realm != claim.state.realm:
         return refuse("governance_state_wrong", asset=body.asset)
-    if actuation.header.outcome == "promoted" and lacks_signature(body, claim):
+    if actuation.header.outcome == "promoted" and lacks_output_signature(body, claim):
         return refuse("output_unsigned", asset=body.asset)
     return None
 
 
-def lacks_signature(body: MaterializationRecord, claim: Claim) -> bool:
+def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
     """Whether the voters have attested the key of a context, and that key has not signed the content."""
     if not claim.state.context_key:
         return False
     content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)
-    message = output_statement(body.asset, body.partition, content.digest, content.size, content.bound_by)
+    message = encode_output_statement(
+        body.asset, body.partition, content.digest, content.size, content.bound_by
+    )
     return not verify_signature(key, message, body.signature)
 
 
-def state_after(claim: Claim) -> GovernanceState:
+def compute_output_state(claim: Claim) -> GovernanceState:
     """The governance state of an output under a claim: the obligations are added to the restrictions."""
-    return with_obligations(claim.state, claim.obligations)
+    return add_obligations_to_state(claim.state, claim.obligations)
 
 
-def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
+def add_obligations_to_state(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
     """A governance state whose restrictions have these obligations, too, as an output has it."""
     return msgspec.structs.replace(
-        state, restrictions=union(state.restrictions, obligations), context_key=b""
+        state, restrictions=merge_reasons(state.restrictions, obligations), context_key=b""
     )
 
 
-def realm_problem(realm: str, inputs: Iterable[SourceVersion]) -> Finding | None:
+def find_environment_problem(realm: str, inputs: Iterable[SourceVersion]) -> Finding | None:
     """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
     for source in inputs:
         if source.state.realm not in (PRODUCTION, realm):

@@ -12,8 +12,8 @@ from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.bodies.outcome import Need
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 
 class SourceVersion(Protocol):
@@ -27,7 +27,7 @@ class SourceVersion(Protocol):
     def marked(self) -> bool: ...
 
 
-def slope_findings(
+def find_trust_downgrades(
     tier: int,
     asset: str,
     inputs: Iterable[SourceVersion],
@@ -52,21 +52,21 @@ def slope_findings(
     return findings
 
 
-def transitions_for(
+def find_applicable_transitions(
     asset: str, purpose: str, relied: DependencyRecords, epoch: EpochState, t: int
 ) -> tuple[VerifiedRecord[Transition], ...]:
     """The transitions named in the ask that hold for one output at t."""
     return tuple(
         record
-        for record in only(Transition, map(relied.get, sorted(relied)))
-        if record.header.key in epoch.organization_keys(record.member)
+        for record in filter_by_body_type(Transition, map(relied.get, sorted(relied)))
+        if record.header.key in epoch.get_organization_key_ids(record.member)
         and record.body.not_before <= t < record.body.not_after
-        and pattern_matches(record.body.asset, asset)
+        and matches_pattern(record.body.asset, asset)
         and record.body.purpose in ("", purpose)
     )
 
 
-def owners_after(
+def compute_output_owners(
     writer: str, inputs: Iterable[SourceVersion], transitions: tuple[VerifiedRecord[Transition], ...]
 ) -> tuple[str, ...]:
     """The writer, and the owners of the inputs that have not released their say over this output."""
@@ -80,11 +80,13 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
     return any(organization in epoch.members for epoch in epochs)
 
 
-def owner_policies(relied: DependencyRecords, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
+def find_latest_owner_policies(
+    relied: DependencyRecords, epoch: EpochState
+) -> dict[str, VerifiedRecord[OwnerPolicy]]:
     """The newest owner policy of each member among the records named."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
-    for record in only(OwnerPolicy, map(relied.get, sorted(relied))):
-        if record.header.key not in epoch.organization_keys(record.member):
+    for record in filter_by_body_type(OwnerPolicy, map(relied.get, sorted(relied))):
+        if record.header.key not in epoch.get_organization_key_ids(record.member):
             continue
         held = newest.get(record.member)
         if held is None or record.header.number > held.header.number:
@@ -92,7 +94,7 @@ def owner_policies(relied: DependencyRecords, epoch: EpochState) -> dict[str, Ve
     return newest
 
 
-def is_live(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
+def is_owner_vote_required(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
     """Whether an owner's own supporting vote is needed for data of these classes. Live unless it says otherwise."""
     if policy is None:
         return True
@@ -104,7 +106,7 @@ def is_live(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -
     return False
 
 
-def live_owners(
+def list_required_owners(
     inputs: Iterable[SourceVersion], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
 ) -> tuple[str, ...]:
     """The owners of the inputs whose supporting vote a permit needs."""
@@ -112,6 +114,8 @@ def live_owners(
     for source in inputs:
         for owner in source.state.owners:
             policy = policies.get(owner)
-            if is_live(policy.body if policy is not None else None, source.state.data_classes, t):
+            if is_owner_vote_required(
+                policy.body if policy is not None else None, source.state.data_classes, t
+            ):
                 live.add(owner)
     return tuple(sorted(live))

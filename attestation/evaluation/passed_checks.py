@@ -21,7 +21,7 @@ _CHECK: Final = re.compile(r"[A-Za-z0-9_]+")
 """Names of checks, as Dagster allows them. A name in this form cannot look like the check of another asset."""
 
 
-def checks_passed(
+def collect_passed_checks(
     inputs: Sequence[VerifiedRecord[MaterializationRecord]],
     heard: Iterable[AnyRecord],
     speakers: ReportingRights,
@@ -38,20 +38,20 @@ def checks_passed(
     passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
     versions = {version.id: version for version in inputs}
     for record in heard:
-        names = _passed_in(record)
+        names = _get_passed_check_names(record)
         if names:
             for subject in record.header.subject:
                 if subject in versions and may_report(record, versions[subject], speakers):
                     passed[subject] |= names
     by_path: dict[str, set[str]] = {}
     for source in inputs:
-        path = AssetName.of_id(source.body.asset).path
+        path = AssetName.from_id(source.body.asset).path
         by_path[path] = by_path.get(path, passed[source.id]) & passed[source.id]
     checks = (f"{path}:{name}" for path, names in by_path.items() for name in names)
     return frozenset(check for check in checks if len(check) <= NAME_BYTES_MAX)
 
 
-def _passed_in(record: AnyRecord) -> set[str]:
+def _get_passed_check_names(record: AnyRecord) -> set[str]:
     if record.header.outcome != "passed":
         return set()
     names: Iterable[object] = ()

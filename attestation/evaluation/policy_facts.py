@@ -29,7 +29,7 @@ from comity.attestation.policy.engine import (
     ContextFacts,
     PolicyFault,
     PolicyRequest,
-    evaluate,
+    evaluate_rules,
 )
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.execution import PartitionGroup
@@ -61,13 +61,13 @@ class PartitionGroupFacts:
     code: CodeFacts
     vouched: bool = False
 
-    def data_classes(self) -> tuple[str, ...]:
+    def compute_data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
-        classed = {rule.data_class for rule in self.case.governance.rules_for(self.group.asset)}
+        classed = {rule.data_class for rule in self.case.governance.list_asset_rules(self.group.asset)}
         return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
 
 
-def bundle_outcomes(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
+def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
     """Evaluate every bundle of the epoch, and the rules of every owner of an input.
 
     Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
@@ -76,11 +76,11 @@ def bundle_outcomes(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | E
     workings: list[PolicyTrace] = []
     bundles = request.case.governance.bundles
     for bundle in bundles:
-        outcome = evaluate(bundle.rules, policy_request(bundle, request))
+        outcome = evaluate_rules(bundle.rules, build_policy_request(bundle, request))
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", outcome.code)
         workings.append(PolicyTrace(bundle=bundle.digest, outcome=outcome))
-    classing = next((b for b in bundles if b.rule_for(request.group.asset) is not None), bundles[0])
+    classing = next((b for b in bundles if b.find_asset_rule(request.group.asset) is not None), bundles[0])
     for owner in sorted({o for source in request.inputs for o in source.state.owners}):
         policy = request.policies.get(owner)
         if policy is None or not policy.body.rules:
@@ -91,7 +91,7 @@ def bundle_outcomes(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | E
             # These rules compiled when the policy was admitted, but an earlier engine did that.
             return EvaluationFault("policy_fault", f"the owner policy of {owner} does not compile")
         # No line of an export lifts an owner's rule.
-        outcome = evaluate(rules, replace(policy_request(classing, request), export=None))
+        outcome = evaluate_rules(rules, replace(build_policy_request(classing, request), export=None))
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
         workings.append(PolicyTrace(bundle=policy.header.body.digest, outcome=outcome))
@@ -99,7 +99,7 @@ def bundle_outcomes(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | E
 
 
 @lru_cache(maxsize=COLUMN_FACTS_KEPT_MAX)
-def _column_facts(
+def _build_column_facts(
     columns: tuple[str, ...], classed: tuple[ColumnClass, ...], named: frozenset[str]
 ) -> tuple[ColumnFacts, ...]:
     """The columns of a class as a bundle classes them. Cached: intents for one asset declare the same columns."""
@@ -109,21 +109,23 @@ def _column_facts(
     )
 
 
-def policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
+def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
     """The facts, as one bundle classes them."""
     case, group, chain = request.case, request.group, request.chain
     intent = case.intent
-    rule = bundle.rule_for(group.asset)
+    rule = bundle.find_asset_rule(group.asset)
     input_classes = {c for source in request.inputs for c in source.state.data_classes}
     taxonomy = {entry.name: entry.within for entry in case.governance.taxonomy.classes}
-    needed, followed = bundle.columns_of(intent.body.purpose), request.followed
-    columns = _column_facts(group.columns, rule.columns if rule is not None else (), needed)
+    needed, followed = bundle.get_purpose_columns(intent.body.purpose), request.followed
+    columns = _build_column_facts(group.columns, rule.columns if rule is not None else (), needed)
     if followed.columns:
-        columns = tuple(replace(column, followed=followed.columns.get(column.name, ())) for column in columns)
+        columns = tuple(
+            replace(column, inherited_classes=followed.columns.get(column.name, ())) for column in columns
+        )
     return PolicyRequest(
         subject=chain.subject if chain is not None else intent.body.requester,
         member=intent.member,
-        kind=chain.own.subject_kind if chain is not None else "automation",
+        kind=chain.subject_credential.subject_kind if chain is not None else "automation",
         classes=chain.classes if chain is not None else (),
         class_parents={name: parent for name, parent in taxonomy.items() if parent is not None},
         asset=group.asset,
@@ -132,9 +134,9 @@ def policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> Poli
         data_classes=(rule.data_class,) if rule is not None else tuple(sorted(input_classes)),
         rows_by=rule.rows_by if rule is not None else "",
         columns=columns,
-        undeclared=followed.undeclared(needed),
+        undeclared=followed.build_undeclared_column_facts(needed),
         names_columns=bundle.edition >= Edition.THIRD,
-        export=bundle.export_for(group.asset),
+        export=bundle.find_export(group.asset),
         notes=group.column_notes,
         items=len(group.items),
         delegators=tuple(link.body.subject for link in chain.links[1:]) if chain is not None else (),
@@ -155,7 +157,7 @@ def policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> Poli
             input_weight_min=min((source.state.weight for source in request.inputs), default=ONE),
             reversible=group.reversible and not group.external_effect,
             external_effect=group.external_effect,
-            solo=case.governance.epoch.is_solo,
+            solo=case.governance.epoch.has_single_member,
             code=request.code,
         ),
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from comity.attestation.authority.recognized_coalitions import VoucherQuorum, quorum_behind
+from comity.attestation.authority.recognized_coalitions import VoucherQuorum, verify_voucher_quorum
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.protocol.bodies.execution import (
     Crossing,
@@ -22,12 +22,17 @@ from comity.protocol.bodies.execution import (
     VoteRequest,
 )
 from comity.protocol.bodies.governance import Recognition
-from comity.protocol.bodies.outcome import contains
+from comity.protocol.bodies.outcome import contains_all_reasons
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.decision_inputs.record_dependencies import relied_on
-from comity.protocol.decision_inputs.vouchers import Voucher, entry_of, stand_in
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
+from comity.protocol.decision_inputs.vouchers import Voucher, build_placeholder_owner, compute_voucher_entry
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
 VoucherKey = tuple[str, bytes, bytes]
 """A carrier, the coalition that it carries from, and an entry."""
@@ -41,7 +46,7 @@ class AcceptedVoucher:
     recognition: Recognition
     quorum: VoucherQuorum
 
-    def covered(self) -> Iterator[VoucherKey]:
+    def iter_covered_keys(self) -> Iterator[VoucherKey]:
         statement = self.record.body.statement
         return ((statement.carrier, statement.coalition, entry) for entry in statement.entries)
 
@@ -51,38 +56,50 @@ def accept_voucher(
 ) -> AcceptedVoucher | None:
     """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
     stated = record.body.statement
-    recognition = governance.recognitions(t).get(stated.coalition)
+    recognition = governance.get_active_recognitions(t).get(stated.coalition)
     if recognition is None or (stated.to, stated.carrier) != (governance.epoch.coalition, record.member):
         return None
-    quorum = quorum_behind(record.body, find) if t < stated.not_after else None
+    quorum = verify_voucher_quorum(record.body, find) if t < stated.not_after else None
     if quorum is None or all(epoch.id != recognition.epoch for epoch in quorum.chain):
         return None
     return AcceptedVoucher(record, recognition, quorum)
 
 
-def vouchers_among(
+def index_valid_vouchers(
     records: Mapping[bytes, AnyRecord], governance: Governance, t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
-    named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
+    named = sorted(
+        filter_by_body_type(Voucher, records.values()),
+        key=lambda voucher: (voucher.body.not_after, voucher.id),
+    )
     vouchers = (accept_voucher(record, governance, records.get, t) for record in named)
-    return {key: voucher for voucher in vouchers if voucher is not None for key in voucher.covered()}
+    return {
+        key: voucher for voucher in vouchers if voucher is not None for key in voucher.iter_covered_keys()
+    }
 
 
-def key_of(intent: VerifiedRecord[Intent], group: PartitionGroup, crossing: Crossing) -> VoucherKey | None:
+def compute_voucher_key(
+    intent: VerifiedRecord[Intent], group: PartitionGroup, crossing: Crossing
+) -> VoucherKey | None:
     """The key of the voucher that a crossing needs; None if it names no coalition."""
     if crossing.vouched is None:
         return None
-    entry = entry_of(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
+    entry = compute_voucher_entry(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
     return intent.member, crossing.vouched.coalition, entry
 
 
-def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]) -> set[VoucherKey]:
+def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]) -> set[VoucherKey]:
     """The keys of the vouchers that the crossings of some classes need."""
-    return {key for group in groups for source in group.crossings if (key := key_of(intent, group, source))}
+    return {
+        key
+        for group in groups
+        for source in group.crossings
+        if (key := compute_voucher_key(intent, group, source))
+    }
 
 
-def classes_behind(intent: Intent, asset: str) -> list[PartitionGroup]:
+def list_groups_with_ancestors(intent: Intent, asset: str) -> list[PartitionGroup]:
     """The classes of an asset in an intent, and the classes that the same work makes them from."""
     wanted = {index for index, group in enumerate(intent.classes) if group.asset == asset}
     for index in reversed(range(max(wanted, default=0) + 1)):
@@ -90,7 +107,7 @@ def classes_behind(intent: Intent, asset: str) -> list[PartitionGroup]:
     return [group for index, group in enumerate(intent.classes) if index in wanted]
 
 
-def crossings_behind(
+def iter_crossings_needing_vouchers(
     intent: VerifiedRecord[Intent],
     groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
@@ -99,8 +116,8 @@ def crossings_behind(
 
     Each comes with the asset that it has crossed into, and its origin.
     """
-    inputs = only(
-        MaterializationRecord, map(find, sorted({i for group in groups for i in group.all_inputs()}))
+    inputs = filter_by_body_type(
+        MaterializationRecord, map(find, sorted({i for group in groups for i in group.collect_input_ids()}))
     )
     vouched = {
         (version.body.intent, version.body.asset)
@@ -109,11 +126,16 @@ def crossings_behind(
     }
     asked = [(intent, groups)]
     for made_by, asset in sorted(vouched):
-        asked += ((maker, classes_behind(maker.body, asset)) for maker in only(Intent, [find(made_by)]))
+        asked += (
+            (maker, list_groups_with_ancestors(maker.body, asset))
+            for maker in filter_by_body_type(Intent, [find(made_by)])
+        )
     for record, classes in asked:
         for group in classes:
             yield from (
-                (group.asset, c.origin, key) for c in group.crossings if (key := key_of(record, group, c))
+                (group.asset, c.origin, key)
+                for c in group.crossings
+                if (key := compute_voucher_key(record, group, c))
             )
 
 
@@ -126,7 +148,7 @@ class VouchedOrigins:
     by: AcceptedVoucher
 
 
-def vouchings(
+def list_vouched_origins(
     permit: Permit,
     groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
@@ -138,13 +160,17 @@ def vouchings(
     signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
     """
     ask, intent = find(permit.ask), find(permit.intent)
-    if not governance.recognitions(permit.t) or not is_a(ask, VoteRequest) or not is_a(intent, Intent):
+    if (
+        not governance.get_active_recognitions(permit.t)
+        or not has_body_type(ask, VoteRequest)
+        or not has_body_type(intent, Intent)
+    ):
         return []
-    relied, _ = relied_on(ask.body, intent, find)
-    held = vouchers_among(relied, governance, permit.t)
+    relied, _ = collect_request_dependencies(ask.body, intent, find)
+    held = index_valid_vouchers(relied, governance, permit.t)
     by_id = {voucher.record.id: voucher for voucher in held.values()}
     origins = defaultdict[tuple[str, bytes], set[bytes]](set)
-    for asset, origin, key in crossings_behind(intent, groups, find):
+    for asset, origin, key in iter_crossings_needing_vouchers(intent, groups, find):
         if key in held:
             origins[asset, held[key].record.id].add(origin)
     return [
@@ -153,20 +179,25 @@ def vouchings(
     ]
 
 
-def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:
+def list_untranslated_classes(state: GovernanceState, recognition: Recognition) -> list[str]:
     """The classes in a state that a recognition does not translate."""
     names = {*state.data_classes, *(entry.column_class for entry in state.column_classes)}
     return sorted(names - recognition.classes.keys())
 
 
-def translated(state: GovernanceState, recognition: Recognition, members: Collection[str]) -> GovernanceState:
+def translate_state(
+    state: GovernanceState, recognition: Recognition, members: Collection[str]
+) -> GovernanceState:
     """A recognised coalition's state in the names of this one. One owner stands for those that are not members here."""
     names = recognition.classes
     columns = (
         msgspec.structs.replace(entry, column_class=names.get(entry.column_class, entry.column_class))
         for entry in state.column_classes
     )
-    owners = {stand_in(recognition.coalition, recognition.name), *(o for o in state.owners if o in members)}
+    owners = {
+        build_placeholder_owner(recognition.coalition, recognition.name),
+        *(o for o in state.owners if o in members),
+    }
     return msgspec.structs.replace(
         state,
         owners=tuple(sorted(owners)),
@@ -175,21 +206,25 @@ def translated(state: GovernanceState, recognition: Recognition, members: Collec
     )
 
 
-def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
+def is_at_least_as_restrictive(outer: GovernanceState, inner: GovernanceState) -> bool:
     """Whether a state demands all that another one does."""
     everywhere = {entry.column_class for entry in outer.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)
     for entry in outer.column_classes:
-        keys[entry.column_class] |= entry.key_set()
+        keys[entry.column_class] |= entry.to_key_set()
     return (
         (outer.realm, outer.purpose) == (inner.realm, inner.purpose)
         and outer.tier >= inner.tier
         and set(outer.owners).issuperset(inner.owners)
         and set(outer.data_classes).issuperset(inner.data_classes)
-        and contains(outer.restrictions, inner.restrictions)
+        and contains_all_reasons(outer.restrictions, inner.restrictions)
         and all(
             wanted.column_class in everywhere
-            or (not wanted.every and wanted.listing is None and wanted.key_set() <= keys[wanted.column_class])
+            or (
+                not wanted.every
+                and wanted.listing is None
+                and wanted.to_key_set() <= keys[wanted.column_class]
+            )
             for wanted in inner.column_classes
         )
     )

@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from comity.attestation.authority.credentials import read_chain
+from comity.attestation.authority.credentials import verify_credential_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.verified import AnyRecord
 
 
@@ -45,17 +45,17 @@ def is_report(record: AnyRecord) -> bool:
     return record.header.outcome is not None and record.is_adverse()
 
 
-def links_above(
+def collect_reporter_credentials(
     records: Iterable[AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, AnyRecord]:
     """The credentials above the keys of the persons and agents that report, by id.
 
     A credential is verified before the records that it vouches for. So a node that holds a report holds these, too.
     """
-    return credentials_above((r for r in records if is_report(r) and r.role == "subject"), find)
+    return collect_author_credentials((r for r in records if is_report(r) and r.role == "subject"), find)
 
 
-def credentials_above(
+def collect_author_credentials(
     records: Iterable[AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, AnyRecord]:
     """The credentials above the keys of the authors of records, by id, if they are held."""
@@ -73,7 +73,7 @@ def credentials_above(
     return links
 
 
-def way_up(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyRecord, ...]:
+def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyRecord, ...]:
     """A report and the credentials that it rests on. Reports by organizations and nodes rest on no credential."""
     way = [report]
     while report.role == "subject" and len(way) <= CHAIN_MAX:
@@ -106,19 +106,22 @@ def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: Report
     """
     if record.authority is None:
         return False
-    chain = read_chain(record.authority, speakers.links, speakers.epoch, speakers.taxonomy, record.header.at)
+    chain = verify_credential_chain(
+        record.authority, speakers.links, speakers.epoch, speakers.taxonomy, record.header.at
+    )
     if isinstance(chain, Finding):
         return False
     if record.header.key == target.header.key:
         return True
-    assets = _assets_of(target)
+    assets = _list_affected_assets(target)
     actions = ("observe", "materialize") if assets else ("observe",)
-    return any(action in chain.own.actions for action in actions) and all(
-        any(pattern_matches(pattern, asset) for pattern in chain.own.assets) for asset in assets
+    return any(action in chain.subject_credential.actions for action in actions) and all(
+        any(matches_pattern(pattern, asset) for pattern in chain.subject_credential.assets)
+        for asset in assets
     )
 
 
-def _assets_of(target: AnyRecord) -> tuple[str, ...]:
+def _list_affected_assets(target: AnyRecord) -> tuple[str, ...]:
     """The assets that a record is about: the asset of an actuation, or all assets that an intent would make."""
     if isinstance(target.body, MaterializationRecord):
         return (target.body.asset,)

@@ -15,16 +15,22 @@ from typing import Final
 from comity.attestation.authority.credentials import (
     CredentialChain,
     DependencyRecords,
-    bound_problem,
-    read_chain,
+    check_credential_scope,
+    verify_credential_chain,
 )
 from comity.attestation.evaluation.approvals import OWN_INTENT
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.policy.engine import CodeFacts
 from comity.protocol.bodies.execution import Intent, Observation, PartitionGroup
-from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.decision_inputs.code_reviews import (
+    AUTHORED,
+    OUTCOMES,
+    covers_asset,
+    get_review_authors,
+    list_matchable_names,
+)
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 OWN_CODE: Final = "own_code"
 """The reason why a review does not count if its signer is an author, or shares a subject or a key with one."""
@@ -56,10 +62,10 @@ class ValidCodeStatements:
     authorships: tuple[SignedStatement, ...] = ()
     reviews: tuple[SignedStatement, ...] = ()
 
-    def facts(self) -> CodeFacts:
+    def to_code_facts(self) -> CodeFacts:
         """The facts that rules read."""
         persons = [review for review in self.reviews if review.by_person]
-        named = {author for review in self.reviews for author in authors_of(review.record.body)}
+        named = {author for review in self.reviews for author in get_review_authors(review.record.body)}
         is_claimed = any(claim.record.member == self.writer for claim in self.authorships)
         return CodeFacts(
             by_agent=not (is_claimed and all(claim.by_person for claim in self.authorships)),
@@ -75,7 +81,7 @@ def is_person(chain: CredentialChain) -> bool:
     return all(link.body.subject_kind == "person" for link in chain.links)
 
 
-def is_statement(record: AnyRecord, t: int) -> bool:
+def is_unexpired_code_statement(record: AnyRecord, t: int) -> bool:
     """Whether a record is a statement about code that has not ended at t."""
     body = record.body
     return (
@@ -87,18 +93,20 @@ def is_statement(record: AnyRecord, t: int) -> bool:
     )
 
 
-def statements(relied: DependencyRecords, governance: Governance, t: int) -> list[SignedStatement]:
+def list_code_statements(relied: DependencyRecords, governance: Governance, t: int) -> list[SignedStatement]:
     """The statements among some records that are in force at t, in the order of their ids."""
     signed: list[SignedStatement] = []
-    for record in only(Observation, map(relied.get, sorted(relied))):
-        if record.authority is not None and is_statement(record, t):
-            chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
+    for record in filter_by_body_type(Observation, map(relied.get, sorted(relied))):
+        if record.authority is not None and is_unexpired_code_statement(record, t):
+            chain = verify_credential_chain(
+                record.authority, relied, governance.epoch, governance.taxonomy, t
+            )
             if isinstance(chain, CredentialChain):
                 signed.append(SignedStatement(record, chain))
     return signed
 
 
-def count_statements(
+def select_code_statements(
     signed: Iterable[SignedStatement],
     intent: VerifiedRecord[Intent],
     group: PartitionGroup,
@@ -109,27 +117,33 @@ def count_statements(
     A review does not count if its signer's chain has an agent, or shares a subject or key with the requester's or an
     author's. Nor does it if a statement of the signer's own organization names someone in that chain as an author.
     """
-    names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
+    names, realm, purpose = list_matchable_names(group.asset), intent.header.realm, intent.body.purpose
     about = [
         statement
         for statement in signed
         if group.source in statement.record.header.subject
-        and covers(statement.record.body, group.asset)
-        and any(pattern_matches(pattern, name) for pattern in statement.chain.own.assets for name in names)
+        and covers_asset(statement.record.body, group.asset)
+        and any(
+            matches_pattern(pattern, name)
+            for pattern in statement.chain.subject_credential.assets
+            for name in names
+        )
     ]
     reviews = (
         statement
         for statement in about
         if not statement.is_authorship
-        and review_problem(statement.chain, about, requester) is None
-        and any(bound_problem(statement.chain, "approve", name, realm, purpose) is None for name in names)
+        and find_reviewer_problem(statement.chain, about, requester) is None
+        and any(
+            check_credential_scope(statement.chain, "approve", name, realm, purpose) is None for name in names
+        )
     )
     return ValidCodeStatements(
         intent.member, tuple(statement for statement in about if statement.is_authorship), tuple(reviews)
     )
 
 
-def review_problem(
+def find_reviewer_problem(
     reviewer: CredentialChain, about: Sequence[SignedStatement], requester: CredentialChain | None
 ) -> str | None:
     """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
@@ -146,6 +160,6 @@ def review_problem(
         if statement.is_authorship and reviewer.overlaps(statement.chain):
             return OWN_CODE
         is_colleague = statement.record.member == reviewer.links[0].member
-        if is_colleague and reviewer.subjects & authors_of(statement.record.body):
+        if is_colleague and reviewer.subjects & get_review_authors(statement.record.body):
             return OWN_CODE
     return None

@@ -17,7 +17,7 @@ from itertools import combinations
 from typing import NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.findings import Finding, refuse, short
+from comity.attestation.authority.findings import Finding, refuse, shorten_record_id
 from comity.protocol.bodies.execution import Claim, Intent, Permit, Refusal, Vote, VoteRequest
 from comity.protocol.bodies.outcome import (
     Cause,
@@ -25,17 +25,17 @@ from comity.protocol.bodies.outcome import (
     Need,
     Obligation,
     OutcomeKind,
-    execute,
-    full_extent,
-    meet,
-    ranges_count,
-    supports,
-    union,
+    build_execute_outcome,
+    build_full_extent,
+    combine_outcomes,
+    count_range_indices,
+    merge_reasons,
+    supports_claim,
 )
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import LEASE_S, OWNERS_MAX, TERMS_MAX
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
@@ -87,11 +87,11 @@ class _VoteContent(NamedTuple):
     judgements: bytes
 
 
-def full_extents(intent: Intent) -> tuple[Extent, ...]:
-    return tuple(full_extent(len(group.items), len(group.columns)) for group in intent.classes)
+def compute_full_extents(intent: Intent) -> tuple[Extent, ...]:
+    return tuple(build_full_extent(len(group.items), len(group.columns)) for group in intent.classes)
 
 
-def countable(
+def select_countable_votes(
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
@@ -103,7 +103,7 @@ def countable(
     """
     by_member: dict[str, VoteRecord] = {}
     for vote in sorted(votes, key=lambda vote: vote.id):
-        if vote_problem(vote, ask.id, intent, ask.body.t, epoch) is None:
+        if find_vote_problem(vote, ask.id, intent, ask.body.t, epoch) is None:
             by_member.setdefault(vote.member, vote)
     by_key: dict[bytes, VoteRecord] = {}
     for vote in by_member.values():
@@ -111,49 +111,49 @@ def countable(
     return tuple(sorted(by_key.values(), key=lambda vote: vote.member))
 
 
-def vote_problem(
+def find_vote_problem(
     vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
     """Why a record is not a valid vote for this ask under this epoch, or None. Its outcomes are not checked.
 
     The epoch must have begun at t and accept the vote's engine. The voter must be a member, with a key in force at t.
     """
-    if not is_a(vote, Vote):
-        return refuse("vote_wrong", id=short(vote.id))
+    if not has_body_type(vote, Vote):
+        return refuse("vote_wrong", id=shorten_record_id(vote.id))
     body = vote.body
     if body.ask != ask or body.intent != intent.id or body.t != t:
-        return refuse("vote_spliced", id=short(vote.id), member=vote.member)
-    problem = _epoch_problem(vote, epoch)
+        return refuse("vote_spliced", id=shorten_record_id(vote.id), member=vote.member)
+    problem = _find_epoch_problem(vote, epoch)
     if problem is not None:
         return problem
     if body.engine not in epoch.body.engines:
         return refuse("engine_unknown", member=vote.member)
     if len(body.judgements) != len(intent.body.classes):
-        return refuse("vote_wrong", id=short(vote.id), member=vote.member)
+        return refuse("vote_wrong", id=shorten_record_id(vote.id), member=vote.member)
     if not t < body.expires <= t + LEASE_S:
-        return refuse("vote_wrong", id=short(vote.id), member=vote.member)
+        return refuse("vote_wrong", id=shorten_record_id(vote.id), member=vote.member)
     return None
 
 
 def is_cast_under(vote: VoteRecord, epoch: EpochState) -> bool:
     """Whether a member cast a vote under an epoch, with a key in force. The content of the vote does not matter."""
-    return _epoch_problem(vote, epoch) is None
+    return _find_epoch_problem(vote, epoch) is None
 
 
-def _epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
+def _find_epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
     body, t = vote.body, vote.body.t
     if body.epoch != epoch.id or body.scope != epoch.coalition or vote.header.coalition != epoch.coalition:
-        return refuse("vote_of_another_epoch", id=short(vote.id), member=vote.member)
+        return refuse("vote_of_another_epoch", id=shorten_record_id(vote.id), member=vote.member)
     if t < epoch.body.started:
-        return refuse("vote_before_epoch", id=short(vote.id), member=vote.member)
+        return refuse("vote_before_epoch", id=shorten_record_id(vote.id), member=vote.member)
     if vote.member not in epoch.members:
         return refuse("vote_by_stranger", member=vote.member)
-    if vote.root_key not in epoch.organization_keys(vote.member) or not vote.in_force(t):
+    if vote.root_key not in epoch.get_organization_key_ids(vote.member) or not vote.is_in_force(t):
         return refuse("vote_key_not_in_force", member=vote.member)
     return None
 
 
-def tally(
+def tally_votes(
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
@@ -170,22 +170,24 @@ def tally(
         discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
             nobody who holds the proof stops it. As owners these members are still heard.
     """
-    counted = countable(votes, ask, intent, epoch)
-    refusing = [vote for vote in counted if _refuses_every_class(vote)]
+    counted = select_countable_votes(votes, ask, intent, epoch)
+    refusing = [vote for vote in counted if _refuses_all_groups(vote)]
     if len(refusing) >= epoch.quorum:
-        causes = union(*(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements))
+        causes = merge_reasons(
+            *(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements)
+        )
         return RefusalTally(tuple(refusing), causes)
-    best = _best_claim(counted, intent.body, epoch.quorum, discounted=discounted)
+    best = _find_best_permit(counted, intent.body, epoch.quorum, discounted=discounted)
     if best is not None:
         return best
-    return UndecidedTally(counted, *_causes_and_needs(counted, epoch, discounted))
+    return UndecidedTally(counted, *_collect_causes_and_needs(counted, epoch, discounted))
 
 
-def _refuses_every_class(vote: VoteRecord) -> bool:
+def _refuses_all_groups(vote: VoteRecord) -> bool:
     return all(judgement.outcome.mode is OutcomeKind.REFUSE for judgement in vote.body.judgements)
 
 
-def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
+def find_refused_groups(votes: Iterable[VoteRecord]) -> frozenset[int]:
     """The indices of the classes that at least one of these votes refuses."""
     return frozenset(
         index
@@ -195,7 +197,7 @@ def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
     )
 
 
-def left_to_wait_for(
+def find_pending_needs(
     permitted: PermitTally,
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[VoteRequest],
@@ -208,13 +210,13 @@ def left_to_wait_for(
     None if the permit covers all classes, or if one of its votes refuses a class that is left out.
     """
     left_out = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
-    if not left_out or left_out & refused_classes(permitted.votes):
+    if not left_out or left_out & find_refused_groups(permitted.votes):
         return None
-    counted = countable(votes, ask, intent, epoch)
-    return UndecidedTally(counted, *_causes_and_needs(counted, epoch, discounted))
+    counted = select_countable_votes(votes, ask, intent, epoch)
+    return UndecidedTally(counted, *_collect_causes_and_needs(counted, epoch, discounted))
 
 
-def could_be_more(
+def can_permit_improve(
     permitted: PermitTally,
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[VoteRequest],
@@ -229,16 +231,16 @@ def could_be_more(
     others would have permitted in full.
     Better means, in this order: more items, higher modes, more columns, fewer obligations, a later end.
     """
-    counted = countable(votes, ask, intent, epoch)
+    counted = select_countable_votes(votes, ask, intent, epoch)
     outstanding = len(silent - discounted)
-    best = _best_claim(counted, intent.body, max(epoch.quorum - outstanding, 1), silent, discounted)
+    best = _find_best_permit(counted, intent.body, max(epoch.quorum - outstanding, 1), silent, discounted)
     if outstanding >= epoch.quorum:
         # The silent members are a quorum by themselves, and could support any claim.
         return True
-    return best is not None and _rank(best) > _rank(permitted)
+    return best is not None and _rank_permit(best) > _rank_permit(permitted)
 
 
-def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
+def find_contradicted_voters(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
     """The members whose votes may be lies.
 
     At most `epoch.faults` members lie, so a larger group with equal votes includes an honest member. A vote is
@@ -247,7 +249,9 @@ def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[st
     voters: dict[_VoteContent, list[str]] = {}
     for vote in votes:
         body = vote.body
-        content = _VoteContent(body.engine, body.working, body.adverse, body.expires, encode_judgements(body))
+        content = _VoteContent(
+            body.engine, body.working, body.adverse, body.expires, encode_evaluations(body)
+        )
         voters.setdefault(content, []).append(vote.member)
     confirmed_engines = {content.engine for content, members in voters.items() if len(members) > epoch.faults}
     suspects: set[str] = set()
@@ -257,7 +261,7 @@ def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[st
     return frozenset(suspects)
 
 
-def _best_claim(
+def _find_best_permit(
     votes: tuple[VoteRecord, ...],
     intent: Intent,
     quorum: int,
@@ -275,10 +279,10 @@ def _best_claim(
     """
     if len(votes) < quorum:
         return None
-    fulls = full_extents(intent)
+    fulls = compute_full_extents(intent)
     alike: dict[bytes, list[VoteRecord]] = {}
     for vote in votes:
-        alike.setdefault(encode_judgements(vote.body), []).append(vote)
+        alike.setdefault(encode_evaluations(vote.body), []).append(vote)
     # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
     largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
     blocs = [alike[judgements] for judgements in largest_first]
@@ -291,21 +295,21 @@ def _best_claim(
             if not has_quorum:
                 continue
             distinct_votes = [bloc[0] for bloc in chosen_blocs]
-            claim = _claim(supporters, distinct_votes, fulls, quorum, silent, discounted)
+            claim = _build_joint_permit(supporters, distinct_votes, fulls, quorum, silent, discounted)
             if claim is None:
                 continue
-            rank = _rank(claim)
+            rank = _rank_permit(claim)
             if best_rank is None or rank > best_rank:
                 best, best_rank = claim, rank
     return best
 
 
-def encode_judgements(vote: Vote) -> bytes:
+def encode_evaluations(vote: Vote) -> bytes:
     """The judgements of a vote in canonical bytes. They are equal if the voters agree."""
     return b"".join(encode(judgement) for judgement in vote.judgements)
 
 
-def _claim(
+def _build_joint_permit(
     votes: Sequence[VoteRecord],
     distinct_votes: Sequence[VoteRecord],
     fulls: tuple[Extent, ...],
@@ -336,10 +340,10 @@ def _claim(
         owners_have_voted = set(live) <= voters
         if not owners_have_voted or len(live) > OWNERS_MAX:
             continue
-        outcome = execute(full)
+        outcome = build_execute_outcome(full)
         for judgement in judgements:
-            outcome = meet(outcome, judgement.outcome, full)
-        if restrictions_overflow(first.state, outcome.obligations):
+            outcome = combine_outcomes(outcome, judgement.outcome, full)
+        if has_too_many_restrictions(first.state, outcome.obligations):
             # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
             continue
         if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -347,12 +351,12 @@ def _claim(
     if not claims:
         return None
     live_owners = {owner for claim in claims for owner in claim.live} - silent
-    chosen_votes = _fewest_votes(votes, live_owners, quorum, discounted)
+    chosen_votes = _select_minimal_votes(votes, live_owners, quorum, discounted)
     expires = min(vote.body.expires for vote in chosen_votes)
     return PermitTally(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
 
 
-def _fewest_votes(
+def _select_minimal_votes(
     votes: Sequence[VoteRecord], live_owners: set[str], quorum: int, discounted: frozenset[str]
 ) -> list[VoteRecord]:
     """The votes of all live owners, and as many others as the quorum needs: those that expire last, then by name.
@@ -368,24 +372,24 @@ def _fewest_votes(
     return owner_votes + other_votes[: max(quorum - counted_owners, 0)]
 
 
-def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
+def has_too_many_restrictions(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
     """Whether an output under these obligations has more restrictions than a governance state can carry."""
     if len(state.restrictions) + len(obligations) <= TERMS_MAX:
         return False
-    return len(union(state.restrictions, obligations)) > TERMS_MAX
+    return len(merge_reasons(state.restrictions, obligations)) > TERMS_MAX
 
 
-def _rank(permitted: PermitTally) -> _PermitRank:
+def _rank_permit(permitted: PermitTally) -> _PermitRank:
     return _PermitRank(
-        items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),
+        items=sum(count_range_indices(claim.extent.items) for claim in permitted.claims),
         modes=sum(claim.mode.rank for claim in permitted.claims),
-        columns=sum(ranges_count(claim.extent.columns) for claim in permitted.claims),
+        columns=sum(count_range_indices(claim.extent.columns) for claim in permitted.claims),
         negated_obligations=-sum(len(claim.obligations) for claim in permitted.claims),
         expires=permitted.expires,
     )
 
 
-def _causes_and_needs(
+def _collect_causes_and_needs(
     votes: tuple[VoteRecord, ...], epoch: EpochState, discounted: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted.
@@ -404,17 +408,17 @@ def _causes_and_needs(
             # A member that has left casts no more votes. It can only be heard again once it is a member again.
             causes.append(Cause(code="owner_departed", parameters={"member": name}))
             needs.append(Need(code="membership", parameters={"member": name}))
-    if _joint_obligations_overflow(votes):
+    if _has_too_many_joint_obligations(votes):
         causes.append(Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}))
-    for name in doubtful_voters(votes, epoch, discounted):
+    for name in find_decisive_double_voters(votes, epoch, discounted):
         causes.append(Cause(code="voted_twice", parameters={"member": name}))
         needs.append(Need(code="epoch", parameters={"member": name}))
     if len(votes) < epoch.quorum:
         causes.append(Cause(code="no_quorum", parameters={"votes": len(votes), "quorum": epoch.quorum}))
-    return union(tuple(causes)), union(tuple(needs))
+    return merge_reasons(tuple(causes)), merge_reasons(tuple(needs))
 
 
-def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:
+def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
     """Whether votes that permit a class have, all together, more obligations than its state can carry."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
         permitting = [
@@ -423,13 +427,13 @@ def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:
             for judgement in vote.body.judgements[index : index + 1]
             if judgement.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         ]
-        obligations = union(*(judgement.outcome.obligations for judgement in permitting))
-        if any(restrictions_overflow(judgement.state, obligations) for judgement in permitting):
+        obligations = merge_reasons(*(judgement.outcome.obligations for judgement in permitting))
+        if any(has_too_many_restrictions(judgement.state, obligations) for judgement in permitting):
             return True
     return False
 
 
-def doubtful_voters(
+def find_decisive_double_voters(
     votes: Sequence[VoteRecord], epoch: EpochState, discounted: frozenset[str]
 ) -> tuple[str, ...]:
     """The members shown to have cast two votes, if a permit has no quorum without them; otherwise empty.
@@ -441,7 +445,7 @@ def doubtful_voters(
     return tuple(sorted(voters & discounted)) if len(voters - discounted) < epoch.quorum else ()
 
 
-def permit_problem(
+def find_permit_problem(
     permit: VerifiedRecord[Permit],
     intent: VerifiedRecord[Intent],
     records: Mapping[bytes, AnyRecord],
@@ -455,44 +459,46 @@ def permit_problem(
     """
     body = permit.body
     if body.intent != intent.id or permit.member != intent.member:
-        return refuse("permit_foreign", id=short(permit.id))
+        return refuse("permit_foreign", id=shorten_record_id(permit.id))
     if permit.header.coalition != epoch.coalition or body.scope != epoch.coalition or body.epoch != epoch.id:
-        return refuse("permit_of_another_epoch", id=short(permit.id))
+        return refuse("permit_of_another_epoch", id=shorten_record_id(permit.id))
     voters: dict[str, VoteRecord] = {}
     keys: set[bytes] = set()
     for vote_id in body.votes:
         vote = records.get(vote_id)
         if vote is None:
-            return refuse("vote_missing", id=short(vote_id))
-        problem = vote_problem(vote, body.ask, intent, body.t, epoch)
+            return refuse("vote_missing", id=shorten_record_id(vote_id))
+        problem = find_vote_problem(vote, body.ask, intent, body.t, epoch)
         if problem is not None:
             return problem
         if vote.member in voters or vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)
-        vote = vote.as_a(Vote)
-        problem = _support_problem(body, vote)
+        vote = vote.as_type(Vote)
+        problem = _find_unsupported_claim(body, vote)
         if problem is not None:
             return problem
         voters[vote.member] = vote
         keys.add(vote.header.key)
     if len(voters) < epoch.quorum:
         return refuse("no_quorum", votes=len(voters), quorum=epoch.quorum)
-    return _permit_terms_problem(permit, voters)
+    return _find_permit_terms_problem(permit, voters)
 
 
-def _permit_terms_problem(permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]) -> Finding | None:
+def _find_permit_terms_problem(
+    permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]
+) -> Finding | None:
     """Refuse unsorted or repeated claims, a needed owner's missing vote, an end after a vote's, excess restrictions."""
     body = permit.body
     indices = [claim.index for claim in body.claims]
     if indices != sorted(set(indices)):
-        return refuse("permit_wrong", id=short(permit.id))
+        return refuse("permit_wrong", id=shorten_record_id(permit.id))
     for claim in body.claims:
         silent = sorted(set(claim.live) - set(voters))
         if silent:
             return refuse("owner_silent", member=silent[0])
     if body.expires > min(vote.body.expires for vote in voters.values()):
-        return refuse("permit_wrong", id=short(permit.id))
-    if any(restrictions_overflow(claim.state, claim.obligations) for claim in body.claims):
+        return refuse("permit_wrong", id=shorten_record_id(permit.id))
+    if any(has_too_many_restrictions(claim.state, claim.obligations) for claim in body.claims):
         return refuse("classes_many", classes_max=TERMS_MAX)
     return None
 
@@ -506,18 +512,18 @@ def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LE
     return successor is not None and permit.t > successor.body.started + late_s
 
 
-def _support_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
+def _find_unsupported_claim(permit: Permit, vote: VoteRecord) -> Finding | None:
     for claim in permit.claims:
         if claim.index >= len(vote.body.judgements):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)
         judgement = vote.body.judgements[claim.index]
         agreed = judgement.state == claim.state and set(judgement.live) <= set(claim.live)
-        if not (agreed and supports(judgement.outcome, claim.outcome())):
+        if not (agreed and supports_claim(judgement.outcome, claim.to_outcome())):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)
     return None
 
 
-def refusal_problem(
+def find_refusal_problem(
     refusal: VerifiedRecord[Refusal],
     intent: VerifiedRecord[Intent],
     records: Mapping[bytes, AnyRecord],
@@ -529,17 +535,17 @@ def refusal_problem(
     """
     body = refusal.body
     if body.intent != intent.id or body.scope != epoch.coalition or body.epoch != epoch.id:
-        return refuse("refusal_foreign", id=short(refusal.id))
+        return refuse("refusal_foreign", id=shorten_record_id(refusal.id))
     voters: set[str] = set()
     keys: set[bytes] = set()
     for vote_id in body.votes:
         vote = records.get(vote_id)
         if vote is None:
-            return refuse("vote_missing", id=short(vote_id))
-        problem = vote_problem(vote, body.ask, intent, body.t, epoch)
+            return refuse("vote_missing", id=shorten_record_id(vote_id))
+        problem = find_vote_problem(vote, body.ask, intent, body.t, epoch)
         if problem is not None:
             return problem
-        if not _refuses_every_class(vote.as_a(Vote)):
+        if not _refuses_all_groups(vote.as_type(Vote)):
             return refuse("claim_unsupported", member=vote.member)
         if vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)

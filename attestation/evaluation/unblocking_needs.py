@@ -20,8 +20,8 @@ from comity.attestation.evaluation.evaluation_context import (
     EvaluationContext,
     EvaluationFault,
 )
-from comity.attestation.evaluation.evaluator import judge
-from comity.protocol.bodies.outcome import Need, OutcomeKind, union
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.protocol.bodies.outcome import Need, OutcomeKind, merge_reasons
 from comity.protocol.limits import LIFT_SEARCH_MAX, LIFT_SET_MAX
 from comity.protocol.serialization.encoding import encode
 
@@ -44,21 +44,21 @@ class DeferralExplanation:
     complete: bool = True
 
 
-def explain(case: EvaluationContext) -> DeferralExplanation:
+def explain_deferral(case: EvaluationContext) -> DeferralExplanation:
     """Judge a case, and find the smallest sets of needs that would lift its deferral.
 
     The suppositions that the case already contains apply to every judgement.
     """
-    judgement = judge(case)
-    if isinstance(judgement, EvaluationFault) or not _deferred(judgement):
+    judgement = evaluate_vote_request(case)
+    if isinstance(judgement, EvaluationFault) or not _list_deferred_groups(judgement):
         return DeferralExplanation(judgement)
-    search = _UnblockingSearch(case, _deferred(judgement))
-    search.meet(judgement)
+    search = _UnblockingSearch(case, _list_deferred_groups(judgement))
+    search.collect_needs(judgement)
     search.run()
     return DeferralExplanation(judgement, tuple(search.lifts), complete=not search.exhausted)
 
 
-def _deferred(judgement: Evaluation) -> tuple[int, ...]:
+def _list_deferred_groups(judgement: Evaluation) -> tuple[int, ...]:
     return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is OutcomeKind.DEFER)
 
 
@@ -73,22 +73,24 @@ class _UnblockingSearch:
         self._known: tuple[Need, ...] = ()
         self._tried: set[frozenset[bytes]] = set()
 
-    def meet(self, judgement: Evaluation) -> None:
+    def collect_needs(self, judgement: Evaluation) -> None:
         """Add the needs of a judgement to the known needs: meeting one need may lead to another."""
-        named = union(*(judged.outcome.needs for judged in judgement.classes))
-        self._known = union(self._known, tuple(need for need in named if grant(need) is not None))
+        named = merge_reasons(*(judged.outcome.needs for judged in judgement.classes))
+        self._known = merge_reasons(
+            self._known, tuple(need for need in named if assume_need_met(need) is not None)
+        )
 
     def run(self) -> None:
         size = 1
         while size <= LIFT_SET_MAX:
             before = self._known
             for chosen in combinations(before, size):
-                if not self._consider(chosen):
+                if not self._try_need_set(chosen):
                     return
             # New needs have smaller sets, too, that were not looked at.
             size = 1 if self._known != before else size + 1
 
-    def _consider(self, chosen: tuple[Need, ...]) -> bool:
+    def _try_need_set(self, chosen: tuple[Need, ...]) -> bool:
         """Look at one set, once. Returns whether the search may go on."""
         key = frozenset(encode(need) for need in chosen)
         if key in self._tried or any({encode(n) for n in lift} <= key for lift in self.lifts):
@@ -98,23 +100,25 @@ class _UnblockingSearch:
             self.exhausted = True
             return False
         self._tried.add(key)
-        judgement = judge(replace(self._case, granted=merge_assumed(self._case.granted, supposing(chosen))))
+        judgement = evaluate_vote_request(
+            replace(self._case, granted=merge_assumed(self._case.granted, assume_needs_met(chosen)))
+        )
         if isinstance(judgement, EvaluationFault):
             return True
         if all(judgement.classes[i].outcome.mode.rank >= OutcomeKind.RESTRICT.rank for i in self._deferred):
-            self._keep(chosen, key)
+            self._add_unblocking_set(chosen, key)
         else:
-            self.meet(judgement)
+            self.collect_needs(judgement)
         return True
 
-    def _keep(self, chosen: tuple[Need, ...], key: frozenset[bytes]) -> None:
+    def _add_unblocking_set(self, chosen: tuple[Need, ...], key: frozenset[bytes]) -> None:
         """Keep a lift, and drop those that it makes superfluous."""
         self.lifts = [lift for lift in self.lifts if not key <= {encode(need) for need in lift}]
         self.lifts.append(chosen)
         self.lifts.sort(key=lambda lift: (len(lift), [encode(need) for need in lift]))
 
 
-def grant(need: Need) -> AssumedNeeds | None:
+def assume_need_met(need: Need) -> AssumedNeeds | None:
     """The supposition that meets a need; None if the need cannot be supposed (a record, an owner's vote)."""
     parameters = need.parameters
     match need.code:
@@ -137,9 +141,9 @@ def grant(need: Need) -> AssumedNeeds | None:
             return None
 
 
-def supposing(needs: Iterable[Need]) -> AssumedNeeds:
+def assume_needs_met(needs: Iterable[Need]) -> AssumedNeeds:
     """The suppositions that meet all of these needs."""
-    return reduce(merge_assumed, filter(None, map(grant, needs)), AssumedNeeds())
+    return reduce(merge_assumed, filter(None, map(assume_need_met, needs)), AssumedNeeds())
 
 
 def merge_assumed(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:

@@ -37,7 +37,7 @@ class WeightContribution(CanonicalStruct, frozen=True, order=True):
     weight: Natural
 
 
-def combine(weights: list[int]) -> int:
+def combine_weights(weights: list[int]) -> int:
     """1 - prod(1 - w) over the ascending list, floored at each step."""
     doubt = ONE
     for weight in sorted(weights):
@@ -45,7 +45,7 @@ def combine(weights: list[int]) -> int:
     return ONE - doubt
 
 
-def weigh(
+def compute_intent_weight(
     chain: CredentialChain,
     taxonomy: Taxonomy,
     tier: int,
@@ -68,7 +68,7 @@ def weigh(
     published = {entry.name: entry.weight for entry in taxonomy.classes}
     name = max(chain.classes, key=lambda c: (published.get(c, 0), c))
     supports.append(WeightContribution(code="authority_class", source=name, weight=published.get(name, 0)))
-    previous = chain.own.previous
+    previous = chain.subject_credential.previous
     earlier = relied.get(previous) if previous is not None else None
     if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
         supports.append(WeightContribution(code="continuity", source=chain.subject, weight=CONTINUITY))
@@ -77,13 +77,13 @@ def weigh(
     word = min(observation_weight, OBSERVATION_WEIGHT_MAX)
     supports.extend(
         WeightContribution(code="observation", source=member, weight=word)
-        for member in _members_with_passed_checks(heard, subjects)
+        for member in _find_corroborating_members(heard, subjects)
     )
     supports.sort()
-    return combine([support.weight for support in supports]), tuple(supports)
+    return combine_weights([support.weight for support in supports]), tuple(supports)
 
 
-def _members_with_passed_checks(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
+def _find_corroborating_members(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
     """The members that reported a passed check for one of the subjects. Each member counts once.
 
     A weight that such a record states for itself is not read: authors do not decide how much their word is worth.

@@ -13,7 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from comity.attestation.evidence import snp, tpm
-from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce, shown
+from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce, quote_evidence_text
 from comity.attestation.evidence.signatures import RsaKey
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
@@ -41,15 +41,17 @@ def _require_shallow_json(text: bytes) -> bytes:
     return text
 
 
-def _base64(text: str) -> bytes:
+def _decode_base64url(text: str) -> bytes:
     return base64.b64decode(text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", validate=True)
 
 
-def _attestation_key(runtime: bytes) -> RsaKey:
+def _parse_attestation_key(runtime: bytes) -> RsaKey:
     try:
         keys = msgspec.json.decode(_require_shallow_json(runtime))["keys"]
         (key,) = (entry for entry in keys if entry["kid"] == "HCLAkPub")
-        return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
+        return RsaKey(
+            int.from_bytes(_decode_base64url(key["n"])), int.from_bytes(_decode_base64url(key["e"]))
+        )
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
         raise InvalidEvidenceError(
             "form",
@@ -58,37 +60,47 @@ def _attestation_key(runtime: bytes) -> RsaKey:
         ) from None
 
 
-def snp_report(evidence: bytes) -> bytes:
+def extract_snp_report(evidence: bytes) -> bytes:
     """The SEV-SNP report in Azure's evidence, unverified; empty if there is none."""
     with suppress(msgspec.DecodeError, ValueError):
-        return _base64(msgspec.json.decode(_require_shallow_json(evidence), type=_AzureEvidence).hcl_report)[
-            32 : 32 + 1184
-        ]
+        return _decode_base64url(
+            msgspec.json.decode(_require_shallow_json(evidence), type=_AzureEvidence).hcl_report
+        )[32 : 32 + 1184]
     return b""
 
 
 def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     try:
-        _verify(quoted, given, verdict)
+        _verify_report_and_quote(quoted, given, verdict)
     except InvalidEvidenceError as error:
         if error.line.check == "form" and (
-            b'"td_quote"' in quoted.report or snp_report(quoted.report)[:1] == b"\x81"
+            b'"td_quote"' in quoted.report or extract_snp_report(quoted.report)[:1] == b"\x81"
         ):
             raise InvalidEvidenceError("form", "Azure evidence for Intel TDX is not supported.") from None
         raise
 
 
-def _verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+def _verify_report_and_quote(
+    quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict
+) -> None:
     try:
         evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_AzureEvidence)
-        hcl, vcek = ByteCursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)
+        hcl, vcek = (
+            ByteCursor(_decode_base64url(evidence.hcl_report), "The HCL report"),
+            _decode_base64url(evidence.vcek),
+        )
         quote = evidence.tpm_quote
         message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidEvidenceError(
-            "form", f"This is not valid Azure JSON evidence: {shown(str(error))}."
+            "form", f"This is not valid Azure JSON evidence: {quote_evidence_text(str(error))}."
         ) from None
-    _, report, _, runtime = hcl.take(32), hcl.take(1184), hcl.take(16), hcl.take(hcl.little(4))
+    _, report, _, runtime = (
+        hcl.read_bytes(32),
+        hcl.read_bytes(1184),
+        hcl.read_bytes(16),
+        hcl.read_bytes(hcl.read_uint_le(4)),
+    )
     # The header names the hash, but nobody signs the header.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
     digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])
@@ -99,13 +111,13 @@ def _verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceV
             "The report is not from VMPL 0, the VM's most privileged level, so the guest could have chosen"
             " the key.",
         )
-    if not _attestation_key(runtime).verifies(signature, message, 256):
+    if not _parse_attestation_key(runtime).is_valid_signature(signature, message, 256):
         raise InvalidEvidenceError(
             "machine",
             "The quote was not signed by the virtual TPM that the report attests. A quote (a TPM's signed"
             " measurements) must come from the same VM as the hardware report.",
         )
-    verdict.say("machine", "The report attests the virtual TPM that signed the quote.")
-    attest = tpm.attest_of(message)
+    verdict.add_line("machine", "The report attests the virtual TPM that signed the quote.")
+    attest = tpm.parse_tpm_quote(message)
     compare_nonce(attest.nonce, given.nonce, verdict, 0 if attest.nonce == given.nonce else 64)
-    tpm.take_registers(attest, values, 256, verdict)
+    tpm.verify_registers(attest, values, 256, verdict)

@@ -22,25 +22,27 @@ class ByteCursor:
     def __init__(self, data: bytes, name: str) -> None:
         self.data, self.name, self.at = data, name, 0
 
-    def take(self, count: int) -> bytes:
+    def read_bytes(self, count: int) -> bytes:
         start, self.at = self.at, self.at + count
         if not start <= self.at <= len(self.data):
             raise InvalidEvidenceError("form", f"{self.name} is truncated after {len(self.data)} bytes.")
         return self.data[start : self.at]
 
-    def little(self, size: int) -> int:
-        return int.from_bytes(self.take(size), "little")
+    def read_uint_le(self, size: int) -> int:
+        return int.from_bytes(self.read_bytes(size), "little")
 
-    def big(self, size: int) -> int:
-        return int.from_bytes(self.take(size), "big")
+    def read_uint_be(self, size: int) -> int:
+        return int.from_bytes(self.read_bytes(size), "big")
 
     @property
-    def left(self) -> int:
+    def bytes_remaining(self) -> int:
         return len(self.data) - self.at
 
-    def end(self) -> None:
-        if self.left:
-            raise InvalidEvidenceError("form", f"{self.name} has {self.left} unexpected trailing bytes.")
+    def require_end(self) -> None:
+        if self.bytes_remaining:
+            raise InvalidEvidenceError(
+                "form", f"{self.name} has {self.bytes_remaining} unexpected trailing bytes."
+            )
 
 
 @dataclass(slots=True)
@@ -52,7 +54,7 @@ class DerValue:
     whole: bytes
 
 
-def item_at(data: bytes, at: int = 0) -> DerValue:
+def read_der_value(data: bytes, at: int = 0) -> DerValue:
     """Read the value that starts at `at`. More may follow it."""
     start = at + 2
     size = first = data[at + 1] if start <= len(data) else _LONG
@@ -64,25 +66,25 @@ def item_at(data: bytes, at: int = 0) -> DerValue:
     return DerValue(data[at], data[start:end], data[at:end])
 
 
-def items(data: bytes, *tags: int) -> list[DerValue]:
+def split_der_values(data: bytes, *tags: int) -> list[DerValue]:
     """Split `data` into values. If tags are given, the values have exactly these."""
     values: list[DerValue] = []
     at = 0
     while at < len(data):
-        values.append(item := item_at(data, at))
+        values.append(item := read_der_value(data, at))
         at += len(item.whole)
     if tags and [item.tag for item in values] != [*tags]:
         raise InvalidEvidenceError("form", "A value in a certificate has an unexpected type.")
     return values
 
 
-def inside(data: bytes, tag: int = SEQUENCE) -> bytes:
+def unwrap_der_value(data: bytes, tag: int = SEQUENCE) -> bytes:
     """Return the content of the only value in `data`."""
-    return items(data, tag)[0].body
+    return split_der_values(data, tag)[0].body
 
 
 @lru_cache(maxsize=256)
-def dotted(oid: bytes) -> str:
+def format_oid(oid: bytes) -> str:
     """Spell the content of an object identifier, such as `2.5.29.19`."""
     if not 0 < len(oid) <= _OID_BYTES_MAX or oid[-1] & _LONG:
         raise InvalidEvidenceError("form", "An identifier in a certificate is malformed.")
@@ -95,7 +97,7 @@ def dotted(oid: bytes) -> str:
     return ".".join(map(str, (first, arcs[0] - 40 * first, *arcs[1:-1])))
 
 
-def shown(text: bytes | str) -> str:
+def quote_evidence_text(text: bytes | str) -> str:
     """Quote text from evidence for a line: in ASCII, escaped, and at most 64 characters of it."""
     return ascii(text[:64] if isinstance(text, str) else text[:64].decode("latin-1"))
 
@@ -106,7 +108,7 @@ def compare_nonce(actual: bytes, nonce: bytes | None, verdict: EvidenceVerdict, 
         raise InvalidEvidenceError(
             "nonce", f"The evidence was generated for a different request. Its nonce is {actual[:64].hex()}."
         )
-    verdict.say(
+    verdict.add_line(
         "nonce",
         "No nonce was provided for comparison."
         if nonce is None

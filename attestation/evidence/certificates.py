@@ -20,11 +20,11 @@ from comity.attestation.evidence.byte_readers import (
     BITS,
     INTEGER,
     SEQUENCE,
-    dotted,
-    inside,
-    item_at,
-    items,
-    shown,
+    format_oid,
+    quote_evidence_text,
+    read_der_value,
+    split_der_values,
+    unwrap_der_value,
 )
 from comity.attestation.evidence.signatures import EcKey, EvidenceKey, RsaKey
 from comity.attestation.evidence.verdict import InvalidEvidenceError
@@ -52,22 +52,31 @@ class SignedX509:
     not_before: int
     not_after: int
 
-    def valid_at(self, t: int) -> bool:
+    def is_valid_at(self, t: int) -> bool:
         return self.not_before <= t <= self.not_after
 
-    def signed_by(self, key: EvidenceKey) -> bool:
+    def is_signed_by(self, key: EvidenceKey) -> bool:
         with suppress(*_UNREADABLE):
-            content, algorithm, bits = items(inside(self.der), SEQUENCE, SEQUENCE, BITS)
-            name, signature = dotted(item_at(algorithm.body).body), bits.body[1:]
+            content, algorithm, bits = split_der_values(unwrap_der_value(self.der), SEQUENCE, SEQUENCE, BITS)
+            name, signature = format_oid(read_der_value(algorithm.body).body), bits.body[1:]
             if bits.body[0] or algorithm.whole not in content.body:
                 return False
             if isinstance(key, EcKey):
-                r, s = (int.from_bytes(n.body) for n in items(inside(signature), INTEGER, INTEGER))
-                return key.verifies(r, s, content.whole, _ECDSA[name])
+                r, s = (
+                    int.from_bytes(n.body)
+                    for n in split_der_values(unwrap_der_value(signature), INTEGER, INTEGER)
+                )
+                return key.is_valid_signature(r, s, content.whole, _ECDSA[name])
             if key and name == _PSS:
-                sha = _SHA2[dotted(item_at(inside(item_at(items(algorithm.body)[1].body).body)).body)]
-                return key.verifies(signature, content.whole, sha, salt=sha // 8)
-            return key is not None and key.verifies(signature, content.whole, _PKCS1[name])
+                sha = _SHA2[
+                    format_oid(
+                        read_der_value(
+                            unwrap_der_value(read_der_value(split_der_values(algorithm.body)[1].body).body)
+                        ).body
+                    )
+                ]
+                return key.is_valid_signature(signature, content.whole, sha, salt=sha // 8)
+            return key is not None and key.is_valid_signature(signature, content.whole, _PKCS1[name])
         return False
 
 
@@ -84,9 +93,9 @@ class Certificate(SignedX509):
     def may_issue(self, below: int = 0) -> bool:
         """Say whether this is an authority that may have `below` more authorities between itself and a leaf."""
         with suppress(*_UNREADABLE):
-            authority, *limit = items(inside(self.extensions["2.5.29.19"]))
+            authority, *limit = split_der_values(unwrap_der_value(self.extensions["2.5.29.19"]))
             usage = self.extensions.get("2.5.29.15")
-            may_sign = usage is None or bool(inside(usage, BITS)[1] & 4)
+            may_sign = usage is None or bool(unwrap_der_value(usage, BITS)[1] & 4)
             fits = all(below <= int.from_bytes(most.body) for most in limit)
             return authority.tag == byte_readers.BOOLEAN and any(authority.body) and may_sign and fits
         return False
@@ -97,37 +106,40 @@ class RevocationList(SignedX509):
     serials: frozenset[int]
 
 
-def common_name(name: bytes) -> bytes:
+def get_common_name(name: bytes) -> bytes:
     """Return the common name in a subject or an issuer, or nothing."""
     with suppress(*_UNREADABLE):
-        for part in items(inside(name)):
-            kind, value = items(item_at(part.body).body)
+        for part in split_der_values(unwrap_der_value(name)):
+            kind, value = split_der_values(read_der_value(part.body).body)
             if kind.body == b"\x55\4\3":
                 return value.body
     return b""
 
 
 @lru_cache(maxsize=1024)
-def name_text(name: bytes) -> tuple[tuple[bytes, ...], ...]:
+def normalize_x509_name(name: bytes) -> tuple[tuple[bytes, ...], ...]:
     """A name as RFC 5280 compares it: without the kind of string, letter case in ASCII, and repeated spaces."""
     with suppress(*_UNREADABLE):
-        return tuple(tuple(sorted(map(_attribute_text, items(part.body)))) for part in items(inside(name)))
+        return tuple(
+            tuple(sorted(map(_normalize_name_attribute, split_der_values(part.body))))
+            for part in split_der_values(unwrap_der_value(name))
+        )
     return ((name,),)
 
 
-def _attribute_text(attribute: byte_readers.DerValue) -> bytes:
-    kind, value = items(attribute.body)
+def _normalize_name_attribute(attribute: byte_readers.DerValue) -> bytes:
+    kind, value = split_der_values(attribute.body)
     return kind.whole + (
         b"\0" + b" ".join(value.body.lower().split()) if value.tag in _TEXTS else value.whole
     )
 
 
-def named(name: bytes) -> str:
+def quote_common_name(name: bytes) -> str:
     """Spell a subject or an issuer for a line."""
-    return shown(common_name(name))
+    return quote_evidence_text(get_common_name(name))
 
 
-def _seconds(time: byte_readers.DerValue) -> int:
+def _parse_der_time(time: byte_readers.DerValue) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
     if not _TIME.fullmatch(text := century + time.body):
         raise InvalidEvidenceError("form", "A timestamp in a certificate is malformed.")
@@ -135,68 +147,75 @@ def _seconds(time: byte_readers.DerValue) -> int:
 
 
 def _parse_public_key(info: bytes) -> EvidenceKey:
-    algorithm, bits = items(info, SEQUENCE, BITS)
-    name, *parameters = items(algorithm.body)
-    if dotted(name.body) in (_RSA, _PSS):
-        return RsaKey(*(int.from_bytes(n.body) for n in items(inside(bits.body[1:]), INTEGER, INTEGER)))
-    curve = dotted(parameters[0].body) if dotted(name.body) == _EC else ""
+    algorithm, bits = split_der_values(info, SEQUENCE, BITS)
+    name, *parameters = split_der_values(algorithm.body)
+    if format_oid(name.body) in (_RSA, _PSS):
+        return RsaKey(
+            *(
+                int.from_bytes(n.body)
+                for n in split_der_values(unwrap_der_value(bits.body[1:]), INTEGER, INTEGER)
+            )
+        )
+    curve = format_oid(parameters[0].body) if format_oid(name.body) == _EC else ""
     return EcKey(_CURVES[curve], bits.body[1:]) if curve in _CURVES else None
 
 
 @lru_cache(maxsize=256)
-def _signed(der: bytes) -> Certificate | RevocationList:
-    parts = items(items(inside(der), SEQUENCE, SEQUENCE, BITS)[0].body)
+def _parse_certificate_or_crl(der: bytes) -> Certificate | RevocationList:
+    parts = split_der_values(split_der_values(unwrap_der_value(der), SEQUENCE, SEQUENCE, BITS)[0].body)
     if parts[0].tag != _VERSION:
         _, issuer, start, end, *rest = parts[parts[0].tag == INTEGER :]
-        entries = items(rest[0].body) if rest and rest[0].tag == SEQUENCE else []
-        serials = frozenset(int.from_bytes(item_at(entry.body).body) for entry in entries)
-        return RevocationList(der, issuer.whole, _seconds(start), _seconds(end), serials)
+        entries = split_der_values(rest[0].body) if rest and rest[0].tag == SEQUENCE else []
+        serials = frozenset(int.from_bytes(read_der_value(entry.body).body) for entry in entries)
+        return RevocationList(der, issuer.whole, _parse_der_time(start), _parse_der_time(end), serials)
     _, serial, _, issuer, validity, subject, info, *rest = parts
-    listed = items(inside(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
-    pairs = [items(extension.body) for extension in listed]
+    listed = split_der_values(unwrap_der_value(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
+    pairs = [split_der_values(extension.body) for extension in listed]
     extensions = {
-        dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
+        format_oid(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
     }
     if len(extensions) != len(pairs):
         raise InvalidEvidenceError("form", "A certificate has a duplicate or malformed extension.")
-    first, last = map(_seconds, items(validity.body))
+    first, last = map(_parse_der_time, split_der_values(validity.body))
     number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.whole)
     return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)
 
 
-def read_der(data: bytes) -> Iterator[Certificate | RevocationList]:
+def iter_der_documents(data: bytes) -> Iterator[Certificate | RevocationList]:
     """Read certificates and lists in DER that follow each other, up to the first bytes that are neither."""
     at = 0
     with suppress(*_UNREADABLE):
         while at < len(data):
-            yield (document := _signed(item_at(data, at).whole))
+            yield (document := _parse_certificate_or_crl(read_der_value(data, at).whole))
             at += len(document.der)
 
 
 @lru_cache(maxsize=256)
-def read_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
+def parse_x509_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
     """Read all that is readable in a file of DER or PEM, in its order.
 
     PEM may have text around it, be in UTF-16, or be percent-encoded as in the headers of Intel's service.
     """
-    documents = list(read_der(data))
+    documents = list(iter_der_documents(data))
     if not documents:
         text = _PERCENT.sub(lambda code: binascii.a2b_hex(code[1]), data.replace(b"\0", b""))
         for block in _PEM.findall(text):
             with suppress(binascii.Error):
-                documents += read_der(binascii.a2b_base64(block + b"=="))
+                documents += iter_der_documents(binascii.a2b_base64(block + b"=="))
     return tuple(documents)
 
 
-def certificates_in(data: bytes) -> list[Certificate]:
-    return [document for document in read_file(data) if isinstance(document, Certificate)]
+def parse_certificates(data: bytes) -> list[Certificate]:
+    return [document for document in parse_x509_file(data) if isinstance(document, Certificate)]
 
 
 class CertificatePool:
     """The certificates and revocation lists of some files: each once, in an order that ignores that of the files."""
 
     def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
-        unique = {document.der: document for read in (*map(read_file, files), more) for document in read}
+        unique = {
+            document.der: document for read in (*map(parse_x509_file, files), more) for document in read
+        }
         ordered = [unique[der] for der in sorted(unique)]
         self.certificates = [document for document in ordered if isinstance(document, Certificate)]
         self.lists = [document for document in ordered if isinstance(document, RevocationList)]

@@ -17,8 +17,8 @@ from comity.attestation.evidence.certificates import (
     Certificate,
     CertificatePool,
     SignedX509,
-    name_text,
-    named,
+    normalize_x509_name,
+    quote_common_name,
 )
 from comity.attestation.evidence.signatures import EvidenceKey
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
@@ -33,7 +33,7 @@ STEPS_MAX: Final = 128
 """Certificates and signatures that one verification tries."""
 
 
-def day(t: int) -> str:
+def format_utc_time(t: int) -> str:
     return f"{datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=t):%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -48,14 +48,17 @@ class CertificateChain:
     def root(self) -> Certificate:
         return self.certificates[-1]
 
-    def tell(self, verdict: EvidenceVerdict, maker: str, pinned: Container[bytes]) -> None:
+    def report_root(self, verdict: EvidenceVerdict, maker: str, pinned: Container[bytes]) -> None:
         """Add the line that names the root."""
         whose = (
             f"{maker}'s root certificate"
             if self.root.key_digest in pinned
             else f"a manually added root certificate, not {maker}'s"
         )
-        verdict.say("chain", f"The certificate chain ends at {named(self.root.subject)}, which is {whose}.")
+        verdict.add_line(
+            "chain",
+            f"The certificate chain ends at {quote_common_name(self.root.subject)}, which is {whose}.",
+        )
 
 
 class ChainSearch:
@@ -69,7 +72,7 @@ class ChainSearch:
         self._steps = 0
         self._checked: dict[tuple[bytes, EvidenceKey], bool] = {}
 
-    def step(self) -> None:
+    def count_search_step(self) -> None:
         self._steps += 1
         if self._steps > STEPS_MAX:
             raise InvalidEvidenceError(
@@ -77,12 +80,12 @@ class ChainSearch:
                 "Too many certificates or revocation lists have the same name. Provide fewer of them.",
             )
 
-    def chain(self, leaf: Certificate) -> CertificateChain:
+    def find_chain(self, leaf: Certificate) -> CertificateChain:
         """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
-        self.step()
+        self.count_search_step()
         gaps: list[str] = []
         failures: list[InvalidEvidenceError] = []
-        for path in self._paths(leaf, 0, gaps):
+        for path in self._iter_paths_to_root(leaf, 0, gaps):
             try:
                 unlisted = [link for link, issuer in pairwise(path) if not self._check_validity(link, issuer)]
                 return CertificateChain(path, tuple(unlisted))
@@ -90,26 +93,28 @@ class ChainSearch:
                 failures.append(failure)
         raise failures[0] if failures else InvalidEvidenceError("chain", gaps[0])
 
-    def _same_name(self, name: bytes, other: bytes) -> bool:
-        return name == other or (self.is_fourth and name_text(name) == name_text(other))
+    def _is_same_name(self, name: bytes, other: bytes) -> bool:
+        return name == other or (self.is_fourth and normalize_x509_name(name) == normalize_x509_name(other))
 
-    def _is_signed(self, signed: SignedX509, issuer: Certificate) -> bool:
+    def _is_signed_by(self, signed: SignedX509, issuer: Certificate) -> bool:
         if (pair := (signed.der, issuer.key)) not in self._checked:
-            self.step()
-            self._checked[pair] = signed.signed_by(issuer.key)
+            self.count_search_step()
+            self._checked[pair] = signed.is_signed_by(issuer.key)
         return self._checked[pair]
 
-    def _paths(self, child: Certificate, below: int, gaps: list[str]) -> Iterator[tuple[Certificate, ...]]:
+    def _iter_paths_to_root(
+        self, child: Certificate, below: int, gaps: list[str]
+    ) -> Iterator[tuple[Certificate, ...]]:
         """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
         most = AUTHORITIES_MAX if self.is_fourth else AUTHORITIES_MAX_OF_THE_THIRD
         pool = self.pool.certificates
-        for issuer in [other for other in pool if self._same_name(other.subject, child.issuer)]:
-            self.step()
+        for issuer in [other for other in pool if self._is_same_name(other.subject, child.issuer)]:
+            self.count_search_step()
             if issuer.key_digest in self.roots:
                 above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
-            elif self._same_name(issuer.issuer, issuer.subject):
+            elif self._is_same_name(issuer.issuer, issuer.subject):
                 gaps.append(
-                    f"The root certificate {named(issuer.subject)} is not trusted (key"
+                    f"The root certificate {quote_common_name(issuer.subject)} is not trusted (key"
                     f" {issuer.key_digest.hex()})."
                 )
                 continue
@@ -118,41 +123,44 @@ class ChainSearch:
                 gaps.append(gap if self.is_fourth else f"{gap} {_UPGRADE}")
                 continue
             elif issuer.may_issue(below):
-                above = self._paths(issuer, below + 1, gaps)
+                above = self._iter_paths_to_root(issuer, below + 1, gaps)
             else:
                 gaps.append(
-                    f"{named(issuer.subject)} is not authorized to issue the certificate"
-                    f" {named(child.subject)}."
+                    f"{quote_common_name(issuer.subject)} is not authorized to issue the certificate"
+                    f" {quote_common_name(child.subject)}."
                 )
                 continue
             for path in above:
-                if not self._is_signed(child, issuer):
+                if not self._is_signed_by(child, issuer):
                     gaps.append(
-                        f"The certificate {named(child.subject)} is not signed by {named(child.issuer)}."
+                        f"The certificate {quote_common_name(child.subject)} is not signed by"
+                        f" {quote_common_name(child.issuer)}."
                     )
                     break
                 yield (child, *path)
-        if not gaps and any(name_text(other.subject) == name_text(child.issuer) for other in pool):
+        if not gaps and any(
+            normalize_x509_name(other.subject) == normalize_x509_name(child.issuer) for other in pool
+        ):
             gaps.append(
-                f"The name {named(child.issuer)} is encoded in two different ways in the certificates."
+                f"The name {quote_common_name(child.issuer)} is encoded in two different ways in the certificates."
                 f" {_UPGRADE}"
             )
         gaps.append(
-            f"The certificate for the issuer {named(child.issuer)} is missing. Add it as an endorsement."
+            f"The certificate for the issuer {quote_common_name(child.issuer)} is missing. Add it as an endorsement."
         )
 
     def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
         """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
-        lists = [crl for crl in self.pool.lists if self._same_name(crl.issuer, child.issuer)]
-        if any(child.serial in crl.serials and self._is_signed(crl, issuer) for crl in lists):
+        lists = [crl for crl in self.pool.lists if self._is_same_name(crl.issuer, child.issuer)]
+        if any(child.serial in crl.serials and self._is_signed_by(crl, issuer) for crl in lists):
             raise InvalidEvidenceError(
-                "revocation", f"The certificate {named(child.subject)} has been revoked."
+                "revocation", f"The certificate {quote_common_name(child.subject)} has been revoked."
             )
-        if not child.valid_at(self.t):
-            period = f"from {day(child.not_before)} to {day(child.not_after)}"
+        if not child.is_valid_at(self.t):
+            period = f"from {format_utc_time(child.not_before)} to {format_utc_time(child.not_after)}"
             raise InvalidEvidenceError(
                 "chain",
-                f"The certificate {named(child.subject)} is valid only {period}.",
+                f"The certificate {quote_common_name(child.subject)} is valid only {period}.",
                 depends_on_time=True,
             )
-        return any(crl.valid_at(self.t) and self._is_signed(crl, issuer) for crl in lists)
+        return any(crl.is_valid_at(self.t) and self._is_signed_by(crl, issuer) for crl in lists)

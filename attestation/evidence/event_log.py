@@ -15,11 +15,11 @@ _NO_ACTION, _SHA384 = 3, 0x0C
 _DIGEST_BYTES: Final = {0x04: 20, 0x0B: 32, _SHA384: 48, 0x0D: 64, 0x12: 32}
 
 
-def replay(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None:
+def replay_event_log(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None:
     """Compare the log with RTMR 0 to 3, and fill `verdict.events`."""
     cursor = ByteCursor(log, "The event log")
-    cursor.take(28)
-    if not cursor.take(cursor.little(4)).startswith(b"Spec ID Event03\0"):
+    cursor.read_bytes(28)
+    if not cursor.read_bytes(cursor.read_uint_le(4)).startswith(b"Spec ID Event03\0"):
         raise InvalidEvidenceError(
             "event_log",
             "The event log does not start with a TCG 2 log header, so it is not a boot measurement log in a"
@@ -27,15 +27,15 @@ def replay(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None
         )
     values, end = [bytes(48)] * 4, min(len(log.rstrip(padding)) for padding in (b"\0", b"\xff"))
     while cursor.at < end:
-        index, kind, count = cursor.little(4) - 1, cursor.little(4), cursor.little(4)
+        index, kind, count = cursor.read_uint_le(4) - 1, cursor.read_uint_le(4), cursor.read_uint_le(4)
         digests: dict[int, bytes] = {}
         for _ in range(count):
-            if (algorithm := cursor.little(2)) not in _DIGEST_BYTES:
+            if (algorithm := cursor.read_uint_le(2)) not in _DIGEST_BYTES:
                 raise InvalidEvidenceError(
                     "event_log", "The event log contains a digest with an unknown algorithm."
                 )
-            digests[algorithm] = cursor.take(_DIGEST_BYTES[algorithm])
-        cursor.take(cursor.little(4))
+            digests[algorithm] = cursor.read_bytes(_DIGEST_BYTES[algorithm])
+        cursor.read_bytes(cursor.read_uint_le(4))
         if kind == _NO_ACTION or index < 0:
             continue
         if index >= len(values) or _SHA384 not in digests:
@@ -55,6 +55,6 @@ def replay(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None
                 f"Replaying the event log does not reproduce the quoted value of rtmr{index}. The boot log"
                 " therefore doesn't match the measurement that the hardware signed for that register.",
             )
-    verdict.say(
+    verdict.add_line(
         "event_log", f"Replaying the event log reproduces the quoted values of rtmr0 to rtmr{covered - 1}."
     )

@@ -13,36 +13,36 @@ from comity.attestation.evidence.certificates import (
     Certificate,
     CertificatePool,
     SignedX509,
-    certificates_in,
-    name_text,
-    read_file,
+    normalize_x509_name,
+    parse_certificates,
+    parse_x509_file,
 )
 from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import decode
 
 
-def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
+def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     """The places of the files that bring the evidence something which no earlier file has. The newest come first."""
     quoted = HardwareEvidence(b"")
     with suppress(DecodeError):
         quoted = decode(blob, HardwareEvidence, QUOTED_BYTES_MAX)
-    report = azure.snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
-    issuers = _issuers(quoted, files) if kind == "tpm2" else None
-    embedded = b"".join(x509.der for x509 in certificates_in(report[report.find(b"-----BEGIN") :]))
+    report = azure.extract_snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
+    issuers = _collect_tpm_issuer_names(quoted, files) if kind == "tpm2" else None
+    embedded = b"".join(x509.der for x509 in parse_certificates(report[report.find(b"-----BEGIN") :]))
 
-    def serves(document: SignedX509) -> bool:
+    def is_relevant(document: SignedX509) -> bool:
         if not isinstance(document, Certificate):
-            return issuers is None or name_text(document.issuer) in issuers
+            return issuers is None or normalize_x509_name(document.issuer) in issuers
         if issuers is not None:
-            return name_text(document.subject) in issuers
-        return snp.CHIP not in document.extensions or snp.is_of_chip(document, report)
+            return normalize_x509_name(document.subject) in issuers
+        return snp.CHIP not in document.extensions or snp.matches_report_chip(document, report)
 
     brought: set[Hashable] = set()
     places: list[int] = []
     for place, file in enumerate(files):
-        parts, statements = tdx_collateral.unpack((file,))
-        signed = filter(serves, (document for part in parts for document in read_file(part)))
+        parts, statements = tdx_collateral.unpack_collateral((file,))
+        signed = filter(is_relevant, (document for part in parts for document in parse_x509_file(part)))
         contents = (statement.content for statement in statements)
         brings: set[Hashable] = {
             x509.der if isinstance(x509, Certificate) else x509.issuer for x509 in signed
@@ -54,10 +54,17 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     return places
 
 
-def _issuers(quoted: HardwareEvidence, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
+def _collect_tpm_issuer_names(
+    quoted: HardwareEvidence, files: Sequence[bytes]
+) -> set[tuple[tuple[bytes, ...], ...]]:
     """The names of all authorities above a TPM's own certificates."""
-    names = {name_text(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
+    names = {normalize_x509_name(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
     authorities = CertificatePool(files).certificates
-    while more := {name_text(ca.issuer) for ca in authorities if name_text(ca.subject) in names} - names:
+    while (
+        more := {
+            normalize_x509_name(ca.issuer) for ca in authorities if normalize_x509_name(ca.subject) in names
+        }
+        - names
+    ):
         names.update(more)
     return names

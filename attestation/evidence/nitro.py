@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
-from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.certificates import CertificatePool, parse_certificates
 from comity.attestation.evidence.chains import ChainSearch
-from comity.attestation.evidence.signatures import signs
+from comity.attestation.evidence.signatures import is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
@@ -39,7 +39,7 @@ class _Document(msgspec.Struct, frozen=True):
 
 def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
     """Read the part of CBOR that documents use: naturals, bytes, text, null, arrays and maps."""
-    if (first := cursor.big(1)) == _NULL:
+    if (first := cursor.read_uint_be(1)) == _NULL:
         return None
     kind, size = divmod(first, 32)
     open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
@@ -47,16 +47,16 @@ def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
     if not known or depth > _DEPTH_MAX:
         raise InvalidEvidenceError("form", "The document uses CBOR features that AWS does not generate.")
     if size >= _SIZED and not open_ended:
-        size = cursor.big(1 << size - _SIZED)
+        size = cursor.read_uint_be(1 << size - _SIZED)
     if kind == _NUMBER:
         return size
     if kind in (_BYTES, _TEXT):
-        return cursor.take(size) if kind == _BYTES else cursor.take(size).decode("latin-1")
+        return cursor.read_bytes(size) if kind == _BYTES else cursor.read_bytes(size).decode("latin-1")
     values: list[Any] = []
     count = size if kind == _ARRAY else 2 * size
     while not cursor.data.startswith(b"\xff", cursor.at) if open_ended else len(values) < count:
         values.append(_read_cbor(cursor, depth + 1))
-    cursor.take(1 if open_ended else 0)
+    cursor.read_bytes(1 if open_ended else 0)
     if kind == _ARRAY:
         return values
     if 2 * len({key for key in values[::2] if isinstance(key, int | str)}) != len(values):
@@ -64,19 +64,19 @@ def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
     return dict(zip(values[::2], values[1::2], strict=True))
 
 
-def _decoded(data: bytes, form: Any) -> Any:
+def _decode_cbor_as(data: bytes, form: Any) -> Any:
     value = _read_cbor(cursor := ByteCursor(data, "The document"))
-    cursor.end()
+    cursor.require_end()
     try:
         return msgspec.convert(value, form, builtin_types=(bytes,))
     except msgspec.ValidationError:
         raise InvalidEvidenceError("form", "A field in the document is missing or malformed.") from None
 
 
-def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
+def _parse_signed_document(report: bytes) -> tuple[_Document, bytes, bytes]:
     """Return the document, the bytes that are signed, and the signature."""
-    header, unsigned, payload, signature = _decoded(report.removeprefix(b"\xd2"), _Envelope)
-    document: _Document = _decoded(payload, _Document)
+    header, unsigned, payload, signature = _decode_cbor_as(report.removeprefix(b"\xd2"), _Envelope)
+    document: _Document = _decode_cbor_as(payload, _Document)
     if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
         raise InvalidEvidenceError(
             "form",
@@ -88,26 +88,26 @@ def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
     return document, signed, signature
 
 
-def timestamp(report: bytes) -> int | None:
+def read_document_timestamp(report: bytes) -> int | None:
     """Return the time that a document claims, in seconds, or None if it is unreadable. Nothing is verified."""
     try:
-        return _read(report)[0].timestamp // 1000
+        return _parse_signed_document(report)[0].timestamp // 1000
     except InvalidEvidenceError:
         return None
 
 
 def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
-    document, signed, signature = _read(quoted.report)
-    if not (leaves := certificates_in(document.certificate)):
+    document, signed, signature = _parse_signed_document(quoted.report)
+    if not (leaves := parse_certificates(document.certificate)):
         raise InvalidEvidenceError("form", "The document's certificate cannot be parsed.")
-    verdict.say("form", "This is an AWS Nitro Enclaves attestation document.")
-    if not signs(leaves[0].key, signature, signed, 384):
+    verdict.add_line("form", "This is an AWS Nitro Enclaves attestation document.")
+    if not is_valid_raw_ecdsa(leaves[0].key, signature, signed, 384):
         raise InvalidEvidenceError("signature", "The document's signature does not match its certificate.")
-    verdict.say("signature", "The document's signature matches its certificate.")
+    verdict.add_line("signature", "The document's signature matches its certificate.")
     issued = document.timestamp // 1000
     pool = CertificatePool((*document.cabundle, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, issued, given.edition)
-    walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
+    walk.find_chain(leaves[0]).report_root(verdict, "AWS", ROOTS)
     if given.t - issued > AGE_MAX:
         raise InvalidEvidenceError(
             "chain",
@@ -121,10 +121,10 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
             " clocks.",
             depends_on_time=True,
         )
-    verdict.say("chain", "The document is at most 3 hours old.")
+    verdict.add_line("chain", "The document is at most 3 hours old.")
     compare_nonce(document.nonce or b"", given.nonce, verdict)
     if not any(document.pcrs[0]):
         raise InvalidEvidenceError("debug", "The enclave is running in debug mode (register 0 is all zeros).")
-    verdict.say("debug", "The enclave is not running in debug mode.")
+    verdict.add_line("debug", "The enclave is not running in debug mode.")
     for index, value in sorted(document.pcrs.items()):
         (verdict.boot if index in (0, 1, 2) else verdict.registers)[f"pcr{index}"] = value

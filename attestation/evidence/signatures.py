@@ -25,7 +25,7 @@ class EcKey:
     bits: int
     point: bytes
 
-    def verifies(self, r: int, s: int, data: bytes, sha: int) -> bool:
+    def is_valid_signature(self, r: int, s: int, data: bytes, sha: int) -> bool:
         """Check an ECDSA signature over `data`. `sha` is the size of the SHA-2 hash in bits."""
         if self.point[:1] != b"\4" or max(r, s).bit_length() > self.bits:
             return False
@@ -42,7 +42,7 @@ class RsaKey:
     modulus: int
     exponent: int = 65_537
 
-    def verifies(self, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> bool:
+    def is_valid_signature(self, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> bool:
         """Check a signature of PKCS #1 v1.5, or of PSS if the length of its salt is given."""
         bits = self.modulus.bit_length()
         if bits not in _RSA_BITS or self.exponent not in _RSA_EXPONENTS or not self.modulus & 1:
@@ -62,9 +62,9 @@ EvidenceKey: TypeAlias = EcKey | RsaKey | None
 """None is a key of another algorithm. It verifies nothing."""
 
 
-def signs(key: EvidenceKey, signature: bytes, data: bytes, bits: int) -> bool:
+def is_valid_raw_ecdsa(key: EvidenceKey, signature: bytes, data: bytes, bits: int) -> bool:
     """Check an ECDSA signature of joined big-endian r and s. Curve and hash both have `bits` bits."""
     if not isinstance(key, EcKey) or key.bits != bits or len(signature) != bits // 4:
         return False
     r, s = int.from_bytes(signature[: bits // 8]), int.from_bytes(signature[bits // 8 :])
-    return key.verifies(r, s, data, bits)
+    return key.is_valid_signature(r, s, data, bits)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
-from comity.attestation.evidence.certificates import Certificate, CertificatePool, common_name
+from comity.attestation.evidence.certificates import Certificate, CertificatePool, get_common_name
 from comity.attestation.evidence.chains import CertificateChain, ChainSearch
 from comity.attestation.evidence.signatures import EcKey
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
@@ -44,86 +44,90 @@ def verify_report(
 ) -> None:
     """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
     cursor = ByteCursor(report, "The report")
-    version, _, policy, _, vmpl, algorithm = (cursor.little(size) for size in (4, 4, 8, 32, 4, 4))
-    _, r, s, reserved = (cursor.little(size) for size in (0x268, 72, 72, 368))
-    cursor.end()
+    version, _, policy, _, vmpl, algorithm = (cursor.read_uint_le(size) for size in (4, 4, 8, 32, 4, 4))
+    _, r, s, reserved = (cursor.read_uint_le(size) for size in (0x268, 72, 72, 368))
+    cursor.require_end()
     signer = {0: "VCEK", 1: "VLEK"}.get(report[0x48] >> 2 & 7)
     if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
         raise InvalidEvidenceError(
             "form", "This is not a signed SEV-SNP report in a supported version (2 to 5)."
         )
-    verdict.say("form", f"This is a version {version} SEV-SNP report.")
+    verdict.add_line("form", f"This is a version {version} SEV-SNP report.")
     pool = CertificatePool((*certificates, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, given.t, given.edition)
-    chain = _signing_chain(report, r, s, signer, walk)
+    chain = _find_signing_chain(report, r, s, signer, walk)
     leaf = chain.certificates[0]
-    product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
+    product = ROOTS.get(chain.root.key_digest) or get_common_name(leaf.issuer).split(b"-")[-1].decode(
+        "latin-1"
+    )
     if product.lower() not in ROOTS.values():
         raise InvalidEvidenceError(
             "chain",
             f"The {signer} issuer does not match a supported processor (Milan, Genoa, or Turin). The"
             f" {signer} is the AMD key that signs the attestation report.",
         )
-    chain.tell(verdict, "AMD", ROOTS)
+    chain.report_root(verdict, "AMD", ROOTS)
     if chain.certificates[-2] in chain.unlisted:
-        verdict.say(
+        verdict.add_line(
             "revocation",
             "No current AMD revocation list was provided, so a revoked certificate could go undetected.",
         )
     else:
-        verdict.say("revocation", "None of the certificates are on the current revocation list.")
-    verdict.say("signature", f"The report is signed by the {signer}.")
+        verdict.add_line("revocation", "None of the certificates are on the current revocation list.")
+    verdict.add_line("signature", f"The report is signed by the {signer}.")
     if report_data is not None and report[0x50:0x90] != report_data.ljust(64, b"\0"):
         raise InvalidEvidenceError(
             "machine",
             "The report attests different data than the rest of the evidence contains, so the parts of the"
             " evidence come from two different machines.",
         )
-    verdict.say("machine", f"The {signer} matches the machine and firmware in the report.")
+    verdict.add_line("machine", f"The {signer} matches the machine and firmware in the report.")
     if policy & _DEBUG:
         raise InvalidEvidenceError("debug", "The guest allows debugging, so its host can read its memory.")
-    verdict.say("debug", "Debugging is disabled for the guest.")
+    verdict.add_line("debug", "Debugging is disabled for the guest.")
     if policy & _MIGRATION:
-        verdict.say("configuration", "The guest allows a migration agent, which can export its memory.", 2)
+        verdict.add_line(
+            "configuration", "The guest allows a migration agent, which can export its memory.", 2
+        )
     elif vmpl:
         advice = "If there is no such code, request VMPL 0, for example with `snpguest report --vmpl 0`."
-        verdict.say(
+        verdict.add_line(
             "configuration",
             f"The report is from VMPL {vmpl}, so more privileged code may be running in the guest. {advice}",
             2,
         )
     else:
-        verdict.say(
+        verdict.add_line(
             "configuration", "The report is from VMPL 0, and the guest does not allow a migration agent."
         )
     verdict.boot["measurement"] = report[0x90:0xC0]
-    numbers = [report[at] for at in _layout(leaf).values()]
+    numbers = [report[at] for at in _get_tcb_layout(leaf).values()]
     if walk.is_fourth:
         if any(host_data := report[0xC0:0xE0]):
             verdict.boot["host_data"] = host_data
         # A guest that was launched under older firmware may have been attacked then.
-        numbers = [min(report[at], report[at + _TO_LAUNCH]) for at in _layout(leaf).values()]
+        numbers = [min(report[at], report[at + _TO_LAUNCH]) for at in _get_tcb_layout(leaf).values()]
         verdict.alias_check = bool(report[0x40] & _ALIAS_CHECK)
     verdict.firmware = f"{product.lower()}:" + ".".join(map(str, numbers))
 
 
-def is_of_chip(leaf: Certificate, report: bytes) -> bool:
+def matches_report_chip(leaf: Certificate, report: bytes) -> bool:
     """Whether a VCEK may be that of a report's chip. A host may hide the chip."""
     chip = report[0x1A0:0x1E0]
     # Some certificates have two bytes of DER before the 64 bytes of the chip. Turin has 8 bytes.
     return not any(chip) or leaf.extensions[CHIP][-64:] in (chip, chip[:8])
 
 
-def _is_of_firmware(leaf: Certificate, report: bytes) -> bool:
-    places = _layout(leaf).items()
+def _matches_report_firmware(leaf: Certificate, report: bytes) -> bool:
+    places = _get_tcb_layout(leaf).items()
     return all(leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1] for oid, at in places)
 
 
-def _layout(leaf: Certificate) -> dict[str, int]:
+def _get_tcb_layout(leaf: Certificate) -> dict[str, int]:
     return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
 
 
-def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> CertificateChain:
+def _find_signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> CertificateChain:
     """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
     mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     leaves = [leaf for leaf in walk.pool.certificates if mark in leaf.extensions]
@@ -134,7 +138,7 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
             " hardware vendor). It certifies the AMD key that signs the attestation report.",
         )
     if signer == "VCEK":
-        leaves = [leaf for leaf in leaves if is_of_chip(leaf, report)]
+        leaves = [leaf for leaf in leaves if matches_report_chip(leaf, report)]
     if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
         raise InvalidEvidenceError(
@@ -142,7 +146,7 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
             "None of the VCEK certificates match this chip. AMD issues a separate VCEK (signing key)"
             f" certificate for each processor. Add the certificate for chip {wanted.hex()}.",
         )
-    leaves = [leaf for leaf in leaves if _is_of_firmware(leaf, report)]
+    leaves = [leaf for leaf in leaves if _matches_report_firmware(leaf, report)]
     failure = InvalidEvidenceError("signature", f"The report is not signed by the {signer}.")
     if not leaves:
         raise InvalidEvidenceError(
@@ -151,10 +155,10 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
             f" The {signer} is the key that signs attestation reports, and it changes with the firmware.",
         )
     for leaf in leaves:
-        walk.step()
-        if isinstance(leaf.key, EcKey) and leaf.key.verifies(r, s, report[:0x2A0], 384):
+        walk.count_search_step()
+        if isinstance(leaf.key, EcKey) and leaf.key.is_valid_signature(r, s, report[:0x2A0], 384):
             try:
-                return walk.chain(leaf)
+                return walk.find_chain(leaf)
             except InvalidEvidenceError as error:
                 failure = error
     raise failure

@@ -9,9 +9,9 @@ from typing import Final
 
 from comity.attestation.evidence import event_log, tdx_collateral
 from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
-from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.certificates import CertificatePool, parse_certificates
 from comity.attestation.evidence.chains import ChainSearch
-from comity.attestation.evidence.signatures import EcKey, signs
+from comity.attestation.evidence.signatures import EcKey, is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 from comity.protocol.serialization.identifiers import sha256
@@ -26,15 +26,15 @@ _ENCLAVE_DATA, _PCK_CHAIN = 6, 5
 _UNTRUSTED, _SEPT_VE_DISABLE, _MIGRATABLE = 0xFF, 1 << 28, 1 << 29
 
 
-def _last_part(cursor: ByteCursor, kind: int) -> ByteCursor:
-    if cursor.little(2) != kind:
+def _read_final_section(cursor: ByteCursor, kind: int) -> ByteCursor:
+    if cursor.read_uint_le(2) != kind:
         raise InvalidEvidenceError(
             "form",
             "The quote does not contain its PCK certificates. A quote (the signed attestation report) needs"
             " them to prove that it comes from an Intel processor.",
         )
-    part = ByteCursor(cursor.take(cursor.little(4)), cursor.name)
-    cursor.end()
+    part = ByteCursor(cursor.read_bytes(cursor.read_uint_le(4)), cursor.name)
+    cursor.require_end()
     return part
 
 
@@ -56,33 +56,37 @@ def _check_quoting_enclave(enclave: bytes, key: bytes, bound: bytes) -> None:
 
 def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
     cursor = ByteCursor(quoted.report, "The quote")
-    version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
-    kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
+    version, key_type, tee, _ = (cursor.read_uint_le(size) for size in (2, 2, 4, 40))
+    kind, size = (2, 584) if version == 4 else (cursor.read_uint_le(2), cursor.read_uint_le(4))  # noqa: PLR2004
     if (version, key_type, tee) not in ((4, 2, 0x81), (5, 2, 0x81)) or _BODY_BYTES.get(kind) != size:
         raise InvalidEvidenceError(
             "form",
             "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key. Comity supports no other"
             " format of Intel attestation report.",
         )
-    body, signed = cursor.take(size), quoted.report[: cursor.at]
-    rest = ByteCursor(cursor.take(cursor.little(4)), cursor.name)
+    body, signed = cursor.read_bytes(size), quoted.report[: cursor.at]
+    rest = ByteCursor(cursor.read_bytes(cursor.read_uint_le(4)), cursor.name)
     if any(quoted.report[cursor.at :]):
-        cursor.end()
-    signature, key, rest = rest.take(64), rest.take(64), _last_part(rest, _ENCLAVE_DATA)
-    enclave, enclave_signature, bound = rest.take(384), rest.take(64), rest.take(rest.little(2))
-    if not (certificates := certificates_in(_last_part(rest, _PCK_CHAIN).data)):
+        cursor.require_end()
+    signature, key, rest = rest.read_bytes(64), rest.read_bytes(64), _read_final_section(rest, _ENCLAVE_DATA)
+    enclave, enclave_signature, bound = (
+        rest.read_bytes(384),
+        rest.read_bytes(64),
+        rest.read_bytes(rest.read_uint_le(2)),
+    )
+    if not (certificates := parse_certificates(_read_final_section(rest, _PCK_CHAIN).data)):
         raise InvalidEvidenceError(
             "form",
             "The quote's PCK certificate cannot be parsed. This Intel certificate identifies the processor"
             " that produced the quote (the signed attestation report).",
         )
-    verdict.say("form", f"This is a version {version} TDX quote.")
+    verdict.add_line("form", f"This is a version {version} TDX quote.")
 
-    files, statements = tdx_collateral.unpack((*quoted.certificates, *given.endorsements))
+    files, statements = tdx_collateral.unpack_collateral((*quoted.certificates, *given.endorsements))
     walk = ChainSearch(CertificatePool(files, certificates), {*ROOTS, *given.roots}, given.t, given.edition)
-    chain = walk.chain(certificates[0])
-    chain.tell(verdict, "Intel", ROOTS)
-    if not signs(certificates[0].key, enclave_signature, enclave, 256):
+    chain = walk.find_chain(certificates[0])
+    chain.report_root(verdict, "Intel", ROOTS)
+    if not is_valid_raw_ecdsa(certificates[0].key, enclave_signature, enclave, 256):
         raise InvalidEvidenceError(
             "signature",
             "The quoting enclave's report is not signed by the PCK, the key that Intel certified for this"
@@ -90,29 +94,29 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
             " evidence cannot be trusted.",
         )
     _check_quoting_enclave(enclave, key, bound)
-    verdict.say("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
-    if not signs(EcKey(256, b"\4" + key), signature, signed, 256):
+    verdict.add_line("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
+    if not is_valid_raw_ecdsa(EcKey(256, b"\4" + key), signature, signed, 256):
         raise InvalidEvidenceError(
             "signature",
             "The quote is not signed by its attestation key. A quote is the hardware's attestation report,"
             " and it cannot be trusted without a valid signature.",
         )
-    verdict.say("signature", "The quote is signed by its attestation key.")
+    verdict.add_line("signature", "The quote is signed by its attestation key.")
     compare_nonce(body[520:584], given.nonce, verdict, 64)
     _check_attributes(body, verdict)
     registers = [body[at : at + 48] for at in range(328, 520, 48)]
     if quoted.event_log:
-        event_log.replay(quoted.event_log, registers, verdict)
-    tdx_collateral.judge(statements, walk, chain, body, enclave, verdict)
+        event_log.replay_event_log(quoted.event_log, registers, verdict)
+    tdx_collateral.evaluate_tdx_firmware(statements, walk, chain, body, enclave, verdict)
     if chain.unlisted:
-        verdict.say(
+        verdict.add_line(
             "revocation",
             "Add the current revocation lists for Intel's root CA and PCK CA.",
             2,
             depends_on_time=True,
         )
     else:
-        verdict.say("revocation", "None of the certificates are on the current revocation lists.")
+        verdict.add_line("revocation", "None of the certificates are on the current revocation lists.")
     verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])
     if walk.is_fourth and any(configuration := body[184:232]):
         verdict.boot["mrconfigid"] = configuration
@@ -125,10 +129,12 @@ def _check_attributes(body: bytes, verdict: EvidenceVerdict) -> None:
         raise InvalidEvidenceError(
             "debug", "The guest allows debugging or profiling, so its host can observe it."
         )
-    verdict.say("debug", "Debugging is disabled for the guest.")
+    verdict.add_line("debug", "Debugging is disabled for the guest.")
     if attributes & _MIGRATABLE or any(body[600:648]):
-        verdict.say("configuration", "The guest can be migrated or has an unverified service TD.", 2)
+        verdict.add_line("configuration", "The guest can be migrated or has an unverified service TD.", 2)
     elif not attributes & _SEPT_VE_DISABLE:
-        verdict.say("configuration", "The host can inject faults. Start the guest with SEPT_VE_DISABLE.", 2)
+        verdict.add_line(
+            "configuration", "The host can inject faults. Start the guest with SEPT_VE_DISABLE.", 2
+        )
     else:
-        verdict.say("configuration", "The guest cannot be migrated and has SEPT_VE_DISABLE set.")
+        verdict.add_line("configuration", "The guest cannot be migrated and has SEPT_VE_DISABLE set.")

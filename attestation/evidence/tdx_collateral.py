@@ -16,10 +16,15 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec.json import decode
 
-from comity.attestation.evidence.byte_readers import dotted, inside, items, shown
-from comity.attestation.evidence.certificates import Certificate, common_name
+from comity.attestation.evidence.byte_readers import (
+    format_oid,
+    quote_evidence_text,
+    split_der_values,
+    unwrap_der_value,
+)
+from comity.attestation.evidence.certificates import Certificate, get_common_name
 from comity.attestation.evidence.chains import CertificateChain, ChainSearch
-from comity.attestation.evidence.signatures import EvidenceKey, signs
+from comity.attestation.evidence.signatures import EvidenceKey, is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
 _SGX, _SIGNER, _BUNDLED = "1.2.840.113741.1.13.1", b"Intel SGX TCB Signing", ("tcb_info", "qe_identity")
@@ -40,7 +45,7 @@ class _Tcb(_Json, frozen=True):
     sgxtcbcomponents: tuple[_Component, ...] = ()
     tdxtcbcomponents: tuple[_Component, ...] = ()
 
-    def numbers(self, start: int) -> list[int]:
+    def list_security_versions(self, start: int) -> list[int]:
         sgx, tdx = self.sgxtcbcomponents, self.tdxtcbcomponents[start:]
         return [*[part.svn for part in sgx], self.pcesvn, *[part.svn for part in tdx], self.isvsvn]
 
@@ -59,8 +64,8 @@ class _Identity(_Json, frozen=True):
     attributes_mask: str = ""
     tcb_levels: tuple[_TcbLevel, ...] = ()
 
-    def describes(self, signer: bytes, flags: bytes) -> bool:
-        return self.mrsigner.lower() == signer.hex() and _equals_under_mask(
+    def matches_signer_and_attributes(self, signer: bytes, flags: bytes) -> bool:
+        return self.mrsigner.lower() == signer.hex() and _matches_under_mask(
             flags, self.attributes_mask, self.attributes
         )
 
@@ -80,10 +85,10 @@ class _CollateralContent(_Identity, frozen=True, kw_only=True, rename="camel"):
     miscselect: str = ""
     miscselect_mask: str = ""
 
-    def platform(self) -> str:
+    def format_platform_id(self) -> str:
         return f"{self.id} {self.fmspc} {self.pce_id}".upper()
 
-    def rank(self, t: int) -> tuple[bool, int, datetime]:
+    def get_sort_key(self, t: int) -> tuple[bool, int, datetime]:
         valid = self.issue_date.timestamp() <= t <= self.next_update.timestamp()
         return valid, self.tcb_evaluation_data_number, self.issue_date
 
@@ -95,7 +100,7 @@ class CollateralStatement(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _read(data: bytes) -> tuple[list[bytes], list[CollateralStatement]]:
+def _parse_endorsement(data: bytes) -> tuple[list[bytes], list[CollateralStatement]]:
     """Return the files of certificates and the statements that one endorsement contains."""
     text = data.removeprefix(b"\xef\xbb\xbf").lstrip()
     unquoted = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2] if text[:1] == b"{" else []
@@ -117,12 +122,12 @@ def _read(data: bytes) -> tuple[list[bytes], list[CollateralStatement]]:
     return [data], []
 
 
-def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[CollateralStatement]]:
-    read = [_read(data) for data in set(endorsements)]
+def unpack_collateral(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[CollateralStatement]]:
+    read = [_parse_endorsement(data) for data in set(endorsements)]
     return [file for files, _ in read for file in files], [one for _, part in read for one in part]
 
 
-def judge(
+def evaluate_tdx_firmware(
     statements: list[CollateralStatement],
     walk: ChainSearch,
     chain: CertificateChain,
@@ -131,53 +136,57 @@ def judge(
     verdict: EvidenceVerdict,
 ) -> None:
     """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
-    fmspc, pce, numbers = _platform(chain.certificates[0])
+    fmspc, pce, numbers = _parse_pck_platform(chain.certificates[0])
     signers: list[EvidenceKey] = []
     root = chain.root.key
     for certificate in walk.pool.certificates:
         with suppress(InvalidEvidenceError):
-            is_signer = common_name(certificate.subject) == _SIGNER
-            if is_signer and walk.chain(certificate).certificates[1].key == root:
+            is_signer = get_common_name(certificate.subject) == _SIGNER
+            if is_signer and walk.find_chain(certificate).certificates[1].key == root:
                 signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
-    fitting = [stated for stated in statements if stated.content.platform() == wanted]
-    if info := _newest_signed_statement(fitting, signers, walk, f"TCB info for FMSPC {fmspc}", verdict):
+    fitting = [stated for stated in statements if stated.content.format_platform_id() == wanted]
+    if info := _select_signed_statement(fitting, signers, walk, f"TCB info for FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
-        _check_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
+        _check_tcb_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
-        if not module.describes(body[64:112], body[112:120]):
+        if not module.matches_signer_and_attributes(body[64:112], body[112:120]):
             raise InvalidEvidenceError(
                 "firmware",
                 "The TDX module does not match Intel's TCB info. The module is the firmware that isolates"
                 " the VM, and the TCB info is Intel's signed list of recognized firmware.",
             )
         if start:
-            _check_level("The TDX module", module, [0, body[0]], walk, verdict)
+            _check_tcb_level("The TDX module", module, [0, body[0]], walk, verdict)
     fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
-    if identity := _newest_signed_statement(fitting, signers, walk, "quoting enclave identity", verdict):
+    if identity := _select_signed_statement(fitting, signers, walk, "quoting enclave identity", verdict):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
-        selected = _equals_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
-        if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
+        selected = _matches_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
+        if not (
+            identity.matches_signer_and_attributes(qe[128:160], qe[48:64])
+            and selected
+            and identity.isvprodid == number
+        ):
             raise InvalidEvidenceError(
                 "firmware",
                 "The quoting enclave does not match the identity published by Intel. This component signs"
                 " the attestation evidence, so the evidence cannot be trusted.",
             )
-        _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
+        _check_tcb_level("The quoting enclave", identity, [0, svn], walk, verdict)
 
 
-def _sgx_fields(data: bytes) -> dict[str, bytes]:
-    pairs = [items(field.body) for field in items(data)]
-    return {dotted(name.body).removeprefix(_SGX): value.body for name, value in pairs}
+def _parse_sgx_fields(data: bytes) -> dict[str, bytes]:
+    pairs = [split_der_values(field.body) for field in split_der_values(data)]
+    return {format_oid(name.body).removeprefix(_SGX): value.body for name, value in pairs}
 
 
-def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
+def _parse_pck_platform(pck: Certificate) -> tuple[str, str, list[int]]:
     """Return the FMSPC and the PCE id of a PCK certificate, and its 16 SGX components followed by the PCESVN."""
     with suppress(KeyError, ValueError):
-        sgx = _sgx_fields(inside(pck.extensions[_SGX]))
-        tcb = _sgx_fields(sgx[".2"])
+        sgx = _parse_sgx_fields(unwrap_der_value(pck.extensions[_SGX]))
+        tcb = _parse_sgx_fields(sgx[".2"])
         return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
     raise InvalidEvidenceError(
         "chain",
@@ -186,7 +195,7 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
     )
 
 
-def _newest_signed_statement(
+def _select_signed_statement(
     statements: list[CollateralStatement],
     keys: list[EvidenceKey],
     walk: ChainSearch,
@@ -194,20 +203,22 @@ def _newest_signed_statement(
     verdict: EvidenceVerdict,
 ) -> _CollateralContent | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
-    ranked = sorted(statements, key=lambda stated: (stated.content.rank(walk.t), stated[1:]), reverse=True)
+    ranked = sorted(
+        statements, key=lambda stated: (stated.content.get_sort_key(walk.t), stated[1:]), reverse=True
+    )
     for (content, signed, signature), key in product(ranked, keys):
-        walk.step()
-        if signs(key, signature, signed, 256):
-            if not content.rank(walk.t)[0]:
+        walk.count_search_step()
+        if is_valid_raw_ecdsa(key, signature, signed, 256):
+            if not content.get_sort_key(walk.t)[0]:
                 period = f"from {content.issue_date:%F %T} to {content.next_update:%F %T} UTC"
-                verdict.say(
+                verdict.add_line(
                     "firmware",
                     f"The {name} is valid only {period}. Add the current version.",
                     2,
                     depends_on_time=True,
                 )
             return content
-    verdict.say(
+    verdict.add_line(
         "firmware",
         f"No {name} signed by Intel was found. Add it unmodified, together with its issuer chain.",
         2,
@@ -215,11 +226,11 @@ def _newest_signed_statement(
     return None
 
 
-def _equals_under_mask(value: bytes, mask: str, wanted: str) -> bool:
+def _matches_under_mask(value: bytes, mask: str, wanted: str) -> bool:
     return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
 
 
-def _check_level(
+def _check_tcb_level(
     name: str,
     identity: _Identity,
     reached: list[int],
@@ -228,7 +239,7 @@ def _check_level(
     start: int = 0,
 ) -> None:
     """Add the status of the highest level whose numbers are all reached."""
-    levels = [(level.tcb.numbers(start), level.tcb_status) for level in identity.tcb_levels]
+    levels = [(level.tcb.list_security_versions(start), level.tcb_status) for level in identity.tcb_levels]
     met = [level for level in levels if len(level[0]) == len(reached) and all(map(ge, reached, level[0]))]
     status = max(met, key=lambda level: level[0])[1] if met else None
     if status == "Revoked":
@@ -242,7 +253,11 @@ def _check_level(
             " recognizes). Update the firmware.",
         )
     if status == "UpToDate":
-        verdict.say("firmware", f"{name} is up to date.")
+        verdict.add_line("firmware", f"{name} is up to date.")
     else:
-        problem = f"has the status {shown(status)}" if status else "does not meet any of Intel's TCB levels"
-        verdict.say("firmware", f"{name} {problem}. Update or reconfigure the machine.", 2)
+        problem = (
+            f"has the status {quote_evidence_text(status)}"
+            if status
+            else "does not meet any of Intel's TCB levels"
+        )
+        verdict.add_line("firmware", f"{name} {problem}. Update or reconfigure the machine.", 2)

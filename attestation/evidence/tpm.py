@@ -12,7 +12,12 @@ import re
 from typing import Final, NamedTuple
 
 from comity.attestation.evidence.byte_readers import ByteCursor, compare_nonce
-from comity.attestation.evidence.certificates import Certificate, CertificatePool, certificates_in, named
+from comity.attestation.evidence.certificates import (
+    Certificate,
+    CertificatePool,
+    parse_certificates,
+    quote_common_name,
+)
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError, VerifierContext
@@ -52,38 +57,43 @@ class TpmQuote(NamedTuple):
     digest: bytes
 
 
-def _take_sized(cursor: ByteCursor) -> bytes:
-    return cursor.take(cursor.big(2))
+def _read_sized_buffer(cursor: ByteCursor) -> bytes:
+    return cursor.read_bytes(cursor.read_uint_be(2))
 
 
-def attest_of(message: bytes) -> TpmQuote:
+def parse_tpm_quote(message: bytes) -> TpmQuote:
     cursor = ByteCursor(message, "The quote")
-    if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
+    if cursor.read_bytes(4) != MAGIC or cursor.read_uint_be(2) != _QUOTE:
         raise InvalidEvidenceError(
             "form", "The message is not a TPM 2.0 quote (a signed report of the machine's measurements)."
         )
-    signer, nonce, _clock, firmware = _take_sized(cursor), _take_sized(cursor), cursor.take(17), cursor.big(8)
+    signer, nonce, _clock, firmware = (
+        _read_sized_buffer(cursor),
+        _read_sized_buffer(cursor),
+        cursor.read_bytes(17),
+        cursor.read_uint_be(8),
+    )
     selected: list[tuple[int, int]] = []
-    for count in range(cursor.big(4)):
-        bank, size = cursor.big(2), cursor.big(1)
+    for count in range(cursor.read_uint_be(4)):
+        bank, size = cursor.read_uint_be(2), cursor.read_uint_be(1)
         if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
             raise InvalidEvidenceError(
                 "form",
                 "The quote selects invalid TPM registers. A quote (the TPM's signed report) must list its"
                 " measurement registers in a supported format.",
             )
-        bits = cursor.little(size)
+        bits = cursor.read_uint_le(size)
         selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
-    digest = _take_sized(cursor)
-    cursor.end()
+    digest = _read_sized_buffer(cursor)
+    cursor.require_end()
     return TpmQuote(signer, nonce, firmware, selected, digest)
 
 
-def take_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceVerdict) -> None:
+def verify_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceVerdict) -> None:
     """Check the values of the registers against a signed quote, and add them to the facts."""
     cursor = ByteCursor(values, "The list of register values")
-    quoted = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
-    cursor.end()
+    quoted = {(bank, number): cursor.read_bytes(_BANK_BYTES[bank]) for bank, number in attest.selected}
+    cursor.require_end()
     if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
         raise InvalidEvidenceError(
             "signature",
@@ -92,9 +102,9 @@ def take_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceV
         )
     covered = {f"pcr{number}": quoted[_SHA256, number] for number in PCRS if (_SHA256, number) in quoted}
     if missing := ", ".join(str(number) for number in PCRS if f"pcr{number}" not in covered):
-        verdict.say("configuration", f"The quote omits these SHA-256 registers: {missing}.", 1)
+        verdict.add_line("configuration", f"The quote omits these SHA-256 registers: {missing}.", 1)
     else:
-        verdict.say("configuration", "The quote covers the boot registers, and their values match.")
+        verdict.add_line("configuration", "The quote covers the boot registers, and their values match.")
     for name, value in covered.items():
         (verdict.registers if name == "pcr15" else verdict.boot)[name] = value
 
@@ -102,25 +112,30 @@ def take_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceV
 def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     """Read a `TPMT_PUBLIC`. Return the key, its scheme of signatures, and the scheme's hash."""
     cursor = ByteCursor(public, "The attestation key")
-    kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _take_sized(cursor)
+    kind, _name, attributes, _policy = (
+        cursor.read_uint_be(2),
+        cursor.read_uint_be(2),
+        cursor.read_uint_be(4),
+        _read_sized_buffer(cursor),
+    )
     if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
         raise InvalidEvidenceError(
             "signature",
             "The attestation key must be a restricted signing key that cannot be exported from its TPM.",
         )
-    cipher, scheme, digest, size = (cursor.big(2) for _ in range(4))
+    cipher, scheme, digest, size = (cursor.read_uint_be(2) for _ in range(4))
     key: EcKey | RsaKey | None = None
     if kind == _RSA and scheme in (_RSASSA, _RSAPSS):
-        exponent, modulus = cursor.big(4), _take_sized(cursor)
+        exponent, modulus = cursor.read_uint_be(4), _read_sized_buffer(cursor)
         key = RsaKey(int.from_bytes(modulus), exponent or 65_537) if size == 8 * len(modulus) else None
-    elif kind == _ECC and scheme == _ECDSA and size in _CURVES and cursor.big(2) == _NULL:
-        x, y = (_take_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
+    elif kind == _ECC and scheme == _ECDSA and size in _CURVES and cursor.read_uint_be(2) == _NULL:
+        x, y = (_read_sized_buffer(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
         key = EcKey(_CURVES[size], b"\4" + x + y)
     if key is None or cipher != _NULL or digest not in _SHA2:
         raise InvalidEvidenceError(
             "form", "The attestation key must use ECDSA, RSASSA, or RSAPSS with SHA-2."
         )
-    cursor.end()
+    cursor.require_end()
     return key, scheme, digest
 
 
@@ -128,18 +143,18 @@ def _check_signature(quoted: HardwareEvidence) -> int:
     """Return the size of the hash in bits. A TPM uses the same hash for the registers."""
     key, scheme, digest = _parse_attestation_key(quoted.key)
     cursor, sha = ByteCursor(quoted.signature, "The signature"), _SHA2[digest]
-    if (cursor.big(2), cursor.big(2)) != (scheme, digest):
+    if (cursor.read_uint_be(2), cursor.read_uint_be(2)) != (scheme, digest):
         raise InvalidEvidenceError(
             "signature", "The signature and the attestation key use different algorithms."
         )
-    parts = [_take_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
-    cursor.end()
+    parts = [_read_sized_buffer(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
+    cursor.require_end()
     if isinstance(key, EcKey):
-        good = key.verifies(int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha)
+        good = key.is_valid_signature(int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha)
     else:
         # A TPM's salt is as long as the hash, or as long as the key allows.
         salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
-        good = any(key.verifies(parts[0], quoted.report, sha, salt) for salt in salts)
+        good = any(key.is_valid_signature(parts[0], quoted.report, sha, salt) for salt in salts)
     if not good:
         raise InvalidEvidenceError(
             "signature",
@@ -149,34 +164,34 @@ def _check_signature(quoted: HardwareEvidence) -> int:
     return sha
 
 
-def _description(certificate: Certificate | None) -> bytes:
+def _get_certificate_names(certificate: Certificate | None) -> bytes:
     """Return the names in a certificate. TCG puts the maker and the model into the alternative name."""
     return certificate.extensions.get("2.5.29.17", b"") + certificate.issuer if certificate else b""
 
 
-def _maker(certificate: Certificate | None) -> str:
-    match = _MAKER.search(_description(certificate))
+def _get_tpm_vendor(certificate: Certificate | None) -> str:
+    match = _MAKER.search(_get_certificate_names(certificate))
     name = bytes.fromhex(match[1].decode()).rstrip(b"\0 ").lower() if match else b""
     return name.decode() if name.isalnum() else "unknown"
 
 
-def _judge_maker(
+def _evaluate_tpm_vendor(
     quoted: HardwareEvidence, attest: TpmQuote, leaf: Certificate | None, given: VerifierContext
 ) -> tuple[str, int]:
     """A sentence and a tier: 2 for a certified hardware TPM with proven firmware, 0 if it is revoked, otherwise 1."""
-    maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
+    maker, root, gap = _get_tpm_vendor(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:
             pool = CertificatePool((*quoted.certificates, *given.endorsements))
             walk = ChainSearch(pool, given.roots, given.t, given.edition)
-            root = named(walk.chain(leaf).root.subject)
+            root = quote_common_name(walk.find_chain(leaf).root.subject)
     except InvalidEvidenceError as error:
         if error.line.check == "revocation":
             return error.line.text, 0
         gap = error.line.text
     if _DATED.fullmatch(version := f"{attest.firmware >> 32:08x}"):
         return f"This is a software TPM: its firmware version, {version}, identifies a simulator.", 1
-    if maker in SOFTWARE_MAKERS or b"swtpm" in _description(leaf).lower():
+    if maker in SOFTWARE_MAKERS or b"swtpm" in _get_certificate_names(leaf).lower():
         return "This is a software TPM: its certificate identifies swtpm or a virtual TPM vendor.", 1
     if not root:
         return f"There is no proof that this is a hardware TPM. {gap}", 1
@@ -198,12 +213,14 @@ def _judge_maker(
 
 
 def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
-    attest = attest_of(quoted.report)
-    verdict.say("form", "The evidence is a TPM 2.0 quote.")
+    attest = parse_tpm_quote(quoted.report)
+    verdict.add_line("form", "The evidence is a TPM 2.0 quote.")
     sha = _check_signature(quoted)
-    verdict.say("signature", "The quote is signed by the attestation key, which is a restricted signing key.")
+    verdict.add_line(
+        "signature", "The quote is signed by the attestation key, which is a restricted signing key."
+    )
     compare_nonce(attest.nonce, given.nonce, verdict)
-    take_registers(attest, quoted.registers, sha, verdict)
-    leaf = next(iter(certificates_in(quoted.certificates[0])), None) if quoted.certificates else None
-    verdict.firmware = f"tpm-{_maker(leaf)}:{attest.firmware}"
-    verdict.say("maker", *_judge_maker(quoted, attest, leaf, given))
+    verify_registers(attest, quoted.registers, sha, verdict)
+    leaf = next(iter(parse_certificates(quoted.certificates[0])), None) if quoted.certificates else None
+    verdict.firmware = f"tpm-{_get_tpm_vendor(leaf)}:{attest.firmware}"
+    verdict.add_line("maker", *_evaluate_tpm_vendor(quoted, attest, leaf, given))

@@ -86,17 +86,19 @@ class EvidenceVerdict:
     firmware: str = ""
     alias_check: bool | None = None
 
-    def say(self, check: Check, text: str, tier: int = TIER_MAX, *, depends_on_time: bool = False) -> None:
+    def add_line(
+        self, check: Check, text: str, tier: int = TIER_MAX, *, depends_on_time: bool = False
+    ) -> None:
         self.lines.append(CheckLine(check, tier, text, depends_on_time))
 
     @property
-    def deciding(self) -> CheckLine:
+    def limiting_line(self) -> CheckLine:
         """The first of the lines that allow the lowest tier."""
         return min(self.lines, key=lambda line: line.tier)
 
     @property
     def tier(self) -> int:
-        return self.deciding.tier
+        return self.limiting_line.tier
 
 
 class InvalidEvidenceError(ComityError):
@@ -107,12 +109,12 @@ class InvalidEvidenceError(ComityError):
         self.line = CheckLine(check, 0, text, depends_on_time)
 
 
-def platform_of(kind: str, verdict: EvidenceVerdict) -> bytes:
+def compute_platform_digest(kind: str, verdict: EvidenceVerdict) -> bytes:
     """The digest of what a machine has started, as reference values name it."""
     return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
 
 
-def require_firmware(kind: str, least: Iterable[str]) -> None:
+def validate_firmware_minimums(kind: str, least: Iterable[str]) -> None:
     """Check that people have named lowest versions which a verifier of this kind could find.
 
     Raises:
@@ -134,17 +136,19 @@ def require_firmware(kind: str, least: Iterable[str]) -> None:
             )
 
 
-def firmware_lines(verdict: EvidenceVerdict, least: Iterable[str]) -> list[CheckLine]:
+def check_firmware_requirements(verdict: EvidenceVerdict, least: Iterable[str]) -> list[CheckLine]:
     """The lines on what a publisher demands of the firmware."""
     versions = list(least)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
-        return [firmware_line(verdict.firmware, versions)] if verdict.firmware else []
-    line = firmware_line(verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK])
+        return [check_firmware_version(verdict.firmware, versions)] if verdict.firmware else []
+    line = check_firmware_version(
+        verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK]
+    )
     tier, done = (TIER_MAX, "has") if verdict.alias_check else (2, "has not")
     return [line, CheckLine("firmware", tier, f"The machine {done} checked its memory for aliases.")]
 
 
-def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
+def check_firmware_version(firmware: str, least: Iterable[str]) -> CheckLine:
     """Allow every tier if no lowest version is named, or one is reached. Otherwise allow tier 2, or 1 for a TPM."""
     name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):

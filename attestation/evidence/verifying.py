@@ -22,7 +22,7 @@ _FIRMWARE_ALONE: Final = (
 )
 
 
-def verify(kind: Hardware, quoted: HardwareEvidence, given: VerifierContext) -> EvidenceVerdict:
+def verify_evidence(kind: Hardware, quoted: HardwareEvidence, given: VerifierContext) -> EvidenceVerdict:
     """Verify evidence of one kind. Bad bytes never raise: they give a line of tier 0."""
     verifier = import_module(f"comity.attestation.evidence.{_MODULES[kind]}")
     verdict = EvidenceVerdict()
@@ -32,11 +32,11 @@ def verify(kind: Hardware, quoted: HardwareEvidence, given: VerifierContext) -> 
         verdict.lines.append(error.line)
     except (ValueError, LookupError, TypeError, ArithmeticError) as error:
         # No input is known to get here. A mistake in a parser must not let one member stop the voters.
-        verdict.say("form", f"The verifier failed on this evidence with {type(error).__name__}.", 0)
+        verdict.add_line("form", f"The verifier failed on this evidence with {type(error).__name__}.", 0)
     return verdict
 
 
-def platform_caveats(kind: str, edition: Edition) -> list[str]:
+def list_platform_caveats(kind: str, edition: Edition) -> list[str]:
     """Facts that a platform of this kind does not cover, and that a publisher has to know."""
     caveats = [_FIRMWARE_ALONE] if kind == "snp" else []
     if edition < Edition.FOURTH and kind in _IGNORED_EARLIER:
@@ -49,14 +49,14 @@ def platform_caveats(kind: str, edition: Edition) -> list[str]:
 
 def is_endorsement(kind: Hardware, data: bytes) -> bool:
     """Whether a verifier of this kind can read anything in a file. It passes over other files."""
-    from comity.attestation.evidence.certificates import read_file
-    from comity.attestation.evidence.tdx_collateral import unpack
+    from comity.attestation.evidence.certificates import parse_x509_file
+    from comity.attestation.evidence.tdx_collateral import unpack_collateral
 
-    return bool(read_file(data) or (kind == "tdx" and unpack((data,))[1]))
+    return bool(parse_x509_file(data) or (kind == "tdx" and unpack_collateral((data,))[1]))
 
 
-def roots_in(data: bytes) -> dict[bytes, bytes]:
+def find_root_certificates(data: bytes) -> dict[bytes, bytes]:
     """The certificates of a file that name themselves as their issuer, by the digests of their keys."""
-    from comity.attestation.evidence.certificates import certificates_in
+    from comity.attestation.evidence.certificates import parse_certificates
 
-    return {root.key_digest: root.der for root in certificates_in(data) if root.issuer == root.subject}
+    return {root.key_digest: root.der for root in parse_certificates(data) if root.issuer == root.subject}

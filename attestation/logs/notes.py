@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.attestation.authority.signing import ED25519, Signer, key_problem, verify_signature
+from comity.attestation.authority.signing import ED25519, Signer, find_key_problem, verify_signature
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
@@ -69,7 +69,7 @@ def parse_verifier(text: str) -> Verifier:
         raise DecodeError("a verifier key must have the format NAME+ID+KEY, where ID is 8 hex digits")
     data = from_base64(match[3])
     verifier = Verifier(match[1], data[0], PublicKey(suite=ED25519, value=data[1 : 2 + DIGEST_BYTES]))
-    if verifier.type not in (SIGNS, COSIGNS) or key_problem(verifier.key):
+    if verifier.type not in (SIGNS, COSIGNS) or find_key_problem(verifier.key):
         raise DecodeError("the verifier key is not an Ed25519 key")
     if verifier.id.hex() != match[2]:
         raise DecodeError("the ID in the verifier key does not match its name and key")
@@ -87,7 +87,7 @@ class SignatureLine:
     def __str__(self) -> str:
         return f"— {self.name} {to_base64(self.key_id + self.signature)}\n"
 
-    def is_by(self, verifier: Verifier) -> bool:
+    def matches_verifier(self, verifier: Verifier) -> bool:
         """Whether the line names a key. Its signature may be wrong."""
         return (self.name, self.key_id) == (verifier.name, verifier.id)
 
@@ -99,28 +99,31 @@ class SignedNote:
     text: str
     lines: tuple[SignatureLine, ...]
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return f"{self.text}\n{''.join(map(str, self.lines))}".encode()
 
-    def _line_of(self, verifier: Verifier, key_type: int) -> SignatureLine | None:
+    def _find_signature_line(self, verifier: Verifier, key_type: int) -> SignatureLine | None:
         """Only the first line that names a key counts, as in Go's reader. So a key costs one verification."""
-        return next((line for line in self.lines if verifier.type == key_type and line.is_by(verifier)), None)
+        return next(
+            (line for line in self.lines if verifier.type == key_type and line.matches_verifier(verifier)),
+            None,
+        )
 
     def is_signed_by(self, verifier: Verifier) -> bool:
-        line = self._line_of(verifier, SIGNS)
+        line = self._find_signature_line(verifier, SIGNS)
         return line is not None and verify_signature(verifier.key, self.text.encode(), line.signature)
 
-    def cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
+    def find_valid_cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
         """The time and the line of a key's cosignature, if it is valid. It covers neither the key's name nor its ID."""
-        if (line := self._line_of(verifier, COSIGNS)) is None:
+        if (line := self._find_signature_line(verifier, COSIGNS)) is None:
             return None
         at, signature = int.from_bytes(line.signature[:_TIME_BYTES]), line.signature[_TIME_BYTES:]
         is_valid = 0 < at <= INT_MAX and verify_signature(
-            verifier.key, _cosignature_message(self.text, at), signature
+            verifier.key, _build_cosignature_message(self.text, at), signature
         )
         return (at, line) if is_valid else None
 
-    def with_lines(self, *lines: SignatureLine) -> SignedNote:
+    def with_signatures(self, *lines: SignatureLine) -> SignedNote:
         """The note with further signatures, of keys that have none on it yet, up to `NOTE_LINES_MAX`."""
         by_key: dict[tuple[str, bytes], SignatureLine] = {}
         for line in (*self.lines, *lines):
@@ -161,7 +164,7 @@ class Checkpoint:
         return f"{self.origin}\n{self.size}\n{to_base64(self.root)}\n"
 
 
-def checkpoint_of(note: SignedNote) -> Checkpoint:
+def parse_checkpoint(note: SignedNote) -> Checkpoint:
     """Raises: DecodeError: the text of the note is not a checkpoint."""
     match = _CHECKPOINT.fullmatch(note.text)
     if match is None or int(match[2]) > INT_MAX:
@@ -174,15 +177,15 @@ def checkpoint_of(note: SignedNote) -> Checkpoint:
 
 def sign_note(text: str, name: str, signer: Signer) -> SignedNote:
     return SignedNote(
-        text, (SignatureLine(name, Verifier(name, SIGNS, signer.public).id, signer.sign(text.encode())),)
+        text, (SignatureLine(name, Verifier(name, SIGNS, signer.public_key).id, signer.sign(text.encode())),)
     )
 
 
 def cosign(note: SignedNote, name: str, signer: Signer, now: int) -> SignatureLine:
     """The statement that a note has the largest tree of its log that the signer has seen by now."""
-    signature = now.to_bytes(_TIME_BYTES) + signer.sign(_cosignature_message(note.text, now))
-    return SignatureLine(name, Verifier(name, COSIGNS, signer.public).id, signature)
+    signature = now.to_bytes(_TIME_BYTES) + signer.sign(_build_cosignature_message(note.text, now))
+    return SignatureLine(name, Verifier(name, COSIGNS, signer.public_key).id, signature)
 
 
-def _cosignature_message(text: str, at: int) -> bytes:
+def _build_cosignature_message(text: str, at: int) -> bytes:
     return f"cosignature/v1\ntime {at}\n{text}".encode()

@@ -10,19 +10,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.logs.notes import (
     COSIGNS,
     SIGNS,
     Checkpoint,
     SignedNote,
     Verifier,
-    checkpoint_of,
+    parse_checkpoint,
     parse_note,
 )
 from comity.protocol.bodies.governance import NodeCertificate, PublicKey
 from comity.protocol.errors import DecodeError
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 _MEMBER_CHARS: Final = 170
 """Characters of a member's name in an origin, so that the origin fits a parameter of a record."""
@@ -33,23 +33,23 @@ _ORIGIN: Final = re.compile(
 )
 
 
-def origin_of(member: str, coalition: bytes, key: PublicKey, anew: int = 0) -> str:
+def build_log_origin(member: str, coalition: bytes, key: PublicKey, anew: int = 0) -> str:
     """The name of the log of a node's key in a coalition.
 
     Args:
         anew: the time at which the node began without its store, if it did. It cannot continue its log then.
     """
-    origin = f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_DIGITS]}/{key_id(key).hex()[:_DIGITS]}"
+    origin = f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_DIGITS]}/{compute_key_id(key).hex()[:_DIGITS]}"
     return f"{origin}/{anew}" if anew else origin
 
 
-def is_in(origin: str, coalition: bytes) -> bool:
+def is_origin_in_coalition(origin: str, coalition: bytes) -> bool:
     """Whether an origin names a log in a coalition."""
     match = _ORIGIN.fullmatch(origin)
     return match is not None and match[2] == coalition.hex()[:_DIGITS]
 
 
-def cosigner(node: str, key: PublicKey) -> Verifier:
+def build_cosigner_verifier(node: str, key: PublicKey) -> Verifier:
     """The key under which a node cosigns. On its own checkpoints, that states their time."""
     return Verifier(node.removeprefix("spiffe://"), COSIGNS, key)
 
@@ -63,21 +63,26 @@ class SignedCheckpoint:
     certificate: NodeCertificate
 
 
-def signed_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> SignedCheckpoint | None:
+def verify_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> SignedCheckpoint | None:
     """The checkpoint in a note, if the key that its origin names has one of some certificates, and has signed it."""
     try:
         note = parse_note(data)
-        checkpoint = checkpoint_of(note)
+        checkpoint = parse_checkpoint(note)
     except DecodeError:
         return None
     named = _ORIGIN.fullmatch(checkpoint.origin)
     if named is None or note.text != str(checkpoint) or not checkpoint.size:
         return None
     for certificate in certificates:
-        signer = member_of(certificate.node)[:_MEMBER_CHARS], key_id(certificate.key).hex()[:_DIGITS]
+        signer = (
+            get_member_id(certificate.node)[:_MEMBER_CHARS],
+            compute_key_id(certificate.key).hex()[:_DIGITS],
+        )
         if signer == (named[1], named[3]):
             verifier = Verifier(checkpoint.origin, SIGNS, certificate.key)
-            alone = SignedNote(note.text, tuple(line for line in note.lines if line.is_by(verifier))[:1])
+            alone = SignedNote(
+                note.text, tuple(line for line in note.lines if line.matches_verifier(verifier))[:1]
+            )
             if alone.is_signed_by(verifier):
                 return SignedCheckpoint(checkpoint, alone, certificate)
     return None

@@ -15,15 +15,15 @@ RangeHasher: TypeAlias = Callable[[int, int], bytes]
 """Returns the root over the leaves from one index to before another."""
 
 
-def leaf_hash(leaf: bytes) -> bytes:
+def hash_leaf(leaf: bytes) -> bytes:
     return sha256(b"\x00" + leaf).digest()
 
 
-def node_hash(left: bytes, right: bytes) -> bytes:
+def hash_children(left: bytes, right: bytes) -> bytes:
     return sha256(b"\x01" + left + right).digest()
 
 
-def left_size(size: int) -> int:
+def compute_left_subtree_size(size: int) -> int:
     """The leaves in the left subtree of a tree with two or more: the largest power of two below its size."""
     return 1 << (size - 1).bit_length() - 1
 
@@ -38,72 +38,76 @@ class IncrementalMerkleTree:
             self.add(leaf)
 
     def add(self, leaf: bytes) -> None:
-        self.add_subtree(1, leaf_hash(leaf))
+        self.add_subtree(1, hash_leaf(leaf))
 
     def add_subtree(self, count: int, root: bytes) -> None:
         """Add leaves by their root. Their count is a power of two that divides the tree's size."""
         peak, below = root, self.size // count
         while below & 1:
-            peak, below = node_hash(self._peaks.pop(), peak), below >> 1
+            peak, below = hash_children(self._peaks.pop(), peak), below >> 1
         self._peaks.append(peak)
         self.size += count
 
-    def root(self) -> bytes:
+    def compute_root(self) -> bytes:
         root, *before = reversed(self._peaks or [EMPTY])
         for peak in before:
-            root = node_hash(peak, root)
+            root = hash_children(peak, root)
         return root
 
 
-def subtrees_between(first: int, end: int) -> Iterator[tuple[int, int]]:
+def iter_covering_subtrees(first: int, end: int) -> Iterator[tuple[int, int]]:
     """The fewest whole subtrees that cover some leaves, as their first leaf and their count."""
     while first < end:
-        count = min(first & -first or end, left_size(end - first + 1))
+        count = min(first & -first or end, compute_left_subtree_size(end - first + 1))
         yield first, count
         first += count
 
 
-def _are_hashes(*values: bytes) -> bool:
+def _have_hash_length(*values: bytes) -> bool:
     """Values of other lengths could move the border between two children, and still give their parent's hash."""
     return all(len(value) == len(EMPTY) for value in values)
 
 
-def _descent(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[int, int]]]:
+def _find_sibling_ranges(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[int, int]]]:
     """Go down to a leaf, or to the largest subtree that ends with it.
 
     Returns the first leaf of that subtree, and the ranges of the subtrees beside the way, the lowest first.
     """
     first, end, beside = 0, size, list[tuple[int, int]]()
     while end - first > 1 and (to_leaf or end != index + 1):
-        middle = first + left_size(end - first)
+        middle = first + compute_left_subtree_size(end - first)
         beside.append((middle, end) if index < middle else (first, middle))
         first, end = (first, middle) if index < middle else (middle, end)
     return first, beside[::-1]
 
 
-def inclusion_proof(index: int, size: int, hash_of: RangeHasher) -> list[bytes]:
+def build_inclusion_proof(index: int, size: int, hash_of: RangeHasher) -> list[bytes]:
     """The proof that a tree has a leaf at an index below its size."""
-    return [hash_of(*span) for span in _descent(index, size, to_leaf=True)[1]]
+    return [hash_of(*span) for span in _find_sibling_ranges(index, size, to_leaf=True)[1]]
 
 
 def is_included(hashed_leaf: bytes, index: int, size: int, proof: Sequence[bytes], root: bytes) -> bool:
-    beside = _descent(index, size, to_leaf=True)[1]
-    if not 0 <= index < size or len(proof) != len(beside) or not _are_hashes(hashed_leaf, *proof):
+    beside = _find_sibling_ranges(index, size, to_leaf=True)[1]
+    if not 0 <= index < size or len(proof) != len(beside) or not _have_hash_length(hashed_leaf, *proof):
         return False
     for (first, _), other in zip(beside, proof, strict=True):
-        hashed_leaf = node_hash(hashed_leaf, other) if first > index else node_hash(other, hashed_leaf)
+        hashed_leaf = (
+            hash_children(hashed_leaf, other) if first > index else hash_children(other, hashed_leaf)
+        )
     return hashed_leaf == root
 
 
-def consistency_proof(old: int, size: int, hash_of: RangeHasher) -> list[bytes]:
+def build_consistency_proof(old: int, size: int, hash_of: RangeHasher) -> list[bytes]:
     """The proof that a tree continues the tree over its first `old` leaves."""
     if not 0 < old < size:
         return []
-    first, beside = _descent(old - 1, size, to_leaf=False)
+    first, beside = _find_sibling_ranges(old - 1, size, to_leaf=False)
     return [hash_of(*span) for span in ([(first, old)] if first else []) + beside]
 
 
-def roots_by(old: int, size: int, proof: Sequence[bytes], old_root: bytes) -> tuple[bytes, bytes] | None:
+def compute_roots_from_proof(
+    old: int, size: int, proof: Sequence[bytes], old_root: bytes
+) -> tuple[bytes, bytes] | None:
     """The old and the new root that a consistency proof leads to; None if it does not fit the sizes.
 
     Args:
@@ -111,21 +115,21 @@ def roots_by(old: int, size: int, proof: Sequence[bytes], old_root: bytes) -> tu
     """
     if not 0 < old <= size:
         return None
-    first, beside = _descent(old - 1, size, to_leaf=False)
+    first, beside = _find_sibling_ranges(old - 1, size, to_leaf=False)
     path = proof if first else (old_root, *proof)
-    if len(path) != len(beside) + 1 or not _are_hashes(*proof):
+    if len(path) != len(beside) + 1 or not _have_hash_length(*proof):
         return None
     before = after = path[0]
     for (begin, _), other in zip(beside, path[1:], strict=True):
         if begin < old:
-            before, after = node_hash(other, before), node_hash(other, after)
+            before, after = hash_children(other, before), hash_children(other, after)
         else:
-            after = node_hash(after, other)
+            after = hash_children(after, other)
     return before, after
 
 
 def is_consistent(old: int, size: int, proof: Sequence[bytes], old_root: bytes, root: bytes) -> bool:
     """Whether a proof shows that a tree continues an older one. Every tree continues the empty one."""
     if old == 0:
-        return not proof and old_root == EMPTY and (_are_hashes(root) if size > 0 else root == EMPTY)
-    return roots_by(old, size, proof, old_root) == (old_root, root)
+        return not proof and old_root == EMPTY and (_have_hash_length(root) if size > 0 else root == EMPTY)
+    return compute_roots_from_proof(old, size, proof, old_root) == (old_root, root)

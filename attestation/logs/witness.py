@@ -12,8 +12,8 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.logs.notes import NUMBER, Checkpoint, from_base64, to_base64
-from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
-from comity.attestation.logs.tree import EMPTY, is_consistent, roots_by
+from comity.attestation.logs.origins import SignedCheckpoint, verify_checkpoint
+from comity.attestation.logs.tree import EMPTY, compute_roots_from_proof, is_consistent
 from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import DecodeError
@@ -34,12 +34,12 @@ class AddCheckpointRequest:
     proof: tuple[bytes, ...]
     note: bytes
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         lines = (f"old {self.old}", *map(to_base64, self.proof), "")
         return "".join(f"{line}\n" for line in lines).encode() + self.note
 
 
-def parse_request(data: bytes) -> AddCheckpointRequest:
+def parse_add_checkpoint_request(data: bytes) -> AddCheckpointRequest:
     """Raises: DecodeError: the bytes are not the body of `add-checkpoint`."""
     match = _REQUEST.match(data)
     if match is None:
@@ -51,13 +51,13 @@ def parse_request(data: bytes) -> AddCheckpointRequest:
     return AddCheckpointRequest(int(match[1]), proof, data[match.end() :])
 
 
-def continues(held: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
+def can_cosign(held: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
     """Whether a witness may cosign a checkpoint. `held` is the newest one of that log that it has cosigned."""
     size, root = (held.size, held.root) if held is not None else (0, EMPTY)
     return request.old == size and is_consistent(size, new.size, request.proof, root, new.root)
 
 
-def two_histories(
+def build_fork_proof(
     held: SignedCheckpoint, new: SignedCheckpoint, proof: Sequence[bytes] = (), old_root: bytes = b""
 ) -> MisbehaviorProof | None:
     """The proof that two checkpoints of one log give two roots for the size of the first; None if they do not.
@@ -69,14 +69,18 @@ def two_histories(
     if one.size == other.size:
         proof, old_root = (), other.root
     # The old root takes one line of the request. Readers could not check a longer proof.
-    roots = roots_by(one.size, other.size, proof, old_root) if len(proof) < _HASHES_MAX else None
+    roots = (
+        compute_roots_from_proof(one.size, other.size, proof, old_root) if len(proof) < _HASHES_MAX else None
+    )
     if roots is None or one.origin != other.origin or roots[1] != other.root or roots[0] == one.root:
         return None
-    shown = AddCheckpointRequest(one.size, (roots[0], *proof), new.note.encoded())
-    return MisbehaviorProof(salt=NO_SALT, rule=TWO_HISTORIES, records=(held.note.encoded(), shown.encoded()))
+    shown = AddCheckpointRequest(one.size, (roots[0], *proof), new.note.to_bytes())
+    return MisbehaviorProof(
+        salt=NO_SALT, rule=TWO_HISTORIES, records=(held.note.to_bytes(), shown.to_bytes())
+    )
 
 
-def with_two_histories(
+def verify_fork_proof(
     body: MisbehaviorProof, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The first checkpoint of a proof of two histories; None if the body proves no such thing.
@@ -86,10 +90,10 @@ def with_two_histories(
     if body.rule != TWO_HISTORIES:
         return None
     try:
-        shown = parse_request(body.records[1])
+        shown = parse_add_checkpoint_request(body.records[1])
     except DecodeError:
         return None
-    held, new = (signed_checkpoint(note, certificates) for note in (body.records[0], shown.note))
+    held, new = (verify_checkpoint(note, certificates) for note in (body.records[0], shown.note))
     if held is None or new is None or not shown.proof:
         return None
-    return held if two_histories(held, new, shown.proof[1:], shown.proof[0]) is not None else None
+    return held if build_fork_proof(held, new, shown.proof[1:], shown.proof[0]) is not None else None

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.cedar_errors import LocatedProblem, nearest
+from comity.attestation.policy.cedar_errors import LocatedProblem, suggest_name
 from comity.attestation.policy.nesting_guard import RuleStatement
 from comity.protocol.bodies.outcome import Need, Obligation, OutcomeKind, Parameter
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
-from comity.protocol.serialization.name_escaping import column_in_term
+from comity.protocol.serialization.name_escaping import escape_column_for_rule
 
 Terms: TypeAlias = tuple[tuple[str, dict[str, Parameter]], ...]
 """Codes, each with its parameters sorted by name."""
@@ -59,7 +59,7 @@ class AnnotationParser:
     actions: tuple[str, ...]
     problems: list[LocatedProblem] = field(default_factory=list[LocatedProblem])
 
-    def id(self, taken: set[str]) -> str:
+    def parse_id(self, taken: set[str]) -> str:
         """The rule's id, which no other rule may have. It is added to `taken`."""
         value = self.given.get("id")
         if value is None:
@@ -75,12 +75,15 @@ class AnnotationParser:
         taken.add(value)
         return value
 
-    def effects(self, effect: str) -> RuleEffects:
+    def parse_effects(self, effect: str) -> RuleEffects:
         """The effects of the rule. They are valid only if no problem was found."""
         for name in self.given:
             if name not in ANNOTATIONS:
                 self._add_problem(
-                    name, "annotation_unknown", f"unknown annotation `@{name}`", nearest(name, ANNOTATIONS)
+                    name,
+                    "annotation_unknown",
+                    f"unknown annotation `@{name}`",
+                    suggest_name(name, ANNOTATIONS),
                 )
         if effect == "permit":
             for name in ANNOTATIONS[1:]:
@@ -89,19 +92,19 @@ class AnnotationParser:
                         name, "annotation_unwanted", f"`@{name}` is not allowed on a permit rule"
                     )
             return RuleEffects()
-        mode, reason = self._mode(), self._reason()
+        mode, reason = self._parse_mode(), self._parse_reason()
         if mode is None:
             return RuleEffects()
         needs = (
-            self._terms("needs", "a defer rule")
+            self._parse_required_terms("needs", "a defer rule")
             if mode is OutcomeKind.DEFER
-            else self._reject_if_given("needs", "a defer rule")
+            else self._reject_if_present("needs", "a defer rule")
         )
         return RuleEffects(
             mode=mode,
             reason=reason,
             needs=tuple(Need(code=code, parameters=parameters) for code, parameters in needs),
-            obliges=self._obliges(mode),
+            obliges=self._parse_obligations(mode),
         )
 
     def _add_problem(self, name: str, code: str, message: str, hint: str = "") -> None:
@@ -115,7 +118,7 @@ class AnnotationParser:
             token = annotation.value or annotation.name
         self.problems.append((token, code, message, hint))
 
-    def _mode(self) -> OutcomeKind | None:
+    def _parse_mode(self) -> OutcomeKind | None:
         value = self.given.get("mode")
         choice = " | ".join(MODES)
         if value is None:
@@ -128,12 +131,12 @@ class AnnotationParser:
             return None
         if value not in MODES:
             self._add_problem(
-                "mode", "mode_unknown", f"unknown mode `{value}`", nearest(value, MODES) or choice
+                "mode", "mode_unknown", f"unknown mode `{value}`", suggest_name(value, MODES) or choice
             )
             return None
         return OutcomeKind(value)
 
-    def _reason(self) -> str:
+    def _parse_reason(self) -> str:
         value = self.given.get("reason")
         if value is None:
             self._add_problem(
@@ -147,9 +150,9 @@ class AnnotationParser:
             self._add_problem("reason", "reason_malformed", what)
         return value
 
-    def _obliges(self, mode: OutcomeKind) -> tuple[Obligation, ...]:
+    def _parse_obligations(self, mode: OutcomeKind) -> tuple[Obligation, ...]:
         if mode is not OutcomeKind.RESTRICT:
-            self._reject_if_given("obliges", "a restrict rule")
+            self._reject_if_present("obliges", "a restrict rule")
             return ()
         if len(self.actions) != 1:
             what = (
@@ -159,11 +162,11 @@ class AnnotationParser:
             self._add_problem("mode", "restrict_actions", what, 'action == Action::"include"')
             return ()
         if self.actions == ("include",):
-            self._reject_if_given("obliges", 'a restrict rule with action == Action::"materialize"')
+            self._reject_if_present("obliges", 'a restrict rule with action == Action::"materialize"')
             return ()
-        terms = self._terms("obliges", "a restrict rule on `materialize`")
+        terms = self._parse_required_terms("obliges", "a restrict rule on `materialize`")
         for code, parameters in terms:
-            if code == "min_group_rows" and not _is_min_group_rows(parameters):
+            if code == "min_group_rows" and not _is_valid_min_group_rows(parameters):
                 what = (
                     "min_group_rows requires `rows` (a positive integer), and optionally accepts `distinct`"
                     " and either `column` or `columns`"
@@ -171,7 +174,7 @@ class AnnotationParser:
                 self._add_problem("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
-    def _terms(self, name: str, whose: str) -> Terms:
+    def _parse_required_terms(self, name: str, whose: str) -> Terms:
         value = self.given.get(name)
         if value is None:
             self._add_problem(
@@ -184,13 +187,13 @@ class AnnotationParser:
             self._add_problem(name, "terms_malformed", str(exc), "code(name=value, ...); code")
             return ()
 
-    def _reject_if_given(self, name: str, whose: str) -> Terms:
+    def _reject_if_present(self, name: str, whose: str) -> Terms:
         if name in self.given:
             self._add_problem(name, "annotation_unwanted", f"`@{name}` is allowed only on {whose}")
         return ()
 
 
-def _is_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
+def _is_valid_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
     naming = "columns" if "columns" in parameters else "column"
     if naming == "columns" and not all(str(parameters[naming]).split("|")):
         return False
@@ -210,7 +213,7 @@ def parse_terms(text: str) -> Terms:
         match = _TERM.fullmatch(part)
         if match is None:
             raise DecodeError(f"`{part.strip()}` is not a valid term in a rule annotation")
-        term = (match["code"], _parameters(match["parameters"]))
+        term = (match["code"], _parse_parameters(match["parameters"]))
         if term in terms:
             raise DecodeError(f"`{part.strip()}` is listed twice")
         terms.append(term)
@@ -219,7 +222,7 @@ def parse_terms(text: str) -> Terms:
     return tuple(terms)
 
 
-def _parameters(text: str | None) -> dict[str, Parameter]:
+def _parse_parameters(text: str | None) -> dict[str, Parameter]:
     if text is None:
         return {}
     parameters: dict[str, Parameter] = {}
@@ -228,7 +231,7 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
         if match is None or len(match["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))
             spelled = (
-                f"{name}={column_in_term(value)}"
+                f"{name}={escape_column_for_rule(value)}"
                 if name in ("column", "columns", "distinct", "text") and value
                 else ""
             )
@@ -236,13 +239,13 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
             raise DecodeError(f"`{part.strip()}` is not a valid parameter{hint}")
         if match["name"] in parameters:
             raise DecodeError(f"the parameter `{match['name']}` is listed twice")
-        parameters[match["name"]] = _value(match["value"])
+        parameters[match["name"]] = _parse_parameter_value(match["value"])
     if len(parameters) > TERMS_MAX:
         raise DecodeError(f"too many parameters (the limit is {TERMS_MAX})")
     return dict(sorted(parameters.items()))
 
 
-def _value(text: str) -> Parameter:
+def _parse_parameter_value(text: str) -> Parameter:
     if _INTEGER.fullmatch(text) is None:
         return text
     if len(text) > _INTEGER_CHARS_MAX or not INT_MIN <= int(text) <= INT_MAX:

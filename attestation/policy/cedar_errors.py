@@ -58,7 +58,7 @@ LocatedProblem: TypeAlias = tuple[Token, str, str, str]
 """A problem: its token, code, message and hint."""
 
 
-def parse(text: str) -> dict[str, Any] | str:
+def parse_rule(text: str) -> dict[str, Any] | str:
     """One rule in Cedar's JSON policy format, or Cedar's message."""
     try:
         parsed: dict[str, Any] = json.loads(cedarpy.policies_to_json_str(text))
@@ -67,7 +67,7 @@ def parse(text: str) -> dict[str, Any] | str:
     return parsed
 
 
-def nearest(word: str, names: Iterable[str]) -> str:
+def suggest_name(word: str, names: Iterable[str]) -> str:
     """The name that a misspelt word probably means, as a question. Empty if no name is near."""
     matches = difflib.get_close_matches(word, list(names), n=1)
     return f"{matches[0]}?" if matches else ""
@@ -109,42 +109,51 @@ _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = 
 )
 
 
-def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
+def translate_syntax_error(statement: RuleStatement, message: str) -> LocatedProblem:
     """The reason why a rule could not be parsed. Cedar's messages have no place, so this function finds it."""
     for pattern, code, sentence, names in _SYNTAX:
         match = pattern.search(message)
         if match is not None:
             word = match[1]
-            token = _last_token(statement, word) if code == "annotation_twice" else statement.find(word)
-            return token or _longest_number(statement), code, sentence.format(word), nearest(word, names)
+            token = (
+                _find_last_token(statement, word)
+                if code == "annotation_twice"
+                else statement.find_token(word)
+            )
+            return (
+                token or _find_longest_number(statement),
+                code,
+                sentence.format(word),
+                suggest_name(word, names),
+            )
     if message.startswith("unexpected"):
-        token = _first_unexpected(statement)
+        token = _find_unexpected_token(statement)
         return token, "syntax", f"unexpected `{token.text}`", ""
-    return _first_quoted(statement, message) or statement.effect, "syntax", message, ""
+    return _find_quoted_token(statement, message) or statement.effect, "syntax", message, ""
 
 
-def _last_token(statement: RuleStatement, word: str) -> Token | None:
+def _find_last_token(statement: RuleStatement, word: str) -> Token | None:
     return next((token for token in reversed(statement.tokens) if token.text == word), None)
 
 
-def _longest_number(statement: RuleStatement) -> Token:
+def _find_longest_number(statement: RuleStatement) -> Token:
     numbers = [token for token in statement.tokens if token.text.isdigit()]
     return max(numbers, key=lambda token: len(token.text), default=statement.effect)
 
 
-def _first_unexpected(statement: RuleStatement) -> Token:
+def _find_unexpected_token(statement: RuleStatement) -> Token:
     """The token at which parsing stops: the end of the shortest beginning that nothing can complete."""
     start = statement.tokens[0].offset
 
-    def stops_at(token: Token) -> bool:
-        parsed = parse(statement.text[: token.end - start])
+    def is_unparsable_up_to(token: Token) -> bool:
+        parsed = parse_rule(statement.text[: token.end - start])
         return isinstance(parsed, str) and parsed.startswith("unexpected token")
 
-    return statement.tokens[bisect.bisect_left(statement.tokens[:-1], True, key=stops_at)]
+    return statement.tokens[bisect.bisect_left(statement.tokens[:-1], True, key=is_unparsable_up_to)]
 
 
-def _first_quoted(statement: RuleStatement, message: str) -> Token | None:
-    tokens = (statement.find(word) for word in re.findall(r"[`']([^`']+)[`']", message))
+def _find_quoted_token(statement: RuleStatement, message: str) -> Token | None:
+    tokens = (statement.find_token(word) for word in re.findall(r"[`']([^`']+)[`']", message))
     return next((token for token in tokens if token is not None), None)
 
 
@@ -154,34 +163,36 @@ _ENTITY_TYPE = re.compile(r"unrecognized entity type `([^`]+)`")
 _APPLIES = "unable to find an applicable action"
 
 
-def type_problems(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
+def translate_type_errors(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
     """The problems that the type check found, each once."""
     seen: set[tuple[int, str]] = set()
     for message in sorted(messages, key=lambda message: _APPLIES in message):
         if _APPLIES in message and seen:
             continue
-        problem = _type_problem(statement, message)
+        problem = _translate_type_error(statement, message)
         place = (problem[0].offset, problem[1])
         if place not in seen:
             seen.add(place)
             yield problem
 
 
-def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
+def _translate_type_error(statement: RuleStatement, message: str) -> LocatedProblem:
     if (match := _ATTRIBUTE.search(message)) is not None:
         owner = match[2] or match[3]
         sentence = f"{owner} has no attribute `{match[1]}`"
-        token = _attribute(statement, match[1]) or statement.effect
+        token = _find_attribute_token(statement, match[1]) or statement.effect
         other = next((entity for entity, attributes in ATTRIBUTES.items() if match[1] in attributes), "")
-        hint = f"it is an attribute of {other}" if other else nearest(match[1], ATTRIBUTES.get(owner, ()))
+        hint = (
+            f"it is an attribute of {other}" if other else suggest_name(match[1], ATTRIBUTES.get(owner, ()))
+        )
         return token, "attribute_unknown", sentence, hint
     for pattern, code, noun, names in (
         (_ACTION, "action_unknown", "action", _ACTIONS),
         (_ENTITY_TYPE, "entity_type_unknown", "entity type", ENTITY_TYPES),
     ):
         if (match := pattern.search(message)) is not None:
-            token = statement.find(match[1]) or statement.effect
-            return token, code, f"unknown {noun} `{match[1]}`", nearest(match[1], names)
+            token = statement.find_token(match[1]) or statement.effect
+            return token, code, f"unknown {noun} `{match[1]}`", suggest_name(match[1], names)
     if _APPLIES in message:
         return (
             statement.effect,
@@ -190,10 +201,10 @@ def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
             "",
         )
     sentence = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
-    return _first_condition(statement), "type_wrong", sentence, ""
+    return _find_first_condition(statement), "type_wrong", sentence, ""
 
 
-def _attribute(statement: RuleStatement, name: str) -> Token | None:
+def _find_attribute_token(statement: RuleStatement, name: str) -> Token | None:
     """The first use of an attribute: after a dot, or in square brackets."""
     tokens = statement.tokens
     for before, token in itertools.pairwise(tokens):
@@ -202,6 +213,6 @@ def _attribute(statement: RuleStatement, name: str) -> Token | None:
     return None
 
 
-def _first_condition(statement: RuleStatement) -> Token:
+def _find_first_condition(statement: RuleStatement) -> Token:
     """The token at which the conditions begin. Cedar gives no place for a type error, so this is the nearest."""
     return next((token for token in statement.tokens if token.text in ("when", "unless")), statement.effect)

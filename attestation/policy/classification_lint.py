@@ -16,12 +16,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.engine import classes_above
-from comity.attestation.policy.lint import names_in_rules
-from comity.attestation.policy.releases import EVERYBODY, class_within
+from comity.attestation.policy.cedar_errors import suggest_name
+from comity.attestation.policy.engine import expand_class_ancestors
+from comity.attestation.policy.lint import collect_names_in_rules
+from comity.attestation.policy.releases import EVERYBODY, is_class_within
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.serialization.name_escaping import AssetName, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, split_asset_name
 
 PolicyPath: TypeAlias = tuple[str | int, ...]
 
@@ -41,7 +41,7 @@ class ClassificationWarning:
     hint: str = ""
 
 
-def classification_doubts(
+def lint_classification(
     policy: Policy, namespaces: Collection[str] | None = None, others: Iterable[Policy] = ()
 ) -> list[ClassificationWarning]:
     """Entries of a policy that can never apply, in their order, and classes that are probably misspelt.
@@ -53,25 +53,27 @@ def classification_doubts(
     known = None if namespaces is None else frozenset(namespaces)
     earlier, doubts = _PrecedingEntries(), list[ClassificationWarning]()
     for index, rule in enumerate(policy.assets):
-        doubt = _unmatched_doubt(index, rule.pattern, known) or _shadowed_doubt(index, earlier, rule, known)
+        doubt = _check_unmatched_pattern(index, rule.pattern, known) or _check_shadowed_entry(
+            index, earlier, rule, known
+        )
         earlier.add(index, rule)
         if doubt is not None:
             doubts.append(doubt)
-        doubts += _column_doubts(index, rule)
+        doubts += _lint_entry_columns(index, rule)
     policies = (policy, *others)
-    rules = [rule for bundle in policies for rule in bundle.entries()]
-    doubts += _class_doubts(policy, policies, rules)
-    return [*doubts, *_purpose_doubts(policy, rules), *_release_doubts(policy, rules)]
+    rules = [rule for bundle in policies for rule in bundle.list_entries()]
+    doubts += _lint_class_names(policy, policies, rules)
+    return [*doubts, *_lint_purposes(policy, rules), *_lint_seals_and_releases(policy, rules)]
 
 
 # Patterns
 
 
-def _unmatched_doubt(
+def _check_unmatched_pattern(
     index: int, pattern: str, namespaces: frozenset[str] | None
 ) -> ClassificationWarning | None:
     """A pattern that matches no asset of any member."""
-    name = AssetName.of_id(pattern)
+    name = AssetName.from_id(pattern)
     domain, has_path, dotted = name.member, "/" in pattern, "." in name.member
     hint = ""
     if domain == "*" or (dotted if namespaces is None else domain in namespaces):
@@ -91,7 +93,7 @@ def _unmatched_doubt(
         hint = f"*/{pattern}"
     else:
         message = f"{pattern} does not match the assets of any member"
-        near = nearest(domain, sorted(namespaces)).removesuffix("?") if has_path or dotted else ""
+        near = suggest_name(domain, sorted(namespaces)).removesuffix("?") if has_path or dotted else ""
         if near:
             hint = f"{near}/{name.path or '**'}"
         elif not dotted:
@@ -99,21 +101,28 @@ def _unmatched_doubt(
     advice = (
         f"did you mean {hint}?"
         if hint
-        else f"the members' namespaces are {_listed(sorted(namespaces or ()))}"
+        else f"the members' namespaces are {_format_name_list(sorted(namespaces or ()))}"
     )
     return ClassificationWarning(("assets", index, "pattern"), "pattern_unmatched", message, advice)
 
 
-def _shadowed_doubt(
+def _check_shadowed_entry(
     index: int, earlier: _PrecedingEntries, rule: AssetRule, namespaces: frozenset[str] | None
 ) -> ClassificationWarning | None:
     """A pattern behind others that match all its assets, if their entries have another content."""
-    name = AssetName.of_id(rule.pattern)
-    wider = next((entry for entry in earlier.of(name.member, "*") if _covers(_path(entry), name.path)), None)
+    name = AssetName.from_id(rule.pattern)
+    wider = next(
+        (
+            entry
+            for entry in earlier.iter_by_domain(name.member, "*")
+            if _covers_path(_get_pattern_path(entry), name.path)
+        ),
+        None,
+    )
     holding = [wider] if wider is not None else []
     if not holding and name.member == "*":
-        holding = _wider_for_each(earlier, sorted(namespaces or ()), name.path)
-    if all(_entry_content(entry) == _entry_content(rule) for entry in holding):
+        holding = _find_broader_entry_per_domain(earlier, sorted(namespaces or ()), name.path)
+    if all(_get_entry_settings(entry) == _get_entry_settings(rule) for entry in holding):
         return None
     before = " and ".join(entry.pattern for entry in holding)
     # The entry would apply to the assets of a member that joins later.
@@ -128,7 +137,9 @@ def _shadowed_doubt(
     return ClassificationWarning(("assets", index, "pattern"), "pattern_behind", message, hint)
 
 
-def _wider_for_each(earlier: _PrecedingEntries, domains: Iterable[str], path: str) -> list[AssetRule]:
+def _find_broader_entry_per_domain(
+    earlier: _PrecedingEntries, domains: Iterable[str], path: str
+) -> list[AssetRule]:
     """For each domain, the earlier entry that applies to a path, by a wider path. Empty if a domain has no such entry.
 
     Entries with an equal path are left out, because they are not a mistake: the later entry is for members that join
@@ -136,7 +147,11 @@ def _wider_for_each(earlier: _PrecedingEntries, domains: Iterable[str], path: st
     """
     holding: list[AssetRule] = []
     for domain in domains:
-        wider = (rule for rule in earlier.of(domain) if _path(rule) != path and _covers(_path(rule), path))
+        wider = (
+            rule
+            for rule in earlier.iter_by_domain(domain)
+            if _get_pattern_path(rule) != path and _covers_path(_get_pattern_path(rule), path)
+        )
         first = next(wider, None)
         if first is None:
             return []
@@ -151,35 +166,39 @@ class _PrecedingEntries:
         self._by_domain: dict[str, list[tuple[int, AssetRule]]] = {}
 
     def add(self, index: int, rule: AssetRule) -> None:
-        self._by_domain.setdefault(AssetName.of_id(rule.pattern).member, []).append((index, rule))
+        self._by_domain.setdefault(AssetName.from_id(rule.pattern).member, []).append((index, rule))
 
-    def of(self, *domains: str) -> Iterator[AssetRule]:
+    def iter_by_domain(self, *domains: str) -> Iterator[AssetRule]:
         """The entries of some domains, in the order of the policy."""
         lists = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
         return (rule for _, rule in heapq.merge(*lists, key=lambda pair: pair[0]))
 
 
-def _path(rule: AssetRule) -> str:
-    return AssetName.of_id(rule.pattern).path
+def _get_pattern_path(rule: AssetRule) -> str:
+    return AssetName.from_id(rule.pattern).path
 
 
-def _covers(wider: str, path: str) -> bool:
+def _covers_path(wider: str, path: str) -> bool:
     """Whether a pattern's path matches all that another one matches. Wildcards are only at the end of either."""
     if wider.endswith("**"):
         return path.startswith(wider[:-2])
     if wider.endswith("*"):
-        return parts_of(path)[:-1] == parts_of(wider)[:-1] and not path.endswith("**")
+        return split_asset_name(path)[:-1] == split_asset_name(wider)[:-1] and not path.endswith("**")
     return wider == path
 
 
-def _entry_content(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
-    return rule.data_class, rule.rows_by, {column.name: column.column_class for column in rule.classed()}
+def _get_entry_settings(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
+    return (
+        rule.data_class,
+        rule.rows_by,
+        {column.name: column.column_class for column in rule.list_column_classes()},
+    )
 
 
 # Columns
 
 
-def _column_doubts(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
+def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
     """Columns that are classed twice, and names that were meant as patterns."""
     classes: dict[str, str] = {}
     for column in rule.columns:
@@ -201,21 +220,24 @@ def _column_doubts(index: int, rule: AssetRule) -> Iterator[ClassificationWarnin
     if rule.rows_by and classes and rule.rows_by not in classes:
         message = f"the column {rule.rows_by} is not listed for {rule.pattern}"
         yield ClassificationWarning(
-            ("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes)
+            ("assets", index, "rows_by"),
+            "unknown_column",
+            message,
+            _format_column_hint(rule.rows_by, classes),
         )
 
 
-def _class_doubts(
+def _lint_class_names(
     policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]
 ) -> Iterator[ClassificationWarning]:
     """Classes that no rule names, and that are nearly one that a rule or another entry names."""
-    named = {name for bundle in policies for name in names_in_rules(bundle.rules, "data class")}
-    used = [above for rule in rules for above in classes_above([rule.data_class], {})]
-    data = _misspelt(named, used)
-    used = [column.column_class for rule in policy.entries() for column in rule.classed()]
-    columns = _misspelt(names_in_rules(policy.rules, "column class"), used)
-    for index, rule in enumerate(policy.entries()):
-        wrong = next((above for above in classes_above([rule.data_class], {}) if above in data), "")
+    named = {name for bundle in policies for name in collect_names_in_rules(bundle.rules, "data class")}
+    used = [above for rule in rules for above in expand_class_ancestors([rule.data_class], {})]
+    data = _find_misspelled_classes(named, used)
+    used = [column.column_class for rule in policy.list_entries() for column in rule.list_column_classes()]
+    columns = _find_misspelled_classes(collect_names_in_rules(policy.rules, "column class"), used)
+    for index, rule in enumerate(policy.list_entries()):
+        wrong = next((above for above in expand_class_ancestors([rule.data_class], {}) if above in data), "")
         if wrong:
             meant = data[wrong] + rule.data_class[len(wrong) :]
             message = f"no rule refers to {rule.data_class}, the data class of {rule.pattern}"
@@ -240,7 +262,7 @@ def _class_doubts(
             )
 
 
-def _misspelt(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
+def _find_misspelled_classes(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
     """The classes that rules do not name and that differ from another one by a letter, each with that other one.
 
     `used` has the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
@@ -249,15 +271,17 @@ def _misspelt(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
     known: dict[str, str] = {}
     for name in dict.fromkeys([*sorted(named), *(name for name, _ in Counter(used).most_common())]):
         if name not in named:
-            near = next((known[variant] for variant in _spellings(name, 4) if variant in known), "")
+            near = next(
+                (known[variant] for variant in _iter_spelling_variants(name, 4) if variant in known), ""
+            )
             if near:
                 meant[name] = near
-        for spelling in _spellings(name, 3):
+        for spelling in _iter_spelling_variants(name, 3):
             known.setdefault(spelling, name)
     return meant
 
 
-def _spellings(name: str, least: int) -> Iterator[str]:
+def _iter_spelling_variants(name: str, least: int) -> Iterator[str]:
     """A name, and the name without one letter of a word or one separator.
 
     Two names that differ by one letter, or by the order of two, have a spelling in common. Words of fewer than `least`
@@ -268,35 +292,40 @@ def _spellings(name: str, least: int) -> Iterator[str]:
         yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
 
 
-def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
+def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Columns of purposes that no asset has. An asset without listed columns may have any."""
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     whole = bool(rules) and all(rule.columns for rule in rules)
     for index, purpose in enumerate(policy.purposes):
         for name in purpose.columns:
-            if name not in known and (whole or _near(name, known)):
+            if name not in known and (whole or _find_similar_column(name, known)):
                 message = f"the column {name} is not listed for any asset"
                 yield ClassificationWarning(
-                    ("purposes", index, "columns"), "unknown_column", message, _hint(name, known)
+                    ("purposes", index, "columns"),
+                    "unknown_column",
+                    message,
+                    _format_column_hint(name, known),
                 )
 
 
-def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
+def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
     classes = sorted({rule.data_class for rule in rules})
-    for wanted in (seal for seal in policy.sealed if not any(class_within(name, seal) for name in classes)):
+    for wanted in (
+        seal for seal in policy.sealed if not any(is_class_within(name, seal) for name in classes)
+    ):
         message = f"no asset has the data class {wanted}, so this entry does not seal anything"
-        yield ClassificationWarning(("sealed",), "unknown_class", message, nearest(wanted, classes))
+        yield ClassificationWarning(("sealed",), "unknown_class", message, suggest_name(wanted, classes))
     for index, release in enumerate(policy.releases):
         wanted = release.data_class
-        if not any(class_within(name, wanted) or class_within(wanted, name) for name in classes):
+        if not any(is_class_within(name, wanted) or is_class_within(wanted, name) for name in classes):
             message = f"no asset has the data class {wanted}"
             yield ClassificationWarning(
-                ("releases", index, "data_class"), "unknown_class", message, nearest(wanted, classes)
+                ("releases", index, "data_class"), "unknown_class", message, suggest_name(wanted, classes)
             )
         for before in policy.releases[:index]:
             everybody = EVERYBODY in before.recipients or set(release.recipients) <= set(before.recipients)
-            if everybody and class_within(wanted, before.data_class):
+            if everybody and is_class_within(wanted, before.data_class):
                 message = (
                     f"this release of {wanted} never applies, because an earlier release of"
                     f" {before.data_class} takes precedence"
@@ -310,7 +339,7 @@ def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Classifi
                 break
 
 
-def _near(name: str, known: Iterable[str]) -> str:
+def _find_similar_column(name: str, known: Iterable[str]) -> str:
     """The column that a name is probably a misspelling of, or nothing.
 
     Names of columns are short, so a name that shares only half of its letters is not near.
@@ -318,10 +347,10 @@ def _near(name: str, known: Iterable[str]) -> str:
     return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_NEAR)), "")
 
 
-def _hint(name: str, known: Collection[str]) -> str:
-    near = _near(name, known)
-    return f"did you mean {near}?" if near else f"known columns: {_listed(list(known))}"
+def _format_column_hint(name: str, known: Collection[str]) -> str:
+    near = _find_similar_column(name, known)
+    return f"did you mean {near}?" if near else f"known columns: {_format_name_list(list(known))}"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_name_list(names: Sequence[str]) -> str:
     return ", ".join(names[:_NAMED_MAX]) + (", ..." if len(names) > _NAMED_MAX else "") or "none"

@@ -17,13 +17,21 @@ from typing import Final
 from unicodedata import combining, normalize
 
 from comity.attestation.policy.nesting_guard import LineIndex, LintProblem
-from comity.attestation.policy.rules import ParsedRule, ParsedRules, examine
-from comity.attestation.policy.satisfiability import RequestAssumptions, possible_from
+from comity.attestation.policy.rules import ParsedRule, ParsedRules, parse_rules
+from comity.attestation.policy.satisfiability import RequestAssumptions, is_satisfiable_in_state
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Obligation, Parameter
-from comity.protocol.decision_inputs.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
-from comity.protocol.serialization.name_escaping import column_as_written, column_in_term, column_spelled
+from comity.protocol.decision_inputs.value_obligations import (
+    LISTS,
+    VALUE_OBLIGATIONS,
+    resolve_obligation_columns,
+)
+from comity.protocol.serialization.name_escaping import (
+    escape_column_for_rule,
+    escape_column_name,
+    unescape_column_name,
+)
 
 LintMessage = tuple[str, str, str]
 """Code, message and hint."""
@@ -78,7 +86,7 @@ _COUNT_CLASSES: Final = frozenset({"count", "counts"})
 _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGNORECASE)
 
 
-def words_of(column: str) -> list[str]:
+def split_column_name(column: str) -> list[str]:
     """The words in the name of a column, in lower case and without accents."""
     plain = "".join(letter for letter in normalize("NFKD", column) if not combining(letter))
     return [word.lower() for word in _WORDS.findall(plain)]
@@ -92,7 +100,7 @@ def looks_like_count(column: str, declared: str = "") -> bool:
     """
     if declared in _COUNT_CLASSES:
         return True
-    words = words_of(column)
+    words = split_column_name(column)
     if not words or (declared and _NUMERIC.search(declared) is None):
         return False
     if not _COUNTS.isdisjoint(words) or (len(words) == 1 and words[0] in _ALONE):
@@ -104,30 +112,32 @@ def looks_like_count(column: str, declared: str = "") -> bool:
     return len(words) > 1 and words[0] in _NUMBERS and words[-1].endswith("s")
 
 
-def classed_as_count(column: ColumnClass) -> bool:
+def is_count_column(column: ColumnClass) -> bool:
     """Whether a column of a policy is probably a count: by its name, or by the class `count`."""
     declared = column.column_class if column.column_class in _COUNT_CLASSES else ""
     return looks_like_count(column.name, declared)
 
 
-def compared_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
+def get_min_count_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The columns whose numbers `min_count` compares, as records of the classification name them."""
-    return frozenset(_column(obligation) for obligation in obligations if obligation.code == MIN_COUNT)
+    return frozenset(
+        _get_obligation_column(obligation) for obligation in obligations if obligation.code == MIN_COUNT
+    )
 
 
-def _column(obligation: Obligation, parameter: str = "column") -> str:
+def _get_obligation_column(obligation: Obligation, parameter: str = "column") -> str:
     """The column that an obligation names, as the classification names it. A rule escapes some characters."""
-    return column_spelled(column_as_written(str(obligation.parameters.get(parameter, ""))))
+    return escape_column_name(unescape_column_name(str(obligation.parameters.get(parameter, ""))))
 
 
-def _grouping(obligation: Obligation) -> list[str]:
+def _get_grouping_columns(obligation: Obligation) -> list[str]:
     """The columns of `column` or `columns`, as the classification names them."""
     if "column" in obligation.parameters:
-        return [_column(obligation)]
-    return list(map(column_spelled, columns_of(obligation.parameters)))
+        return [_get_obligation_column(obligation)]
+    return list(map(escape_column_name, resolve_obligation_columns(obligation.parameters)))
 
 
-def count_doubt(
+def lint_unchecked_count(
     obligation: Obligation, counting: Iterable[str], compared: Collection[str]
 ) -> LintMessage | None:
     """Code, message and hint if a table has a count that no rule compares, so that it can stand for few persons.
@@ -140,15 +150,15 @@ def count_doubt(
     least = obligation.parameters.get("rows" if obligation.code == MIN_GROUP_ROWS else "least")
     if column is None or obligation.code not in OBLIGATIONS or "distinct" in obligation.parameters:
         return None
-    text = f"the column {column_as_written(column)} looks like a count"
-    hint = f"min_count(column={column_in_term(column)}, least={least})"
+    text = f"the column {unescape_column_name(column)} looks like a count"
+    hint = f"min_count(column={escape_column_for_rule(column)}, least={least})"
     if obligation.code == MIN_COUNT:
         return "count_not_compared", f"{text}, but no rule checks it. Add {hint}", hint
     message = f"{text}, but min_group_rows counts table rows. To check the count in each row, use {hint}"
     return "rows_counted", message, hint
 
 
-def person_doubt(
+def lint_uncounted_persons(
     obligation: Obligation, together: Sequence[Obligation], columns: Mapping[str, str]
 ) -> LintMessage | None:
     """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
@@ -157,23 +167,38 @@ def person_doubt(
         together: all obligations on the table. A column that a list filters is one of persons.
         columns: the known columns of the table, each with its class, or the empty text.
     """
-    group = set(_grouping(obligation))
-    counted = (set(_grouping(other)) for other in together if "distinct" in other.parameters)
+    group = set(_get_grouping_columns(obligation))
+    counted = (set(_get_grouping_columns(other)) for other in together if "distinct" in other.parameters)
     if obligation.code != MIN_GROUP_ROWS or not group or group in counted:
         return None
     names = [
         *(name for name, kind in columns.items() if kind == _PERSON_CLASSES[0]),
-        *(name for other in together if other.code in LISTS for name in columns_of(other.parameters)),
-        *(name for name in columns if _PERSON_ID.fullmatch(" ".join(words_of(column_as_written(name))))),
+        *(
+            name
+            for other in together
+            if other.code in LISTS
+            for name in resolve_obligation_columns(other.parameters)
+        ),
+        *(
+            name
+            for name in columns
+            if _PERSON_ID.fullmatch(" ".join(split_column_name(unescape_column_name(name))))
+        ),
         *(name for wanted in _PERSON_CLASSES for name, kind in columns.items() if kind == wanted),
     ]
-    name = next((name for name in map(column_as_written, names) if column_spelled(name) not in group), None)
+    name = next(
+        (name for name in map(unescape_column_name, names) if escape_column_name(name) not in group), None
+    )
     if name is None:
         return None
     several = obligation.parameters.get("columns")
-    naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
+    naming = (
+        f"columns={several}"
+        if several
+        else f"column={escape_column_for_rule(_get_obligation_column(obligation))}"
+    )
     parameters = f"{naming}, rows={obligation.parameters['rows']}"
-    hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
+    hint = f"min_group_rows({parameters}, distinct={escape_column_for_rule(name)})"
     text = (
         f"the column {name} appears to identify individuals, but min_group_rows counts rows, so a group"
         " could be a single person"
@@ -195,13 +220,13 @@ class RuleObligation:
     entry: tuple[int, AssetRule] | None = None
 
 
-def obligations_of(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
+def list_rule_obligations(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
     """The obligations of a policy's rules, by the entries that they can apply to. Empty if the rules have errors."""
-    examined = examine(text)
-    return () if examined.problems else tuple(obliged(examined.written, names))
+    examined = parse_rules(text)
+    return () if examined.problems else tuple(iter_rule_obligations(examined.written, names))
 
 
-def obliged(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
+def iter_rule_obligations(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
     """The obligations of valid rules, by the entries that they can apply to."""
     premises = RequestAssumptions("materialize", names=names)
     for rule in written:
@@ -209,33 +234,37 @@ def obliged(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleO
             if names.assets is None:
                 yield RuleObligation(rule, obligation)
                 continue
-            for position, (entry, state) in enumerate(zip(names.assets, premises.states[1:], strict=True)):
-                if possible_from(state, premises, rule.policy):
+            for position, (entry, state) in enumerate(
+                zip(names.assets, premises.initial_states[1:], strict=True)
+            ):
+                if is_satisfiable_in_state(state, premises, rule.policy):
                     yield RuleObligation(
                         rule, _with_default_group_column(obligation, entry.rows_by), (position, entry)
                     )
 
 
 def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligation:
-    if obligation.code != MIN_GROUP_ROWS or _grouping(obligation) or not rows_by:
+    if obligation.code != MIN_GROUP_ROWS or _get_grouping_columns(obligation) or not rows_by:
         return obligation
     return Obligation(code=obligation.code, parameters={**obligation.parameters, "column": rows_by})
 
 
-def obligation_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
+def lint_count_obligations(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
     """Warn of obligations that refuse everything, that no step can meet, or that count rows in a table of counts.
 
     Each rule gets one warning of a kind, which names the first entry.
     """
-    duties = [duty for duty in obliged(examined.written, names) if duty.entry is not None]
+    duties = [duty for duty in iter_rule_obligations(examined.written, names) if duty.entry is not None]
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
     for duty in duties:
         by_entry[duty.entry[0] if duty.entry else -1].append(duty.obligation)
-    for problem in first_problems(duties, lambda duty: _doubts_of(duty, by_entry), examined.positions):
+    for problem in iter_unique_problems(
+        duties, lambda duty: _lint_count_obligation(duty, by_entry), examined.positions
+    ):
         yield replace(problem, severity="warning")
 
 
-def first_problems(
+def iter_unique_problems(
     duties: Iterable[RuleObligation],
     doubts_of: Callable[[RuleObligation], Iterable[LintMessage]],
     positions: LineIndex,
@@ -247,15 +276,17 @@ def first_problems(
             if (duty.written.rule.id, code) not in reported:
                 reported.add((duty.written.rule.id, code))
                 annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
-                yield positions.problem(annotations["obliges"].offset, code, message, hint)
+                yield positions.build_problem(annotations["obliges"].offset, code, message, hint)
 
 
-def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[LintMessage]:
+def _lint_count_obligation(
+    duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]
+) -> Iterator[LintMessage]:
     if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return
     position, entry = duty.entry
     parameters, listed = duty.obligation.parameters, {column.name for column in entry.columns}
-    grouping = _grouping(duty.obligation)
+    grouping = _get_grouping_columns(duty.obligation)
     if duty.obligation.code == MIN_GROUP_ROWS and not grouping:
         what = (
             f"`{entry.pattern}` does not specify a column to group rows by, so this rule refuses every step"
@@ -265,7 +296,7 @@ def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]
             f"set rows_by in the policy file, or use min_group_rows(column=COLUMN, rows={parameters['rows']})"
         )
         yield "rows_by_unset", what, hint
-    for name in (*grouping, _column(duty.obligation, "distinct")):
+    for name in (*grouping, _get_obligation_column(duty.obligation, "distinct")):
         if not name or not listed or name.casefold() in map(str.casefold, listed):
             continue
         what = (
@@ -275,18 +306,18 @@ def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])
         if duty.obligation.code == MIN_COUNT:
             return
-    counting = (column.name for column in entry.columns if classed_as_count(column))
+    counting = (column.name for column in entry.columns if is_count_column(column))
     together = by_entry[position]
-    classes = {c.name: c.column_class for c in entry.classed() if "*" not in c.name}
+    classes = {c.name: c.column_class for c in entry.list_column_classes() if "*" not in c.name}
     doubts = (
-        count_doubt(duty.obligation, counting, compared_columns(together)),
-        person_doubt(duty.obligation, together, classes),
+        lint_unchecked_count(duty.obligation, counting, get_min_count_columns(together)),
+        lint_uncounted_persons(duty.obligation, together, classes),
     )
     for code, message, hint in filter(None, doubts):
         yield code, f"`{entry.pattern}`: {message}", hint
 
 
-def is_min_count(parameters: Mapping[str, Parameter]) -> bool:
+def is_valid_min_count(parameters: Mapping[str, Parameter]) -> bool:
     """Whether the obligation `min_count` has the parameters that a step needs. Engines accept any obligation."""
     if set(parameters) != {"column", "least"}:
         return False

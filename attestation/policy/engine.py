@@ -21,9 +21,14 @@ from typing import Any, Final, TypeAlias
 import cedarpy
 import msgspec
 
-from comity.attestation.policy.exports import lines_of
-from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
-from comity.attestation.policy.obligation_columns import with_columns
+from comity.attestation.policy.exports import get_export_settings
+from comity.attestation.policy.nesting_guard import (
+    EngineError,
+    call_engine,
+    mark_thread_as_deep_stack,
+    run_on_deep_stack,
+)
+from comity.attestation.policy.obligation_columns import attach_obligation_columns
 from comity.attestation.policy.rules import Action, ActionRules, CompiledRules, Rule
 from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.governance import Export
@@ -35,10 +40,10 @@ from comity.protocol.bodies.outcome import (
     Outcome,
     OutcomeKind,
     Parameter,
-    full_extent,
-    normal,
-    ranges_of,
-    union,
+    build_full_extent,
+    convert_indices_to_ranges,
+    merge_reasons,
+    normalize_outcome,
 )
 from comity.protocol.decision_inputs.column_classes import PERSONAL, WITHOUT_CLASS
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
@@ -61,9 +66,9 @@ __all__ = [
     "ContextFacts",
     "PolicyFault",
     "PolicyRequest",
-    "adopt_deep_stack",
-    "classes_above",
-    "evaluate",
+    "evaluate_rules",
+    "expand_class_ancestors",
+    "mark_thread_as_deep_stack",
 ]
 
 _cedarpy: Any = cedarpy
@@ -104,21 +109,23 @@ class PolicyFault:
     detail: str = field(default="", compare=False)
 
 
-def _check(holds: bool, what: str) -> None:  # noqa: FBT001  # an assertion that is never left out
+def _require_valid_request(holds: bool, what: str) -> None:  # noqa: FBT001  # an assertion that is never left out
     if not holds:
         raise LocalProtocolError(f"invalid policy request: {what}")
 
 
-def _check_names(what: str, names: Iterable[object], names_max: int = SETS_MAX) -> None:
+def _require_valid_names(what: str, names: Iterable[object], names_max: int = SETS_MAX) -> None:
     count = 0
     for name in names:
         count += 1
-        _check(type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{what}` is not a valid name")
-    _check(count <= names_max, f"`{what}` has more than {names_max} entries")
+        _require_valid_request(
+            type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{what}` is not a valid name"
+        )
+    _require_valid_request(count <= names_max, f"`{what}` has more than {names_max} entries")
 
 
-def _check_int(what: str, value: object, most: int) -> None:
-    _check(type(value) is int and 0 <= value <= most, f"`{what}` is out of range: {value!r}")
+def _require_int_in_range(what: str, value: object, most: int) -> None:
+    _require_valid_request(type(value) is int and 0 <= value <= most, f"`{what}` is out of range: {value!r}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,15 +141,17 @@ class ColumnFacts:
     name: str
     column_class: str = ""
     named: bool = False
-    followed: tuple[tuple[str, str], ...] = ()
+    inherited_classes: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
-        _check(type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` is not a valid name")
-        _check_names("column", (self.column_class,))
-        _check(type(self.named) is bool, "`named` is not a boolean")
+        _require_valid_request(
+            type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` is not a valid name"
+        )
+        _require_valid_names("column", (self.column_class,))
+        _require_valid_request(type(self.named) is bool, "`named` is not a boolean")
 
-    def classes(self) -> set[str]:
-        return {self.column_class, *(name for name, _ in self.followed)}
+    def get_all_classes(self) -> set[str]:
+        return {self.column_class, *(name for name, _ in self.inherited_classes)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,11 +171,11 @@ class CodeFacts:
     reviews: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        _check(type(self.by_agent) is bool, "`code_by_agent` is not a boolean")
-        _check_names("code_authors", self.authors)
-        _check_names("code_reviewers", self.reviewers)
-        _check_names("code_reviewer_members", self.reviewer_members)
-        _check_names("code_reviews", self.reviews)
+        _require_valid_request(type(self.by_agent) is bool, "`code_by_agent` is not a boolean")
+        _require_valid_names("code_authors", self.authors)
+        _require_valid_names("code_reviewers", self.reviewers)
+        _require_valid_names("code_reviewer_members", self.reviewer_members)
+        _require_valid_names("code_reviews", self.reviews)
 
     def with_reviews(self, other: CodeFacts) -> CodeFacts:
         return replace(
@@ -208,11 +217,11 @@ class ContextFacts:
     code: CodeFacts = field(default_factory=CodeFacts)
 
     def __post_init__(self) -> None:
-        _check_names("purpose", (self.purpose,))
-        _check_int("tier", self.tier, _TIER_MAX)
-        _check_int("weight", self.weight, _PPM_MAX)
-        _check_int("input_tier_min", self.input_tier_min, _TIER_MAX)
-        _check_int("input_weight_min", self.input_weight_min, _PPM_MAX)
+        _require_valid_names("purpose", (self.purpose,))
+        _require_int_in_range("tier", self.tier, _TIER_MAX)
+        _require_int_in_range("weight", self.weight, _PPM_MAX)
+        _require_int_in_range("input_tier_min", self.input_tier_min, _TIER_MAX)
+        _require_int_in_range("input_weight_min", self.input_weight_min, _PPM_MAX)
         truths = (
             self.fresh,
             self.ticket,
@@ -223,12 +232,12 @@ class ContextFacts:
             self.input_vouched,
         )
         for value in truths:
-            _check(type(value) is bool, "a context flag is not a boolean")
-        _check_names("approvals", self.approvals)
-        _check_names("input_checks", self.input_checks)
-        _check_names("input_classes", self.input_classes)
-        _check_names("input_owners", self.input_owners)
-        _check_names("input_purposes", self.input_purposes)
+            _require_valid_request(type(value) is bool, "a context flag is not a boolean")
+        _require_valid_names("approvals", self.approvals)
+        _require_valid_names("input_checks", self.input_checks)
+        _require_valid_names("input_classes", self.input_classes)
+        _require_valid_names("input_owners", self.input_owners)
+        _require_valid_names("input_purposes", self.input_purposes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,19 +283,21 @@ class PolicyRequest:
     notes: tuple[ColumnAnnotation, ...] = ()
 
     def __post_init__(self) -> None:
-        _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
-        _check(self.kind in _KINDS, f"unknown `kind` {self.kind!r}")
-        _check_names("classes", self.classes)
-        _check_names("class_parents", self.class_parents.keys())
-        _check_names("class_parents", self.class_parents.values())
-        _check_names("data_classes", self.data_classes)
-        _check_names("delegators", self.delegators, CHAIN_MAX)
-        _check_int("items", self.items, ITEMS_MAX)
-        _check(self.items >= 1, "no items")
-        _check(len(self.columns) <= COLUMNS_MAX, f"more than {COLUMNS_MAX} columns")
+        _require_valid_names(
+            "name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by)
+        )
+        _require_valid_request(self.kind in _KINDS, f"unknown `kind` {self.kind!r}")
+        _require_valid_names("classes", self.classes)
+        _require_valid_names("class_parents", self.class_parents.keys())
+        _require_valid_names("class_parents", self.class_parents.values())
+        _require_valid_names("data_classes", self.data_classes)
+        _require_valid_names("delegators", self.delegators, CHAIN_MAX)
+        _require_int_in_range("items", self.items, ITEMS_MAX)
+        _require_valid_request(self.items >= 1, "no items")
+        _require_valid_request(len(self.columns) <= COLUMNS_MAX, f"more than {COLUMNS_MAX} columns")
 
 
-def classes_above(names: Iterable[str], parents: Mapping[str, str]) -> list[str]:
+def expand_class_ancestors(names: Iterable[str], parents: Mapping[str, str]) -> list[str]:
     """The classes and all that they lie within, sorted: by path (`a/b` lies within `a`), and as given."""
     classes: set[str] = set()
     wanted = [name for name in names if name]
@@ -303,14 +314,16 @@ def classes_above(names: Iterable[str], parents: Mapping[str, str]) -> list[str]
     return sorted(classes)
 
 
-def evaluate(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFault:
+def evaluate_rules(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFault:
     """Evaluate the rules of one bundle for one class of items.
 
     The extent of the outcome indexes the request's items and columns. A fault says nothing about the class. An
     evaluation takes some 0.3 ms, so a dry run can repeat it with assumed facts.
     """
     try:
-        return on_deep_stack(lambda: engine_call(lambda: _RuleEvaluator(rules, request).outcome()))
+        return run_on_deep_stack(
+            lambda: call_engine(lambda: _RuleEvaluator(rules, request).compute_outcome())
+        )
     except EngineError as exc:
         return PolicyFault(exc.code, exc.detail)
 
@@ -319,17 +332,17 @@ def evaluate(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFa
 
 _FACTS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
     {
-        "approvals": lambda r: classes_above(r.context.approvals, r.class_parents),
+        "approvals": lambda r: expand_class_ancestors(r.context.approvals, r.class_parents),
         "code_authors": lambda r: sorted(r.context.code.authors),
         "code_by_agent": lambda r: r.context.code.by_agent,
         "code_reviewer_members": lambda r: sorted(r.context.code.reviewer_members),
         "code_reviewers": lambda r: sorted(r.context.code.reviewers),
-        "code_reviews": lambda r: classes_above(r.context.code.reviews, r.class_parents),
+        "code_reviews": lambda r: expand_class_ancestors(r.context.code.reviews, r.class_parents),
         "columns": lambda r: len(r.columns),
         "external_effect": lambda r: r.context.external_effect,
         "fresh": lambda r: r.context.fresh,
         "input_checks": lambda r: sorted(r.context.input_checks),
-        "input_classes": lambda r: classes_above(r.context.input_classes, {}),
+        "input_classes": lambda r: expand_class_ancestors(r.context.input_classes, {}),
         "input_marked": lambda r: r.context.input_marked,
         "input_owners": lambda r: sorted(r.context.input_owners),
         "input_purposes": lambda r: sorted(r.context.input_purposes),
@@ -350,16 +363,16 @@ _json = msgspec.json.Encoder()
 _Group: TypeAlias = tuple[str, bool]
 
 
-def context_json(request: PolicyRequest, facts: Iterable[str]) -> str:
+def build_context_json(request: PolicyRequest, facts: Iterable[str]) -> str:
     """The context with the given attributes. Reading it costs more than most rules, so it has no others."""
     return _json.encode({name: _FACTS[name](request) for name in facts}).decode()
 
 
-def _uid(kind: str, name: str) -> dict[str, str]:
+def _build_entity_uid(kind: str, name: str) -> dict[str, str]:
     return {"type": kind, "id": name}
 
 
-def entities_json(
+def build_entities_json(
     request: PolicyRequest,
     groups: Iterable[_Group],
     attributes: Container[str],
@@ -370,41 +383,46 @@ def entities_json(
     Args:
         named: the types of entities that have their names. The others have an empty name.
     """
-    asset = _uid("Asset", request.asset if "Asset" in named else "")
+    asset = _build_entity_uid("Asset", request.asset if "Asset" in named else "")
     entities: list[dict[str, Any]] = []
 
-    def add(uid: dict[str, str], parents: list[dict[str, str]], **facts: Any) -> None:
+    def add_entity(uid: dict[str, str], parents: list[dict[str, str]], **facts: Any) -> None:
         read = {name: value for name, value in facts.items() if name in attributes}
         entities.append({"uid": uid, "attrs": read, "parents": parents})
 
-    add(
-        _uid("Subject", request.subject if "Subject" in named else ""),
-        [_uid("AuthorityClass", name) for name in classes_above(request.classes, request.class_parents)],
+    add_entity(
+        _build_entity_uid("Subject", request.subject if "Subject" in named else ""),
+        [
+            _build_entity_uid("AuthorityClass", name)
+            for name in expand_class_ancestors(request.classes, request.class_parents)
+        ],
         member=request.member,
         kind=request.kind,
         depth=len(request.delegators),
         delegators=sorted(request.delegators),
     )
-    data_classes = [_uid("DataClass", name) for name in classes_above(request.data_classes, {})]
-    add(asset, data_classes, writer=request.writer, realm=request.realm, name=request.asset)
+    data_classes = [
+        _build_entity_uid("DataClass", name) for name in expand_class_ancestors(request.data_classes, {})
+    ]
+    add_entity(asset, data_classes, writer=request.writer, realm=request.realm, name=request.asset)
     for position, (column_class, is_named) in enumerate(groups):
-        column = _uid("Column", str(position))
-        add(column, [asset], column_class=column_class, named=is_named, asset={"__entity": asset})
+        column = _build_entity_uid("Column", str(position))
+        add_entity(column, [asset], column_class=column_class, named=is_named, asset={"__entity": asset})
     return _json.encode(entities).decode()
 
 
 @functools.lru_cache(maxsize=ENTITIES_KEPT_MAX)
-def _entities(text: str) -> cedarpy.Entities:
+def _parse_entities(text: str) -> cedarpy.Entities:
     entities: cedarpy.Entities = _cedarpy.Entities.from_json_str(text)
     return entities
 
 
 @functools.cache
-def _cedar_version() -> str:
+def _get_cedar_version() -> str:
     return metadata.version("cedarpy")
 
 
-def engine_problem(release: str) -> EngineError | None:
+def check_cedar_version(release: str) -> EngineError | None:
     """The error if a release of the engine may not be used, or None."""
     if release.startswith(f"{ENGINE}."):
         return None
@@ -426,21 +444,21 @@ class _OutcomeBuilder:
     obligations: list[Obligation] = field(default_factory=list[Obligation])
     causes: list[Cause] = field(default_factory=list[Cause])
 
-    def lower(self, mode: OutcomeKind) -> None:
+    def restrict_mode_to(self, mode: OutcomeKind) -> None:
         if mode.rank < self.mode.rank:
             self.mode = mode
 
-    def add(self, rule: Rule, columns: Iterable[int]) -> None:
+    def add_forbid_rule(self, rule: Rule, columns: Iterable[int]) -> None:
         """Add a satisfied forbid, for some columns or for the class as a whole."""
         known = self.rules.get(rule.id)
         if known is None:
             known = self.rules[rule.id] = (rule, set())
             self.needs.extend(rule.effects.needs)
-            self.lower(rule.effects.mode)
+            self.restrict_mode_to(rule.effects.mode)
         known[1].update(columns)
 
 
-def _names_that_fit(names: list[str], chars_max: int) -> list[str]:
+def _truncate_name_list(names: list[str], chars_max: int) -> list[str]:
     """The first names, as many as fit into a text with commas between them."""
     ends = itertools.accumulate(len(name) + 1 for name in names)
     return names[: sum(end <= chars_max + 1 for end in ends)]
@@ -452,34 +470,38 @@ class _RuleEvaluator:
     def __init__(self, rules: CompiledRules, request: PolicyRequest) -> None:
         self._rules = rules
         self._request = request
-        self._full = full_extent(request.items, len(request.columns))
+        self._full = build_full_extent(request.items, len(request.columns))
         self._entities: str | None = None
         self._groups: dict[_Group, list[int]] = {}
         for index, column in enumerate(request.columns):
             self._groups.setdefault((column.column_class, column.named), []).append(index)
         self._columns = (*request.columns, *request.undeclared)
         for index, column in enumerate(self._columns):
-            for name, _ in column.followed:
+            for name, _ in column.inherited_classes:
                 self._groups.setdefault((name, column.named), []).append(index)
-        self._decided = self._decided_columns()
+        self._decided = self._find_explicitly_exported_columns()
         self._hit: dict[_Group, set[str]] = {}
         """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
 
-    def _decided_columns(self) -> set[int]:
+    def _find_explicitly_exported_columns(self) -> set[int]:
         """The columns that leave by a line of the export, although they have a class."""
         export, notes = self._request.export, self._request.notes
         if export is None:
             return set()
-        lines, classed = lines_of(export), enumerate(self._columns)
+        lines, classed = get_export_settings(export), enumerate(self._columns)
         if not export.any_column and not export.columns:
             # No column is permitted. The classes are those of inputs, which the step may send unseen.
             return {index for index, _ in classed}
         declared = enumerate(self._request.columns)
         copies = [note for note in notes if note.copy_of]
-        return {index for index, column in declared if lines.decides(column.name, column.classes(), copies)}
+        return {
+            index
+            for index, column in declared
+            if lines.allows_classified_column(column.name, column.get_all_classes(), copies)
+        }
 
-    def outcome(self) -> Outcome:
-        problem = engine_problem(_cedar_version())
+    def compute_outcome(self) -> Outcome:
+        problem = check_cedar_version(_get_cedar_version())
         if problem is not None:
             raise problem
         count = len(self._groups)
@@ -488,26 +510,26 @@ class _RuleEvaluator:
             cause = Cause(code="column_groups_many", parameters=parameters)
             return Outcome(mode=OutcomeKind.REFUSE, extent=self._full, causes=(cause,))
         findings = _OutcomeBuilder()
-        self._judge_whole(findings)
+        self._evaluate_materialize_rules(findings)
         if self._groups:
-            self._judge_columns(findings)
-        self._apply_list(findings)
-        return self._conclude(findings)
+            self._evaluate_column_rules(findings)
+        self._apply_export_allowlist(findings)
+        return self._build_outcome(findings)
 
-    def _judge_whole(self, findings: _OutcomeBuilder) -> None:
+    def _evaluate_materialize_rules(self, findings: _OutcomeBuilder) -> None:
         asset = self._request.asset if "Asset" in self._rules.named else ""
-        (satisfied,) = self._satisfied(self._rules.materialize, "materialize", (asset,))
+        (satisfied,) = self._match_rules(self._rules.materialize, "materialize", (asset,))
         if not any(rule.effect == "permit" for rule in satisfied):
-            findings.lower(OutcomeKind.REFUSE)
+            findings.restrict_mode_to(OutcomeKind.REFUSE)
             findings.causes.append(Cause(code="no_authority"))
         for rule in satisfied:
             if rule.effect == "forbid":
-                findings.add(rule, ())
-                self._oblige(rule, findings)
+                findings.add_forbid_rule(rule, ())
+                self._add_rule_obligations(rule, findings)
 
-    def _judge_columns(self, findings: _OutcomeBuilder) -> None:
+    def _evaluate_column_rules(self, findings: _OutcomeBuilder) -> None:
         columns = tuple(map(str, range(len(self._groups))))
-        answers = self._satisfied(self._rules.include, "include", columns)
+        answers = self._match_rules(self._rules.include, "include", columns)
         for (group, indices), satisfied in zip(self._groups.items(), answers, strict=True):
             self._hit[group] = {rule.id for rule in satisfied if rule.effect == "forbid"}
             if not any(rule.effect == "permit" for rule in satisfied):
@@ -516,47 +538,49 @@ class _RuleEvaluator:
                 findings.excluded.update(indices)
             for rule in satisfied:
                 if rule.effect == "forbid":
-                    self._forbid(rule, indices, findings)
+                    self._apply_column_forbid_rule(rule, indices, findings)
 
-    def _forbid(self, rule: Rule, indices: list[int], findings: _OutcomeBuilder) -> None:
+    def _apply_column_forbid_rule(self, rule: Rule, indices: list[int], findings: _OutcomeBuilder) -> None:
         if rule.effects.mode is not OutcomeKind.RESTRICT:
-            findings.add(rule, indices)
+            findings.add_forbid_rule(rule, indices)
             return
         export = self._request.export
         is_lifted = export is not None and rule.id in export.lifts
         if is_lifted:
             indices = [index for index in indices if index not in self._decided]
         if indices:
-            findings.add(rule, indices)
+            findings.add_forbid_rule(rule, indices)
             findings.excluded.update(indices)
 
-    def _apply_list(self, findings: _OutcomeBuilder) -> None:
+    def _apply_export_allowlist(self, findings: _OutcomeBuilder) -> None:
         """Withhold the columns that an export does not list, and the personal ones that none of its lines decides."""
         export = self._request.export
         if export is None:
             return
         if export.any_column:
             return
-        lines, columns = lines_of(export), dict(enumerate(self._request.columns))
-        findings.lower(OutcomeKind.RESTRICT)
+        lines, columns = get_export_settings(export), dict(enumerate(self._request.columns))
+        findings.restrict_mode_to(OutcomeKind.RESTRICT)
         findings.causes.append(
             Cause(code="columns_listed") if export.columns else Cause(code="columns_unlisted")
         )
-        findings.excluded.update(index for index, column in columns.items() if not lines.lists(column.name))
+        findings.excluded.update(
+            index for index, column in columns.items() if not lines.is_allowlisted(column.name)
+        )
         personal = {
-            index for index, column in columns.items() if PERSONAL in column.classes()
+            index for index, column in columns.items() if PERSONAL in column.get_all_classes()
         } - self._decided
         if personal:
-            names = _names_that_fit(
+            names = _truncate_name_list(
                 [columns[index].name for index in sorted(personal)], CAUSE_COLUMNS_CHARS_MAX
             )
             findings.excluded.update(personal)
             findings.causes.append(Cause(code="personal_kept", parameters={"columns": ",".join(names)}))
 
-    def _oblige(self, rule: Rule, findings: _OutcomeBuilder) -> None:
+    def _add_rule_obligations(self, rule: Rule, findings: _OutcomeBuilder) -> None:
         for obligation in rule.effects.obliges:
             if self._request.names_columns and obligation.code in VALUE_OBLIGATIONS:
-                findings.obligations += with_columns(
+                findings.obligations += attach_obligation_columns(
                     obligation, self._request.columns, self._request.undeclared
                 )
             elif obligation.code != "min_group_rows" or obligation.parameters.keys() & {"column", "columns"}:
@@ -566,96 +590,106 @@ class _RuleEvaluator:
                 findings.obligations.append(Obligation(code=obligation.code, parameters=parameters))
             else:
                 # Without a column that partitions the rows nobody can meet the obligation, so nothing is written.
-                findings.lower(OutcomeKind.REFUSE)
+                findings.restrict_mode_to(OutcomeKind.REFUSE)
                 findings.causes.append(Cause(code="rows_by_missing", rule=rule.id))
 
-    def _conclude(self, findings: _OutcomeBuilder) -> Outcome:
+    def _build_outcome(self, findings: _OutcomeBuilder) -> Outcome:
         causes = findings.causes
         if findings.uncovered:
-            causes.append(Cause(code="no_authority", parameters=self._parameters(findings.uncovered, "")))
+            causes.append(
+                Cause(code="no_authority", parameters=self._build_cause_parameters(findings.uncovered, ""))
+            )
         for rule, indices in findings.rules.values():
-            parameters = self._parameters(indices, rule.id)
+            parameters = self._build_cause_parameters(indices, rule.id)
             causes.append(Cause(code=rule.effects.reason, rule=rule.id, parameters=parameters))
         extent = self._full
         if findings.excluded:
             kept = set(range(len(self._request.columns))) - findings.excluded
-            extent = Extent(items=extent.items, columns=ranges_of(kept))
-            findings.lower(OutcomeKind.RESTRICT)
+            extent = Extent(items=extent.items, columns=convert_indices_to_ranges(kept))
+            findings.restrict_mode_to(OutcomeKind.RESTRICT)
             findings.obligations += [
-                Obligation(code=WITHOUT_CLASS, parameters={"class": self._columns[index].followed[0][0]})
+                Obligation(
+                    code=WITHOUT_CLASS, parameters={"class": self._columns[index].inherited_classes[0][0]}
+                )
                 for index in findings.excluded
                 if index >= len(self._request.columns)
             ]
         outcome = Outcome(
             mode=findings.mode,
             extent=extent,
-            obligations=union(tuple(findings.obligations)),
-            needs=union(tuple(findings.needs)),
-            causes=union(tuple(causes)),
+            obligations=merge_reasons(tuple(findings.obligations)),
+            needs=merge_reasons(tuple(findings.needs)),
+            causes=merge_reasons(tuple(causes)),
         )
-        return normal(outcome, self._full)
+        return normalize_outcome(outcome, self._full)
 
-    def _parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
+    def _build_cause_parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
         """The columns that a cause is about, and the classes that followed them and made the rule apply."""
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
-        names = _names_that_fit(declared, CAUSE_COLUMNS_CHARS_MAX)
+        names = _truncate_name_list(declared, CAUSE_COLUMNS_CHARS_MAX)
         labels = [
             label
             for column in (self._columns[index] for index in indices)
-            for label in column.followed
+            for label in column.inherited_classes
             if rule in self._hit[label[0], column.named]
             and not (column.name and rule in self._hit[column.column_class, column.named])
         ]
         parameters: dict[str, Parameter] = {
             "columns": ",".join(names),
             "columns_more": len(declared) - len(names),
-            "column_classes": ",".join(_names_that_fit(sorted({name for name, _ in labels}), NAME_BYTES_MAX)),
-            "classed_in": ",".join(_names_that_fit(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)),
+            "column_classes": ",".join(
+                _truncate_name_list(sorted({name for name, _ in labels}), NAME_BYTES_MAX)
+            ),
+            "classed_in": ",".join(
+                _truncate_name_list(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)
+            ),
         }
         return {name: value for name, value in parameters.items() if value}
 
-    def _satisfied(
+    def _match_rules(
         self, part: ActionRules, action: Action, resources: tuple[str, ...]
     ) -> tuple[tuple[Rule, ...], ...]:
         """The rules that each of the resources satisfies."""
         if part.policies is None:
             return tuple(part.rules for _ in resources)
-        context = context_json(self._request, part.facts)
+        context = build_context_json(self._request, part.facts)
         if self._entities is None:
             # Columns are included only if rules on them are evaluated. Both actions then share the entities, because
             # reading entities is slow.
             groups = self._groups if self._rules.include.policies is not None else ()
-            self._entities = entities_json(self._request, groups, self._rules.attributes, self._rules.named)
+            self._entities = build_entities_json(
+                self._request, groups, self._rules.attributes, self._rules.named
+            )
         subject = self._request.subject if "Subject" in self._rules.named else ""
         is_short = len(context) + len(self._entities) <= ANSWER_CHARS_MAX
-        ask = _satisfied if is_short else _satisfied.__wrapped__
+        ask = _query_cedar if is_short else _query_cedar.__wrapped__
         return ask(part, action, subject, resources, context, self._entities)
 
 
 @functools.lru_cache(maxsize=ANSWERS_KEPT_MAX)
-def _satisfied(
+def _query_cedar(
     part: ActionRules, action: Action, subject: str, resources: tuple[str, ...], context: str, entities: str
 ) -> tuple[tuple[Rule, ...], ...]:
     """Ask the engine. The arguments are all that it is told, so equal arguments have equal answers."""
     kind = "Asset" if action == "materialize" else "Column"
     requests = [
         {
-            "principal": _uid("Subject", subject),
-            "action": _uid("Action", action),
-            "resource": _uid(kind, resource),
+            "principal": _build_entity_uid("Subject", subject),
+            "action": _build_entity_uid("Action", action),
+            "resource": _build_entity_uid(kind, resource),
             "context": context,
         }
         for resource in resources
     ]
-    answers = _cedarpy.is_authorized_batch(requests, part.policies, _entities(entities))
+    answers = _cedarpy.is_authorized_batch(requests, part.policies, _parse_entities(entities))
     if len(answers) != len(resources):
         raise EngineError(
             "policy_no_decision", f"Cedar returned {len(answers)} results for {len(resources)} requests"
         )
-    return tuple(_rules_in_answer(part, answer) for answer in answers)
+    return tuple(_extract_matched_rules(part, answer) for answer in answers)
 
 
-def _rules_in_answer(part: ActionRules, answer: Any) -> tuple[Rule, ...]:
+def _extract_matched_rules(part: ActionRules, answer: Any) -> tuple[Rule, ...]:
     """The rules that an `AuthzResult` names, in the order of the text. The order in the result changes between runs."""
     diagnostics = answer.diagnostics
     if diagnostics.errors:

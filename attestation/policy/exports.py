@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.governance import Export
-from comity.protocol.decision_inputs.column_classes import folded
+from comity.protocol.decision_inputs.column_classes import fold_case
 
 EXPORTS_KEPT_MAX: Final = 1_024
 """Exports whose folded names are cached: as many as one policy has."""
@@ -30,28 +30,32 @@ class ExportSettings:
     personal: frozenset[str]
     replaced: frozenset[str]
 
-    def lists(self, column: str) -> bool:
-        return self.export.any_column or folded(column) in self.columns
+    def is_allowlisted(self, column: str) -> bool:
+        return self.export.any_column or fold_case(column) in self.columns
 
-    def replaces(self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()) -> bool:
+    def is_replaced(
+        self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()
+    ) -> bool:
         """Whether a line replaces a column: by its name, by one of its classes, or as the copy of a replaced one."""
-        if folded(column) in self.replaced:
+        if fold_case(column) in self.replaced:
             return True
         if any(name in classes for name in self.export.replaced_classes):
             return True
-        own_notes = (note for note in notes if note.copy_of and folded(note.name) == folded(column))
-        return any(folded(source) in self.replaced for note in own_notes for source in note.copy_of)
+        own_notes = (note for note in notes if note.copy_of and fold_case(note.name) == fold_case(column))
+        return any(fold_case(source) in self.replaced for note in own_notes for source in note.copy_of)
 
-    def exempts_from_search(self, column: str) -> bool:
+    def is_exempt_from_scan(self, column: str) -> bool:
         """Whether a line says what a column holds. Its values then change nothing."""
-        return folded(column) in self.plain or folded(column) in self.personal
+        return fold_case(column) in self.plain or fold_case(column) in self.personal
 
-    def decides(self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()) -> bool:
+    def allows_classified_column(
+        self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()
+    ) -> bool:
         """Whether a line lets a column leave although it has a class."""
-        return self.exempts_from_search(column) or self.replaces(column, classes, notes)
+        return self.is_exempt_from_scan(column) or self.is_replaced(column, classes, notes)
 
 
 @lru_cache(maxsize=EXPORTS_KEPT_MAX)
-def lines_of(export: Export) -> ExportSettings:
+def get_export_settings(export: Export) -> ExportSettings:
     names = (export.columns, export.plain, export.personal, export.replaced)
-    return ExportSettings(export, *(frozenset(map(folded, columns)) for columns in names))
+    return ExportSettings(export, *(frozenset(map(fold_case, columns)) for columns in names))

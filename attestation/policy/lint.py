@@ -13,23 +13,29 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.count_lint import OBLIGATIONS, is_min_count, obligation_doubts
-from comity.attestation.policy.engine import classes_above
-from comity.attestation.policy.masking_lint import value_doubts
+from comity.attestation.policy.cedar_errors import suggest_name
+from comity.attestation.policy.count_lint import OBLIGATIONS, is_valid_min_count, lint_count_obligations
+from comity.attestation.policy.engine import expand_class_ancestors
+from comity.attestation.policy.masking_lint import lint_value_obligations
 from comity.attestation.policy.nesting_guard import PROBLEMS_MAX, LineIndex, LintProblem, Token
 from comity.attestation.policy.possible_values import BoolDomain, TextDomain
-from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, ParsedRules, examine
+from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, ParsedRules, parse_rules
 from comity.attestation.policy.satisfiability import (
     RequestAssumptions,
-    certain_from,
-    constant,
-    like_pattern,
-    possible,
-    possible_from,
-    scope_entities,
+    find_constant_value,
+    is_always_satisfied_in_state,
+    is_satisfiable,
+    is_satisfiable_in_state,
+    iter_scope_entities,
+    parse_like_pattern,
 )
-from comity.attestation.policy.text_positions import Expression, ExpressionTokens, attribute, operands, parts
+from comity.attestation.policy.text_positions import (
+    Expression,
+    ExpressionTokens,
+    get_attribute_name,
+    get_operands,
+    iter_subexpressions,
+)
 from comity.attestation.policy.vocabulary import (
     CHOICES,
     ENTITIES,
@@ -40,48 +46,50 @@ from comity.attestation.policy.vocabulary import (
     TEXTS,
     NameKind,
     PolicyNames,
-    fits,
+    is_valid_name,
 )
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Need, OutcomeKind
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
-from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
+from comity.protocol.serialization.name_escaping import escape_column_for_rule, unescape_column_name
 
-__all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
+__all__ = ["LintProblem", "PolicyNames", "collect_names_in_rules", "lint_rules"]
 
 _Premises: TypeAlias = Mapping[Action, RequestAssumptions]
 
 
-def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]:
+def lint_rules(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]:
     """All errors and warnings about the rules of a bundle, in the order of the text.
 
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined = examine(text)
+    examined = parse_rules(text)
     problems = list(examined.problems)
     known = _LintAssumptions(names or PolicyNames())
     for written in examined.written:
-        problems.extend(_RuleLinter(written, examined.positions, known).problems())
+        problems.extend(_RuleLinter(written, examined.positions, known).find_problems())
     if not examined.problems:
-        problems.extend(_unpermitted(examined.written))
-        problems.extend(_columns_optional(examined, known))
-        problems.extend(_nothing_left(examined, known))
-        problems.extend(obligation_doubts(examined, known.names))
-        problems.extend(value_doubts(examined, known.names))
+        problems.extend(_lint_unpermitted_actions(examined.written))
+        problems.extend(_lint_bypassable_column_rules(examined, known))
+        problems.extend(_lint_all_columns_withheld(examined, known))
+        problems.extend(lint_count_obligations(examined, known.names))
+        problems.extend(lint_value_obligations(examined, known.names))
     return tuple(sorted(set(problems)))[:PROBLEMS_MAX]
 
 
-def names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
+def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
     """The names of one kind in the valid rules of a bundle.
 
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined, known = examine(text), _LintAssumptions(PolicyNames())
+    examined, known = parse_rules(text), _LintAssumptions(PolicyNames())
     words = (
-        word for rule in examined.written for word in _RuleLinter(rule, examined.positions, known).words()
+        word
+        for rule in examined.written
+        for word in _RuleLinter(rule, examined.positions, known).iter_name_references()
     )
     return frozenset(word.text for word in words if kind in word.kinds)
 
@@ -98,7 +106,7 @@ class _LintAssumptions:
 # All rules together
 
 
-def _unpermitted(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
+def _lint_unpermitted_actions(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
     for action, what in (
         ("materialize", "no rule permits `materialize`, so every step is refused"),
         ("include", "no rule permits `include`, so every table with declared columns is refused"),
@@ -108,7 +116,7 @@ def _unpermitted(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
             yield LintProblem(1, 1, f"{action}_unpermitted", what, "warning", hint)
 
 
-def _columns_optional(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
+def _lint_bypassable_column_rules(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
     """Warn of the first rule on columns that an output escapes by declaring no columns.
 
     If a signed policy classes the columns of an asset, it refuses outputs without declared columns. Rules can refuse
@@ -126,32 +134,34 @@ def _columns_optional(examined: ParsedRules, known: _LintAssumptions) -> Iterato
         return
     premises = known.published["include"]
     for rule in rules:
-        if rule.rule.actions != ("include",) or not _is_on_columns(rule, rules):
+        if rule.rule.actions != ("include",) or not _restricts_columns(rule, rules):
             continue
         # A class that follows a column is also judged if the output declares no columns.
         picked = [
             asset
-            for asset, state in zip(assets, premises.states[1:], strict=True)
-            if possible_from({**state, "column_class": _listed_classes(asset)}, premises, rule.policy)
+            for asset, state in zip(assets, premises.initial_states[1:], strict=True)
+            if is_satisfiable_in_state(
+                {**state, "column_class": _build_column_class_domain(asset)}, premises, rule.policy
+            )
         ]
-        bare = [asset for asset in picked if not asset.classed()]
+        bare = [asset for asset in picked if not asset.list_column_classes()]
         if bare and (len(picked) < len(assets) or len(bare) == len(picked)):
             what = f"an output of `{bare[0].pattern}` bypasses this column rule if it declares no columns"
             hint = (
                 "refuse `materialize` when { context.columns == 0 }, or assign classes to the asset's columns"
             )
-            problem = positions.problem(rule.statement.effect.offset, "columns_optional", what, hint)
+            problem = positions.build_problem(rule.statement.effect.offset, "columns_optional", what, hint)
             yield replace(problem, severity="warning")
             return
 
 
-def _listed_classes(asset: AssetRule) -> TextDomain:
+def _build_column_class_domain(asset: AssetRule) -> TextDomain:
     return TextDomain(
-        "column class", only=frozenset({"", *(column.column_class for column in asset.classed())})
+        "column class", only=frozenset({"", *(column.column_class for column in asset.list_column_classes())})
     )
 
 
-def _nothing_left(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
+def _lint_all_columns_withheld(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
     """Warn of rules that together withhold every column of an asset, at the last of them.
 
     A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
@@ -164,7 +174,7 @@ def _nothing_left(examined: ParsedRules, known: _LintAssumptions) -> Iterator[Li
         and parsed.rule.actions == ("include",)
         and not parsed.rule.unconditional
     ]
-    for asset, state in zip(known.names.assets or (), premises.states[1:], strict=False):
+    for asset, state in zip(known.names.assets or (), premises.initial_states[1:], strict=False):
         withholding: set[int] = set()
         for column_class, is_named in sorted({(c.column_class, c.name in named) for c in asset.columns}):
             column = {
@@ -172,7 +182,11 @@ def _nothing_left(examined: ParsedRules, known: _LintAssumptions) -> Iterator[Li
                 "column_class": TextDomain("column class", only=frozenset({column_class})),
                 "named": BoolDomain(frozenset({False, is_named})),
             }
-            certain = (i for i, rule in enumerate(rules) if certain_from(column, premises, rule.policy))
+            certain = (
+                i
+                for i, rule in enumerate(rules)
+                if is_always_satisfied_in_state(column, premises, rule.policy)
+            )
             withholding.add(next(certain, -1))
         if withholding and -1 not in withholding:
             who = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
@@ -184,11 +198,11 @@ def _nothing_left(examined: ParsedRules, known: _LintAssumptions) -> Iterator[Li
                 rules[max(withholding)].statement.effect,
                 "assign a different class to at least one column",
             )
-            problem = examined.positions.problem(token.offset, "nothing_left", what, hint)
+            problem = examined.positions.build_problem(token.offset, "nothing_left", what, hint)
             yield replace(problem, severity="warning")
 
 
-def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
+def _restricts_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
     """Whether a rule takes columns away, or gives only some of them."""
     if written.rule.effect == "forbid":
         return True
@@ -222,32 +236,32 @@ class _RuleLinter:
         self._places = ExpressionTokens(written)
         self._problems: list[LintProblem] = []
 
-    def problems(self) -> list[LintProblem]:
+    def find_problems(self) -> list[LintProblem]:
         self._check_annotations()
-        self._check_refusal()
-        for word in self._scope_words():
+        self._check_blanket_refusal()
+        for word in self._iter_scope_references():
             self._check_name(word)
         for condition in self._written.policy["conditions"]:
-            for atom in _atoms(condition["body"]):
-                if not self._check_names_in(atom):
+            for atom in _iter_atomic_conditions(condition["body"]):
+                if not self._check_atom_names(atom):
                     self._check_constant(atom)
         self._check_satisfiable()
         return self._problems
 
     def _warn(self, token: Token, code: str, message: str, hint: str = "") -> None:
-        problem = self._positions.problem(token.offset, code, message, hint)
+        problem = self._positions.build_problem(token.offset, code, message, hint)
         self._problems.append(replace(problem, severity="warning"))
 
     def _check_satisfiable(self) -> None:
         """Warn if no request satisfies the rule. The classification counts only if no name is in doubt already."""
         actions, effect = self._written.rule.actions, self._written.statement.effect
 
-        def ever(premises: _Premises) -> bool:
-            return any(possible(premises[action], self._written.policy) for action in actions)
+        def can_match(premises: _Premises) -> bool:
+            return any(is_satisfiable(premises[action], self._written.policy) for action in actions)
 
-        if not ever(self._known.language):
+        if not can_match(self._known.language):
             self._warn(effect, "never_satisfied", "this rule can never match a request")
-        elif all(problem.code != "name_unpublished" for problem in self._problems) and not ever(
+        elif all(problem.code != "name_unpublished" for problem in self._problems) and not can_match(
             self._known.published
         ):
             self._warn(
@@ -265,14 +279,16 @@ class _RuleLinter:
             known = (*OBLIGATIONS, *VALUE_OBLIGATIONS)
             if obligation.code not in known:
                 what = f"this version of Comity does not support the obligation `{obligation.code}`"
-                self._warn(values["obliges"], "obligation_unknown", what, nearest(obligation.code, known))
-            elif obligation.code == "min_count" and not is_min_count(obligation.parameters):
+                self._warn(
+                    values["obliges"], "obligation_unknown", what, suggest_name(obligation.code, known)
+                )
+            elif obligation.code == "min_count" and not is_valid_min_count(obligation.parameters):
                 what = (
                     "no step can meet this obligation, because min_count requires `column` and `least` (a"
                     " positive integer)"
                 )
-                column = column_in_term(
-                    column_as_written(str(obligation.parameters.get("column", "persons")))
+                column = escape_column_for_rule(
+                    unescape_column_name(str(obligation.parameters.get("column", "persons")))
                 )
                 hint = f"min_count(column={column}, least=5)"
                 self._warn(values["obliges"], "obligation_unknown", what, hint)
@@ -301,7 +317,7 @@ class _RuleLinter:
                 self._check_name(_NameReference(str(value), needs, "class", (kinds[name],)))
             else:
                 what = f"`{CODE_REVIEW}` has no parameter `{name}`"
-                self._warn(needs, "need_without_effect", what, nearest(name, kinds) or "class | member")
+                self._warn(needs, "need_without_effect", what, suggest_name(name, kinds) or "class | member")
         if not REVIEW_FACTS & self._written.rule.facts:
             what = "this rule defers forever: it never checks for code reviews, so a review has no effect"
             hint = "unless { context.code_reviewer_members.contains(principal.member) }"
@@ -310,12 +326,17 @@ class _RuleLinter:
     def _check_approval_class(self, name: str, needs: Token) -> None:
         """Warn if a rule waits for an approval of one class, and its conditions read only those of other classes."""
         bodies = [condition["body"] for condition in self._written.policy["conditions"]]
-        words = [word for body in bodies for atom in _atoms(body) for word in self._words_of(atom)]
+        words = [
+            word
+            for body in bodies
+            for atom in _iter_atomic_conditions(body)
+            for word in self._iter_expression_references(atom)
+        ]
         read = {word.text for word in words if word.where == "approvals"}
-        approved = set(classes_above([name], self._names.authority_within))
+        approved = set(expand_class_ancestors([name], self._names.authority_within))
         if self._names.authority_classes is None or not read or read & approved:
             return
-        if any("isEmpty" in part for body in bodies for part in parts(body)):
+        if any("isEmpty" in part for body in bodies for part in iter_subexpressions(body)):
             return
         what = (
             f"this approval has no effect: the rule checks for approvals from {', '.join(sorted(read))}, not"
@@ -323,7 +344,7 @@ class _RuleLinter:
         )
         self._warn(needs, "need_without_effect", what, f"approval(class={min(read)})")
 
-    def _check_refusal(self) -> None:
+    def _check_blanket_refusal(self) -> None:
         """Warn of a rule that refuses every request, or every output with declared columns."""
         rule, effect = self._written.rule, self._written.statement.effect
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is OutcomeKind.DEFER:
@@ -334,44 +355,53 @@ class _RuleLinter:
             what = "this rule refuses every output with declared columns"
             self._warn(effect, "refuses_everything", what, 'when { resource.column_class == "CLASS" }')
 
-    def words(self) -> Iterator[_NameReference]:
+    def iter_name_references(self) -> Iterator[_NameReference]:
         """The names in the scope and in the conditions of the rule."""
-        yield from self._scope_words()
+        yield from self._iter_scope_references()
         for condition in self._written.policy["conditions"]:
-            yield from self._words_of(condition["body"])
+            yield from self._iter_expression_references(condition["body"])
 
-    def _scope_words(self) -> Iterator[_NameReference]:
-        for _, _, entity in scope_entities(self._written.policy):
-            yield _entity_word(entity, self._places.of_scope(entity["id"]))
+    def _iter_scope_references(self) -> Iterator[_NameReference]:
+        for _, _, entity in iter_scope_entities(self._written.policy):
+            yield _build_entity_reference(entity, self._places.find_scope_token(entity["id"]))
 
-    def _check_names_in(self, atom: Expression) -> bool:
+    def _check_atom_names(self, atom: Expression) -> bool:
         """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
-        constants = [self._check_name(word) for word in self._words_of(atom)]
-        return any([*constants, *(self._check_like(part) for part in parts(atom) if "like" in part)])
+        constants = [self._check_name(word) for word in self._iter_expression_references(atom)]
+        return any(
+            [
+                *constants,
+                *(self._check_like_pattern(part) for part in iter_subexpressions(atom) if "like" in part),
+            ]
+        )
 
-    def _words_of(self, atom: Expression) -> Iterator[_NameReference]:
-        for part in parts(atom):
+    def _iter_expression_references(self, atom: Expression) -> Iterator[_NameReference]:
+        for part in iter_subexpressions(atom):
             value: Any = part.get("Value")
             if "Value" in part and not isinstance(value, str | int) and value["__entity"]["type"] in ENTITIES:
-                yield _entity_word(value["__entity"], self._places.of(part))
+                yield _build_entity_reference(value["__entity"], self._places.find_token(part))
             ((operator, below),) = part.items()
             if operator in _COMPARED:
                 sides = (below["left"], below["right"])
                 for one, other in (sides, sides[::-1]):
-                    attributes = sorted(set(map(attribute, _value_expressions(one))) & KIND_OF.keys())
+                    attributes = sorted(
+                        set(map(get_attribute_name, _iter_value_expressions(one))) & KIND_OF.keys()
+                    )
                     kinds: tuple[NameKind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
                     if not attributes:
                         continue
-                    for literal in _literals(other):
-                        yield _NameReference(literal["Value"], self._places.of(literal), attributes[0], kinds)
+                    for literal in _iter_string_literals(other):
+                        yield _NameReference(
+                            literal["Value"], self._places.find_token(literal), attributes[0], kinds
+                        )
 
     def _check_name(self, word: _NameReference) -> bool:
         """Warn of a name that nothing has. Returns whether nothing can have the name at all."""
         text, kinds = word.text, word.kinds
-        if any(fits(kind, text) and self._names.has(kind, text) for kind in kinds):
+        if any(is_valid_name(kind, text) and self._names.has_name(kind, text) for kind in kinds):
             return False
-        hint = next((hint for kind in kinds if (hint := self._names.nearest(kind, text))), "")
-        if not any(fits(kind, text) for kind in kinds):
+        hint = next((hint for kind in kinds if (hint := self._names.suggest_name(kind, text))), "")
+        if not any(is_valid_name(kind, text) for kind in kinds):
             if word.where in (*ENTITIES, "class"):
                 self._warn(word.token, "name_unpublished", f"`{text}` is not a valid name", hint)
                 return True
@@ -381,9 +411,9 @@ class _RuleLinter:
         self._warn(word.token, "name_unpublished", f"unknown name `{text}`", hint)
         return False
 
-    def _check_like(self, part: Expression) -> bool:
-        name, pattern = attribute(part["like"]["left"]), like_pattern(part)
-        token, text = self._places.of(part), "".join("*" if c is None else c for c in pattern)
+    def _check_like_pattern(self, part: Expression) -> bool:
+        name, pattern = get_attribute_name(part["like"]["left"]), parse_like_pattern(part)
+        token, text = self._places.find_token(part), "".join("*" if c is None else c for c in pattern)
         if None not in pattern:
             what = "`like` without `*` matches only the exact string"
             self._warn(token, "like_without_wildcard", what, f'== "{text}" or like "{text}*"')
@@ -391,27 +421,31 @@ class _RuleLinter:
             return False
         if None not in pattern:
             return self._check_name(_NameReference(text, token, name, (TEXTS[name],)))
-        if constant(self._known.language["include"], part) is not False and not self._names.has_like(
-            TEXTS[name], pattern
-        ):
-            hint = self._names.nearest(TEXTS[name], text)
+        if find_constant_value(
+            self._known.language["include"], part
+        ) is not False and not self._names.has_matching_name(TEXTS[name], pattern):
+            hint = self._names.suggest_name(TEXTS[name], text)
             self._warn(token, "name_unpublished", f"no known name matches `{text}`", hint)
         return False
 
     # Conditions that have the same value for every request
 
     def _check_constant(self, atom: Expression) -> None:
-        values = {constant(self._known.language[action], atom) for action in self._written.rule.actions}
+        values = {
+            find_constant_value(self._known.language[action], atom) for action in self._written.rule.actions
+        }
         if len(values) == 1 and None not in values:
             what, limits = (
-                f"{_quote(atom)} is always {'true' if values.pop() else 'false'}",
-                self._why_constant(atom),
+                f"{_format_condition(atom)} is always {'true' if values.pop() else 'false'}",
+                self._explain_constant_condition(atom),
             )
-            self._warn(self._places.of(atom), "comparison_constant", f"{what}: {limits}" if limits else what)
+            self._warn(
+                self._places.find_token(atom), "comparison_constant", f"{what}: {limits}" if limits else what
+            )
 
-    def _why_constant(self, atom: Expression) -> str:
+    def _explain_constant_condition(self, atom: Expression) -> str:
         """Why an atom is constant, by the attributes in it."""
-        names = {attribute(part) for part in parts(atom)} - {""}
+        names = {get_attribute_name(part) for part in iter_subexpressions(atom)} - {""}
         if names == {"member", "writer"}:
             return "an output's writer is always the requester's organization"
         if names == {"columns"} and self._written.rule.actions == ("include",):
@@ -436,12 +470,12 @@ LIFTED_BY: Final[Mapping[str, str]] = {
 _COMPARED: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})
 
 
-def _entity_word(entity: Mapping[str, str], token: Token) -> _NameReference:
+def _build_entity_reference(entity: Mapping[str, str], token: Token) -> _NameReference:
     kind = ENTITIES[entity["type"]]
     return _NameReference(entity["id"], token, entity["type"], (kind,))
 
 
-def _atoms(expression: Expression) -> Iterator[Expression]:
+def _iter_atomic_conditions(expression: Expression) -> Iterator[Expression]:
     """The parts of a condition that `&&`, `||`, `!` and `if` connect, but for literals and tests of types."""
     waiting = [expression]
     # In a loop: a chain of operators is nested as deep as it is long.
@@ -449,12 +483,12 @@ def _atoms(expression: Expression) -> Iterator[Expression]:
         part = waiting.pop()
         ((operator, below),) = part.items()
         if operator in ("&&", "||", "!", "if-then-else"):
-            waiting += operands(part)
+            waiting += get_operands(part)
         elif operator != "Value" and (operator != "is" or "in" in below):
             yield part
 
 
-def _value_expressions(expression: Expression) -> Iterator[Expression]:
+def _iter_value_expressions(expression: Expression) -> Iterator[Expression]:
     """The expressions that can give a value: the expression itself, the members of a set, the branches of an `if`."""
     waiting = [expression]
     while waiting:
@@ -467,20 +501,23 @@ def _value_expressions(expression: Expression) -> Iterator[Expression]:
             yield part
 
 
-def _literals(expression: Expression) -> Iterator[Expression]:
-    return (part for part in _value_expressions(expression) if isinstance(part.get("Value"), str))
+def _iter_string_literals(expression: Expression) -> Iterator[Expression]:
+    return (part for part in _iter_value_expressions(expression) if isinstance(part.get("Value"), str))
 
 
-def _quote(atom: Expression) -> str:
+def _format_condition(atom: Expression) -> str:
     """The text of an atom for a message: an attribute, or a comparison of attributes and literals. Else `this`."""
     ((operator, below),) = atom.items()
     if operator == ".":
         return f"`{below['attr']}`"
     if operator not in ("==", "!=", "<", "<=", ">", ">="):
         return "this"
-    sides = [attribute(side) or _literal(side.get("Value")) for side in (below["left"], below["right"])]
+    sides = [
+        get_attribute_name(side) or _format_literal(side.get("Value"))
+        for side in (below["left"], below["right"])
+    ]
     return f"`{sides[0]} {operator} {sides[1]}`" if all(sides) else "this"
 
 
-def _literal(value: object) -> str:
+def _format_literal(value: object) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str | int) else ""

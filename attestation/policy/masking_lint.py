@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from comity.attestation.policy.cedar_errors import nearest
+from comity.attestation.policy.cedar_errors import suggest_name
 from comity.attestation.policy.count_lint import (
     LintMessage,
     RuleObligation,
-    first_problems,
-    obliged,
-    words_of,
+    iter_rule_obligations,
+    iter_unique_problems,
+    split_column_name,
 )
 from comity.attestation.policy.nesting_guard import LintProblem
 from comity.attestation.policy.rules import ParsedRules
@@ -28,13 +28,13 @@ from comity.protocol.decision_inputs.value_obligations import (
     LISTS,
     PSEUDONYM,
     VALUE_OBLIGATIONS,
-    columns_of,
-    for_columns,
-    manner_of,
+    expand_class_to_columns,
+    parse_obligation_option,
+    resolve_obligation_columns,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, column_as_written
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name, unescape_column_name
 
 _GUESSED: Final = {
     "birth(day|date)?|dob|born|geburt(s(tag|datum))?|geboren|naissance|nacimiento|date|datum": "to=year",
@@ -48,19 +48,24 @@ _NAMING_ONE: Final = frozenset({"id", "key", "no", "nr", "number", "uuid"})
 _ERRORS: Final = ("obligation_malformed", "pseudonym_guessable")
 
 
-def value_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
+def lint_value_obligations(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
     """The problems of the obligations about values. Each rule gets one problem of a kind."""
     # A rule that applies to no entry is looked at, too.
-    duties = [*obliged(examined.written, names), *obliged(examined.written, PolicyNames())]
+    duties = [
+        *iter_rule_obligations(examined.written, names),
+        *iter_rule_obligations(examined.written, PolicyNames()),
+    ]
     on_values = (duty for duty in duties if duty.obligation.code in VALUE_OBLIGATIONS)
-    for problem in first_problems(on_values, lambda duty: _doubts_of(duty, names), examined.positions):
+    for problem in iter_unique_problems(
+        on_values, lambda duty: _lint_value_obligation(duty, names), examined.positions
+    ):
         yield problem if problem.code in _ERRORS else replace(problem, severity="warning")
 
 
-def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage]:
+def _lint_value_obligation(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage]:
     code, parameters = duty.obligation.code, duty.obligation.parameters
     try:
-        _, amount = manner_of(code, parameters)
+        _, amount = parse_obligation_option(code, parameters)
     except DecodeError as exc:
         yield "obligation_malformed", str(exc), ""
         return
@@ -70,14 +75,16 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage
             f"the policy does not assign the class `{parameters['class']}` to any column, so {code} has no"
             " effect"
         )
-        yield "obligation_malformed", text, nearest(str(parameters["class"]), sorted(known))
+        yield "obligation_malformed", text, suggest_name(str(parameters["class"]), sorted(known))
         return
     entry = duty.entry[1] if duty.entry is not None else None
-    classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
-    columns = columns_named(duty.obligation, entry)
+    classes = {
+        unescape_column_name(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())
+    }
+    columns = list_obligation_columns(duty.obligation, entry)
     if code == PSEUDONYM:
         for name in columns:
-            yield from _guessable_doubts(name, classes.get(name.casefold(), ""))
+            yield from _lint_guessable_pseudonym(name, classes.get(name.casefold(), ""))
     if entry is None:
         return
     lacking = [name for name in columns if name.casefold() not in classes]
@@ -85,7 +92,7 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage
         what = f"`{lacking[0]}`" if lacking else f"with the class `{parameters['class']}`"
         result = "every step that writes it is refused" if code in CONDITIONS else "nothing in it is masked"
         yield "unknown_column", f"`{entry.pattern}` does not list a column {what}, so {result}", ""
-    if code in LISTS and entry is _entry_of(asset_spelled(str(amount)), names):
+    if code in LISTS and entry is _find_entry_by_path(escape_asset_name(str(amount)), names):
         text = (
             f"this rule can apply to the list `{amount}` itself, which would prevent the list from being"
             " materialized"
@@ -93,27 +100,29 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[LintMessage
         yield "list_of_itself", text, ""
 
 
-def _entry_of(path: str, names: PolicyNames) -> AssetRule | None:
+def _find_entry_by_path(path: str, names: PolicyNames) -> AssetRule | None:
     """The entry for an asset of the writer, whoever that is."""
     for entry in names.assets or ():
-        if pattern_matches(f"*/{AssetName.of_id(entry.pattern).path}", f"a/{path}"):
+        if matches_pattern(f"*/{AssetName.from_id(entry.pattern).path}", f"a/{path}"):
             return entry
     return None
 
 
-def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
+def list_obligation_columns(obligation: Obligation, entry: AssetRule | None) -> list[str]:
     """The columns of an obligation about values: those that it names, or those of its class in the entry."""
     parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
-    classed = [column_as_written(one.name) for one in listed if one.column_class == parameters.get("class")]
-    return columns_of(parameters) or classed
+    classed = [
+        unescape_column_name(one.name) for one in listed if one.column_class == parameters.get("class")
+    ]
+    return resolve_obligation_columns(parameters) or classed
 
 
-def _guessable_doubts(name: str, column_class: str) -> Iterator[LintMessage]:
-    words = words_of(name)
+def _lint_guessable_pseudonym(name: str, column_class: str) -> Iterator[LintMessage]:
+    words = split_column_name(name)
     fitting = (how for pattern, how in _GUESSED.items() if any(re.fullmatch(pattern, word) for word in words))
     how = next(fitting, None) if words and words[-1] not in _NAMING_ONE else None
     if how is not None or column_class == "quasi_identifier":
-        column = next(for_columns({}, [name])).get("columns", "COLUMN")
+        column = next(expand_class_to_columns({}, [name])).get("columns", "COLUMN")
         better = f"coarser(columns={column}, {how})" if how else f"fixed(columns={column})"
         text = (
             f"`{name}` has few possible values, so a reader could guess them from their pseudonyms. Use"

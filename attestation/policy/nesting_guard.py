@@ -109,7 +109,7 @@ class RuleStatement:
     annotations: tuple[Annotation, ...]
     effect: Token
 
-    def find(self, word: str) -> Token | None:
+    def find_token(self, word: str) -> Token | None:
         """The first token with that text, or the first string with that content."""
         return next((token for token in self.tokens if token.text in (word, f'"{word}"')), None)
 
@@ -120,7 +120,7 @@ class LineIndex:
     def __init__(self, text: str) -> None:
         self._starts = [0, *(match.end() for match in re.finditer("\n", text))]
 
-    def problem(self, offset: int, code: str, message: str, hint: str = "") -> LintProblem:
+    def build_problem(self, offset: int, code: str, message: str, hint: str = "") -> LintProblem:
         line = bisect.bisect_right(self._starts, offset)
         return LintProblem(line, offset - self._starts[line - 1] + 1, code, message, hint=hint)
 
@@ -172,22 +172,22 @@ _TOKEN = re.compile(
 _CLOSES: Final = {")": "(", "]": "[", "}": "{"}
 
 
-def read_statements(text: str) -> RuleStatements:
+def split_rule_statements(text: str) -> RuleStatements:
     """Cut a text into rules, within the bounds. Linear in the length; never raises."""
     positions = LineIndex(text[: TEXT_BYTES_MAX + 1])
     if len(text) > TEXT_BYTES_MAX or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
-        return _rejected_text(
+        return _build_rejection(
             positions, 0, "text_too_long", f"the rules are larger than {TEXT_BYTES_MAX} bytes"
         )
     bad = _FORBIDDEN.search(text)
     if bad is not None:
         what = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
-        return _rejected_text(positions, bad.start(), "character_forbidden", what)
+        return _build_rejection(positions, bad.start(), "character_forbidden", what)
     return _split_into_rules(text, positions)
 
 
-def _rejected_text(positions: LineIndex, offset: int, code: str, message: str) -> RuleStatements:
-    return RuleStatements((), (positions.problem(offset, code, message),), positions)
+def _build_rejection(positions: LineIndex, offset: int, code: str, message: str) -> RuleStatements:
+    return RuleStatements((), (positions.build_problem(offset, code, message),), positions)
 
 
 @dataclass(slots=True)
@@ -199,7 +199,7 @@ class _RuleLimitChecker:
     conditionals: int = 0
     unary: int = 0
 
-    def take(self, token: Token) -> tuple[str, str] | None:
+    def add_token(self, token: Token) -> tuple[str, str] | None:
         """Count a token. Returns code and message of the bound that the token breaks, or None."""
         text = token.text
         if text == "has" and (not self.tokens or self.tokens[-1].text != "."):
@@ -233,35 +233,37 @@ def _split_into_rules(text: str, positions: LineIndex) -> RuleStatements:
         if match is None:
             quote = text[offset] == '"'
             what = "unterminated string" if quote else f"unexpected character `{text[offset]}`"
-            return _rejected_text(positions, offset, "string_open" if quote else "character_unexpected", what)
+            return _build_rejection(
+                positions, offset, "string_open" if quote else "character_unexpected", what
+            )
         offset = match.end()
         if match.lastgroup == "space":
             continue
         token = Token(match.group(), match.start())
-        broken = rule.take(token)
+        broken = rule.add_token(token)
         if broken is not None:
-            return _rejected_text(positions, token.offset, *broken)
+            return _build_rejection(positions, token.offset, *broken)
         if token.text == ";" and not rule.open:
-            statements.append(_statement(text, rule.tokens))
+            statements.append(_build_rule_statement(text, rule.tokens))
             rule = _RuleLimitChecker()
             if len(statements) > RULES_MAX:
-                return _rejected_text(
+                return _build_rejection(
                     positions, token.offset, "rules_many", f"too many rules (the limit is {RULES_MAX})"
                 )
     problems: tuple[LintProblem, ...] = ()
     if rule.open:
         opened = rule.open[-1]
         problems = (
-            positions.problem(opened.offset, "brackets_unbalanced", f"`{opened.text}` is never closed"),
+            positions.build_problem(opened.offset, "brackets_unbalanced", f"`{opened.text}` is never closed"),
         )
     elif rule.tokens:
         last = rule.tokens[-1]
         what = "the last rule is not terminated"
-        problems = (positions.problem(last.offset, "rule_open", what, "add `;` at the end"),)
+        problems = (positions.build_problem(last.offset, "rule_open", what, "add `;` at the end"),)
     return RuleStatements(tuple(statements), problems, positions)
 
 
-def _statement(text: str, tokens: list[Token]) -> RuleStatement:
+def _build_rule_statement(text: str, tokens: list[Token]) -> RuleStatement:
     annotations: list[Annotation] = []
     i = 0
     while tokens[i].text == "@" and i + 2 < len(tokens):
@@ -327,7 +329,7 @@ class _DeepStackWorker:
             self._started = True
 
     def _serve(self) -> None:
-        adopt_deep_stack()
+        mark_thread_as_deep_stack()
         while True:
             job = self._jobs.get()
             try:
@@ -343,17 +345,17 @@ _deep_stack = _DeepStackWorker()
 _thread = threading.local()
 
 
-def _after_fork() -> None:
+def _reset_worker_after_fork() -> None:
     """A fork has copied the queue but not the thread."""
     global _deep_stack  # noqa: PLW0603  # the one thread of this process
     _deep_stack = _DeepStackWorker()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_child=_reset_worker_after_fork)
 
 
-def on_deep_stack(call: Callable[[], T]) -> T:
+def run_on_deep_stack(call: Callable[[], T]) -> T:
     """Run a call on the thread with the deep stack, and wait for it.
 
     If the caller is already on a deep stack, the call runs at once. A whole judgement with its many evaluations
@@ -368,7 +370,7 @@ def on_deep_stack(call: Callable[[], T]) -> T:
     return _deep_stack.run(call)
 
 
-def adopt_deep_stack() -> None:
+def mark_thread_as_deep_stack() -> None:
     """Declare that the calling thread has a stack of `STACK_BYTES` or more, so that `on_deep_stack` runs calls on it.
 
     Do not call it on a thread with a smaller stack: its verdicts might differ from those of all other nodes.
@@ -376,7 +378,7 @@ def adopt_deep_stack() -> None:
     _thread.is_deep = True
 
 
-def engine_call(call: Callable[[], T]) -> T:
+def call_engine(call: Callable[[], T]) -> T:
     """Call the Cedar engine and translate its errors. Only for calls on the deep stack.
 
     Raises:

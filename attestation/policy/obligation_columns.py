@@ -13,15 +13,15 @@ from typing import Protocol
 import msgspec
 
 from comity.protocol.bodies.execution import ColumnAnnotation
-from comity.protocol.bodies.outcome import Obligation, Outcome, union
-from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.bodies.outcome import Obligation, Outcome, merge_reasons
+from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
     REPLACEMENTS,
-    columns_of,
-    for_columns,
+    expand_class_to_columns,
+    resolve_obligation_columns,
 )
-from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 
 class ColumnWithClasses(Protocol):
@@ -32,10 +32,10 @@ class ColumnWithClasses(Protocol):
     @property
     def column_class(self) -> str: ...
     @property
-    def followed(self) -> tuple[tuple[str, str], ...]: ...
+    def inherited_classes(self) -> tuple[tuple[str, str], ...]: ...
 
 
-def with_columns(
+def attach_obligation_columns(
     obligation: Obligation, declared: Sequence[ColumnWithClasses], undeclared: Sequence[ColumnWithClasses]
 ) -> list[Obligation]:
     """The obligations for the declared columns of a class. If the columns are not known, it keeps its class.
@@ -45,18 +45,20 @@ def with_columns(
     wanted = obligation.parameters.get("class")
 
     def has_class(column: ColumnWithClasses) -> bool:
-        return wanted in (column.column_class, *(name for name, _ in column.followed))
+        return wanted in (column.column_class, *(name for name, _ in column.inherited_classes))
 
     names_columns = {"column", "columns"} & obligation.parameters.keys()
     if wanted is None or names_columns or any(map(has_class, undeclared)):
         return [obligation]
-    names = [column_as_written(column.name) for column in declared if has_class(column)]
+    names = [unescape_column_name(column.name) for column in declared if has_class(column)]
     if not names and obligation.code in CONDITIONS:
         return [obligation]
-    return [Obligation(obligation.code, named) for named in for_columns(obligation.parameters, names)]
+    return [
+        Obligation(obligation.code, named) for named in expand_class_to_columns(obligation.parameters, names)
+    ]
 
 
-def with_copies(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
+def extend_to_copied_columns(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
     """An outcome whose replacements also name the copies of their columns."""
     copies = [note for note in notes if note.copy_of]
     if not copies:
@@ -64,12 +66,20 @@ def with_copies(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
     added: list[Obligation] = []
     for obligation in outcome.obligations:
         if obligation.code in REPLACEMENTS:
-            replaced = {column_key(column_spelled(name)) for name in columns_of(obligation.parameters)}
-            names = [note.name for note in copies if replaced.intersection(map(column_key, note.copy_of))]
-            lacking = [column_as_written(name) for name in names if column_key(name) not in replaced]
+            replaced = {
+                compute_column_key(escape_column_name(name))
+                for name in resolve_obligation_columns(obligation.parameters)
+            }
+            names = [
+                note.name for note in copies if replaced.intersection(map(compute_column_key, note.copy_of))
+            ]
+            lacking = [
+                unescape_column_name(name) for name in names if compute_column_key(name) not in replaced
+            ]
             added += (
-                Obligation(obligation.code, named) for named in for_columns(obligation.parameters, lacking)
+                Obligation(obligation.code, named)
+                for named in expand_class_to_columns(obligation.parameters, lacking)
             )
     if not added:
         return outcome
-    return msgspec.structs.replace(outcome, obligations=union(outcome.obligations, tuple(added)))
+    return msgspec.structs.replace(outcome, obligations=merge_reasons(outcome.obligations, tuple(added)))

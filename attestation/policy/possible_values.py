@@ -10,8 +10,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.vocabulary import Glob, NameKind, can_be_like, fits, glob, meets, with_above
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.attestation.policy.vocabulary import (
+    Glob,
+    NameKind,
+    add_ancestor_classes,
+    can_name_match,
+    globs_overlap,
+    is_valid_name,
+    parse_glob,
+)
+from comity.protocol.serialization.identifiers import matches_pattern
 
 CLOSED_UPWARDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data class"})
 """Kinds of classes. A set that holds a class also holds all classes that the class lies within."""
@@ -23,7 +31,7 @@ class BoolDomain:
 
     may: frozenset[bool] = frozenset({False, True})
 
-    def to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # it is the value
+    def narrow_to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # it is the value
         return BoolDomain(frozenset({value})) if value in self.may else None
 
 
@@ -34,14 +42,14 @@ class IntegerDomain:
     intervals: tuple[tuple[int, int], ...]
 
     @property
-    def least(self) -> int:
+    def minimum(self) -> int:
         return self.intervals[0][0]
 
     @property
-    def most(self) -> int:
+    def maximum(self) -> int:
         return self.intervals[-1][1]
 
-    def within(self, least: int | None = None, most: int | None = None) -> IntegerDomain | None:
+    def narrow_to_range(self, least: int | None = None, most: int | None = None) -> IntegerDomain | None:
         left = tuple(
             (low, high)
             for one, other in self.intervals
@@ -50,8 +58,8 @@ class IntegerDomain:
         )
         return IntegerDomain(left) if left else None
 
-    def without(self, value: int) -> IntegerDomain | None:
-        below, above = self.within(most=value - 1), self.within(least=value + 1)
+    def exclude_value(self, value: int) -> IntegerDomain | None:
+        below, above = self.narrow_to_range(most=value - 1), self.narrow_to_range(least=value + 1)
         left = (*(below.intervals if below else ()), *(above.intervals if above else ()))
         return IntegerDomain(left) if left else None
 
@@ -75,38 +83,38 @@ class TextDomain:
     like: tuple[Glob, ...] = ()
     outside: tuple[str, ...] = ()
 
-    def among(self, names: Iterable[str]) -> TextDomain | None:
-        wanted = frozenset(name for name in names if fits(self.kind, name))
-        return replace(self, only=wanted if self.only is None else self.only & wanted).checked()
+    def narrow_to(self, names: Iterable[str]) -> TextDomain | None:
+        wanted = frozenset(name for name in names if is_valid_name(self.kind, name))
+        return replace(self, only=wanted if self.only is None else self.only & wanted).prune()
 
-    def besides(self, names: Iterable[str]) -> TextDomain | None:
-        return replace(self, never=self.never.union(names)).checked()
+    def exclude_values(self, names: Iterable[str]) -> TextDomain | None:
+        return replace(self, never=self.never.union(names)).prune()
 
-    def matching(self, pattern: Glob) -> TextDomain | None:
+    def require_match(self, pattern: Glob) -> TextDomain | None:
         return (
-            replace(self, like=(*self.like, pattern)).checked() if can_be_like(self.kind, pattern) else None
+            replace(self, like=(*self.like, pattern)).prune() if can_name_match(self.kind, pattern) else None
         )
 
-    def not_matching(self, pattern: Glob) -> TextDomain | None:
+    def exclude_matches(self, pattern: Glob) -> TextDomain | None:
         if self.only is None:
             return self
-        return self.besides(name for name in self.only if meets(pattern, tuple(name)))
+        return self.exclude_values(name for name in self.only if globs_overlap(pattern, tuple(name)))
 
-    def checked(self) -> TextDomain | None:
+    def prune(self) -> TextDomain | None:
         """This domain without impossible texts, or None if no text is left."""
         if self.only is None:
-            shapes = self.shapes or (glob("*"),)
-            possible = any(all(meets(shape, pattern) for pattern in self.like) for shape in shapes)
+            shapes = self.shapes or (parse_glob("*"),)
+            possible = any(all(globs_overlap(shape, pattern) for pattern in self.like) for shape in shapes)
             return self if possible else None
-        left = frozenset(name for name in self.only - self.never if self._takes(name))
+        left = frozenset(name for name in self.only - self.never if self._matches_patterns(name))
         return replace(self, only=left, never=frozenset()) if left else None
 
-    def _takes(self, name: str) -> bool:
+    def _matches_patterns(self, name: str) -> bool:
         exactly: Glob = tuple(name)
         return (
-            (self.shapes is None or any(meets(shape, exactly) for shape in self.shapes))
-            and all(meets(pattern, exactly) for pattern in self.like)
-            and not any(pattern_matches(pattern, name) for pattern in self.outside)
+            (self.shapes is None or any(globs_overlap(shape, exactly) for shape in self.shapes))
+            and all(globs_overlap(pattern, exactly) for pattern in self.like)
+            and not any(matches_pattern(pattern, name) for pattern in self.outside)
         )
 
 
@@ -127,31 +135,31 @@ class SetDomain:
     within: frozenset[str] | None = None
     empty: bool | None = None
 
-    def _closed(self, names: Iterable[str]) -> frozenset[str]:
-        return with_above(names) if self.kind in CLOSED_UPWARDS else frozenset(names)
+    def _add_ancestor_classes(self, names: Iterable[str]) -> frozenset[str]:
+        return add_ancestor_classes(names) if self.kind in CLOSED_UPWARDS else frozenset(names)
 
-    def can_have(self, name: str) -> bool:
-        wanted = self._closed((name,))
+    def can_contain(self, name: str) -> bool:
+        wanted = self._add_ancestor_classes((name,))
         return (
             self.empty is not True
-            and fits(self.kind, name)
+            and is_valid_name(self.kind, name)
             and not wanted & self.lacks
             and (self.within is None or wanted <= self.within)
         )
 
-    def having(self, names: Iterable[str]) -> SetDomain | None:
+    def require_all(self, names: Iterable[str]) -> SetDomain | None:
         wanted = frozenset(names)
-        if not all(self.can_have(name) for name in wanted):
+        if not all(self.can_contain(name) for name in wanted):
             return None
-        return replace(self, has=self.has | self._closed(wanted))
+        return replace(self, has=self.has | self._add_ancestor_classes(wanted))
 
-    def having_some(self, names: Iterable[str]) -> SetDomain | None:
-        possible = [name for name in set(names) if self.can_have(name)]
+    def require_any(self, names: Iterable[str]) -> SetDomain | None:
+        possible = [name for name in set(names) if self.can_contain(name)]
         if not possible:
             return None
-        return self.having(possible) if len(possible) == 1 else self.being_empty(False)
+        return self.require_all(possible) if len(possible) == 1 else self.constrain_emptiness(False)
 
-    def lacking(self, names: Iterable[str]) -> SetDomain | None:
+    def exclude_values(self, names: Iterable[str]) -> SetDomain | None:
         unwanted = self.lacks.union(names)
         # `has` also holds the classes that its classes lie within, so a lacking class is found in it.
         if unwanted & self.has or (
@@ -160,14 +168,14 @@ class SetDomain:
             return None
         return replace(self, lacks=unwanted)
 
-    def among(self, names: Iterable[str]) -> SetDomain | None:
+    def require_subset_of(self, names: Iterable[str]) -> SetDomain | None:
         allowed = frozenset(names)
         left = allowed if self.within is None else allowed & self.within
         if not self.has <= left or (self.empty is False and not left - self.lacks):
             return None
         return replace(self, within=left)
 
-    def being_empty(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # it is what is said of it
+    def constrain_emptiness(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # it is what is said of it
         if self.empty is not None and self.empty is not empty:
             return None
         if empty and self.has:

@@ -30,15 +30,17 @@ class ReleaseTerms:
     each_version: tuple[str, ...] = ()
 
 
-def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
+def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
     """Whether each policy with releases has one for every data class of the data and for the member.
 
     The first release that fits counts. Data without a class fits no release.
     """
-    return releasable_classes(policies, state.data_classes, member)
+    return get_release_terms_for_classes(policies, state.data_classes, member)
 
 
-def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], member: str) -> ReleaseTerms:
+def get_release_terms_for_classes(
+    policies: Iterable[Policy], data_classes: Sequence[str], member: str
+) -> ReleaseTerms:
     """As `releasable`, for data of which only the classes are known."""
     withheld: set[str] = set()
     approvals: set[str] = set()
@@ -47,7 +49,7 @@ def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], 
         if not policy.releases:
             continue
         for data_class in data_classes or ("",):
-            release = next((r for r in policy.releases if _fits(r, data_class, member)), None)
+            release = next((r for r in policy.releases if _matches_release(r, data_class, member)), None)
             if release is None:
                 withheld.add(data_class)
             else:
@@ -56,19 +58,21 @@ def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], 
     return ReleaseTerms(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
 
 
-def checks_versions(policies: Sequence[Policy], state: GovernanceState | None, member: str) -> bool:
+def requires_per_version_approval(
+    policies: Sequence[Policy], state: GovernanceState | None, member: str
+) -> bool:
     """Whether a member gets copies of some data, but only of versions that were approved one by one."""
     if state is None or not any(release.each_version for policy in policies for release in policy.releases):
         return False
-    terms = releasable(policies, state, member)
+    terms = get_release_terms(policies, state, member)
     return bool(terms.each_version) and not terms.withheld
 
 
-def class_within(inner: str, outer: str) -> bool:
+def is_class_within(inner: str, outer: str) -> bool:
     """Whether a data class is another one, or lies in it: `health/lab` lies in `health`."""
     return f"{inner}/".startswith(f"{outer}/")
 
 
-def _fits(release: Release, data_class: str, member: str) -> bool:
+def _matches_release(release: Release, data_class: str, member: str) -> bool:
     recipients = {EVERYBODY, member} & set(release.recipients)
-    return bool(recipients) and class_within(data_class, release.data_class)
+    return bool(recipients) and is_class_within(data_class, release.data_class)

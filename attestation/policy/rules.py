@@ -18,16 +18,16 @@ from typing import Any, Final, Literal, TypeAlias
 import cedarpy
 
 from comity.attestation.policy.annotations import AnnotationParser, RuleEffects
-from comity.attestation.policy.cedar_errors import parse, syntax_problem, type_problems
+from comity.attestation.policy.cedar_errors import parse_rule, translate_syntax_error, translate_type_errors
 from comity.attestation.policy.nesting_guard import (
     PROBLEMS_MAX,
     EngineError,
     LineIndex,
     LintProblem,
     RuleStatement,
-    engine_call,
-    on_deep_stack,
-    read_statements,
+    call_engine,
+    run_on_deep_stack,
+    split_rule_statements,
 )
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
@@ -138,7 +138,7 @@ class ParsedRules:
     positions: LineIndex = field(repr=False)
 
 
-def rule_beyond(text: str, edition: Edition) -> str:
+def describe_unsupported_rule(text: str, edition: Edition) -> str:
     """Name the first rule that nodes of an edition cannot compile, with the reason; empty if there is none.
 
     Raises:
@@ -169,7 +169,7 @@ def compile_rules(text: str) -> CompiledRules:
         DecodeError: the text has problems; the message lists them with line and column.
         EngineError: `policy_stack_missing`.
     """
-    compiled = _compile(text)
+    compiled = _compile_cached(text)
     if isinstance(compiled, CompiledRules):
         return compiled
     listed = "; ".join(str(problem) for problem in compiled[:REPORTED_MAX])
@@ -178,16 +178,18 @@ def compile_rules(text: str) -> CompiledRules:
 
 
 @functools.lru_cache(maxsize=COMPILED_MAX)
-def _compile(text: str) -> CompiledRules | tuple[LintProblem, ...]:
+def _compile_cached(text: str) -> CompiledRules | tuple[LintProblem, ...]:
     """Compile a text, or return its problems. Both results are cached, so that trying again costs nothing."""
-    examined = examine(text)
+    examined = parse_rules(text)
     if examined.problems:
         return examined.problems
     rules = tuple(written.rule for written in examined.written)
     try:
-        materialize, include = on_deep_stack(lambda: (_slice(rules, "materialize"), _slice(rules, "include")))
+        materialize, include = run_on_deep_stack(
+            lambda: (_build_action_rules(rules, "materialize"), _build_action_rules(rules, "include"))
+        )
     except EngineError as exc:
-        return (_engine_problem(exc),)
+        return (_convert_engine_error(exc),)
     digest = hashlib.sha256(text.encode()).digest()
     return CompiledRules(
         digest=digest,
@@ -199,19 +201,19 @@ def _compile(text: str) -> CompiledRules | tuple[LintProblem, ...]:
     )
 
 
-def _engine_problem(error: EngineError) -> LintProblem:
+def _convert_engine_error(error: EngineError) -> LintProblem:
     """The problem of a text that passed every check but makes the engine fail. No node may judge by such a text."""
     if error.code == "policy_stack_missing":
         raise error
     return LintProblem(1, 1, "engine_failed", error.detail)
 
 
-def _slice(rules: tuple[Rule, ...], action: Action) -> ActionRules:
+def _build_action_rules(rules: tuple[Rule, ...], action: Action) -> ActionRules:
     applying = tuple(rule for rule in rules if action in rule.actions)
     policies: cedarpy.PolicySet | None = None
     if not all(rule.effect == "permit" and rule.unconditional for rule in applying):
         text = "\n".join(rule.policy for rule in applying)
-        policies = engine_call(lambda: cedarpy.PolicySet.from_str(text))
+        policies = call_engine(lambda: cedarpy.PolicySet.from_str(text))
         if len(policies) != len(applying):
             raise EngineError(
                 "policy_engine_failed", f"Cedar parsed {len(policies)} policies from {len(applying)} rules"
@@ -220,31 +222,31 @@ def _slice(rules: tuple[Rule, ...], action: Action) -> ActionRules:
     return ActionRules(rules=applying, policies=policies, facts=facts)
 
 
-def schema_text() -> str:
+def read_cedar_schema() -> str:
     """The vocabulary in Cedar's schema syntax."""
     return resources.files("comity.attestation.policy").joinpath("policy.cedarschema").read_text("utf-8")
 
 
 @functools.cache
-def _schema() -> cedarpy.Schema:
-    return engine_call(lambda: cedarpy.Schema.from_str(schema_text()))
+def _load_schema() -> cedarpy.Schema:
+    return call_engine(lambda: cedarpy.Schema.from_str(read_cedar_schema()))
 
 
-def examine(text: str) -> ParsedRules:
+def parse_rules(text: str) -> ParsedRules:
     """Read a text and find its problems, in the order of the text.
 
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    read = read_statements(text)
+    read = split_rule_statements(text)
     if not read.statements:
         return ParsedRules((), read.problems, read.positions)
-    written, in_rules = on_deep_stack(lambda: _examine(read.statements, read.positions))
+    written, in_rules = run_on_deep_stack(lambda: _parse_statements(read.statements, read.positions))
     problems = tuple(sorted({*read.problems, *in_rules})[:PROBLEMS_MAX])
     return ParsedRules(written, problems, read.positions)
 
 
-def _examine(
+def _parse_statements(
     statements: tuple[RuleStatement, ...], positions: LineIndex
 ) -> tuple[tuple[ParsedRule, ...], list[LintProblem]]:
     written: list[ParsedRule] = []
@@ -254,12 +256,12 @@ def _examine(
         try:
             examination = _RuleParser(statement)
             # Any other exception that a text causes is reported as a problem of the text, too.
-            rule = engine_call(functools.partial(examination.rule, ids))
+            rule = call_engine(functools.partial(examination.parse_and_validate, ids))
         except EngineError as exc:
-            problems.append(_engine_problem(exc))
+            problems.append(_convert_engine_error(exc))
             continue
         problems.extend(
-            positions.problem(token.offset, code, message, hint)
+            positions.build_problem(token.offset, code, message, hint)
             for token, code, message, hint in examination.problems
         )
         if rule is not None and not examination.problems:
@@ -276,12 +278,12 @@ class _RuleParser:
         self._statement = statement
         self.problems: list[tuple[Any, str, str, str]] = []
 
-    def rule(self, ids: set[str]) -> ParsedRule | None:
+    def parse_and_validate(self, ids: set[str]) -> ParsedRule | None:
         """The rule, or None if it has a syntax error or slots. Its id is added to `ids`, its problems to `problems`."""
         statement = self._statement
-        parsed = engine_call(lambda: parse(statement.text))
+        parsed = call_engine(lambda: parse_rule(statement.text))
         if isinstance(parsed, str):
-            self.problems.append(syntax_problem(statement, parsed))
+            self.problems.append(translate_syntax_error(statement, parsed))
             return None
         if parsed["templates"]:
             self.problems.append(
@@ -289,40 +291,40 @@ class _RuleParser:
             )
             return None
         (policy,) = parsed["staticPolicies"].values()
-        checked = engine_call(lambda: _cedarpy.validate_policies(statement.text, _schema()))
-        self.problems.extend(type_problems(statement, [error.error for error in checked.errors]))
+        checked = call_engine(lambda: _cedarpy.validate_policies(statement.text, _load_schema()))
+        self.problems.extend(translate_type_errors(statement, [error.error for error in checked.errors]))
         if not checked.validation_passed and not checked.errors:
             self.problems.append(
                 (statement.effect, "type_wrong", "the rule does not match Comity's Cedar schema", "")
             )
         reading = RuleUsageCollector()
-        reading.of(policy)
+        reading.visit_rule(policy)
         for code, word in reading.unsupported:
-            token = statement.find(word) or statement.effect
+            token = statement.find_token(word) or statement.effect
             self.problems.append((token, code, _UNSUPPORTED[code].format(word), ""))
         values = {name: value or "" for name, value in policy.get("annotations", {}).items()}
-        actions = _actions(policy["action"])
+        actions = _get_scope_actions(policy["action"])
         annotations = AnnotationParser(statement, values, actions)
         rule = Rule(
-            id=annotations.id(ids),
+            id=annotations.parse_id(ids),
             effect=policy["effect"],
             actions=actions,
-            effects=annotations.effects(policy["effect"]),
+            effects=annotations.parse_effects(policy["effect"]),
             unconditional=_is_unconditional(policy),
             facts=frozenset(reading.facts),
             attributes=frozenset(reading.attributes),
-            policy=_as_permit(statement),
+            policy=_rewrite_as_permit(statement),
         )
         self.problems.extend(annotations.problems)
         return ParsedRule(rule, statement, tuple(reading.entities), policy)
 
 
-def _as_permit(statement: RuleStatement) -> str:
+def _rewrite_as_permit(statement: RuleStatement) -> str:
     start = statement.effect.offset - statement.tokens[0].offset
     return f"{statement.text[:start]}permit{statement.text[start + len(statement.effect.text) :]}"
 
 
-def _actions(scope: dict[str, Any]) -> tuple[Action, ...]:
+def _get_scope_actions(scope: dict[str, Any]) -> tuple[Action, ...]:
     if scope["op"] == "All":
         return ACTIONS
     entities = scope["entities"] if "entities" in scope else [scope["entity"]]
@@ -357,31 +359,31 @@ class RuleUsageCollector:
         self.entities: list[tuple[str, str]] = []
         self.unsupported: list[tuple[str, str]] = []
 
-    def of(self, policy: dict[str, Any]) -> None:
+    def visit_rule(self, policy: dict[str, Any]) -> None:
         """Read a rule in Cedar's JSON policy format."""
         for scope in (policy["principal"], policy["action"], policy["resource"]):
             inner = scope.get("in", {})
             for entity in (scope.get("entity"), *scope.get("entities", ()), inner.get("entity")):
                 if entity is not None:
-                    self._entity(entity)
+                    self._visit_entity(entity)
         expressions: list[dict[str, Any]] = [condition["body"] for condition in policy["conditions"]]
         # In a loop: a chain of operators is nested as deep as it is long.
         while expressions:
             ((operator, operands),) = expressions.pop().items()
-            expressions.extend(self._operands(operator, operands))
+            expressions.extend(self._visit_expression(operator, operands))
 
-    def _entity(self, entity: dict[str, Any]) -> None:
+    def _visit_entity(self, entity: dict[str, Any]) -> None:
         self.entities.append((entity["type"], entity["id"]))
         if entity["type"] == "Column":
             self.unsupported.append(("column_named", "Column"))
 
-    def _operands(self, operator: str, operands: Any) -> Iterable[dict[str, Any]]:
+    def _visit_expression(self, operator: str, operands: Any) -> Iterable[dict[str, Any]]:
         """Read one expression. Returns the expressions below it."""
         if operator == "Value":
             if isinstance(operands, bool | int | str):
                 return ()
             if "__entity" in operands:
-                self._entity(operands["__entity"])
+                self._visit_entity(operands["__entity"])
             else:
                 self.unsupported.append(("operator_unsupported", "this type of value"))
             return ()

@@ -17,16 +17,16 @@ from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.possible_values import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
 from comity.attestation.policy.rules import Action
-from comity.attestation.policy.text_positions import Expression, attribute, chain
+from comity.attestation.policy.text_positions import Expression, flatten_operator_chain, get_attribute_name
 from comity.attestation.policy.vocabulary import (
     INTEGERS,
     SETS,
     TEXTS,
     Glob,
     PolicyNames,
-    glob,
-    shapes,
-    with_above,
+    add_ancestor_classes,
+    get_name_patterns,
+    parse_glob,
 )
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import PLAIN
@@ -62,7 +62,7 @@ class RequestAssumptions:
     names: PolicyNames = PolicyNames()  # noqa: RUF009  # frozen
 
     @cached_property
-    def states(self) -> tuple[DomainState, ...]:
+    def initial_states(self) -> tuple[DomainState, ...]:
         """The states in which walks begin.
 
         The first is for all assets that no rule of the classification matches. One for each rule follows. Without a
@@ -70,104 +70,121 @@ class RequestAssumptions:
         """
         rules = self.names.assets
         if rules is None:
-            return (self._common,)
-        return (self._unclassed(rules), *(self._classed(rules, index) for index in range(len(rules))))
+            return (self._base_state,)
+        return (
+            self._build_unclassified_state(rules),
+            *(self._build_classified_state(rules, index) for index in range(len(rules))),
+        )
 
-    def _classed(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
+    def _build_classified_state(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
         """The state for the assets that one rule matches and no earlier rule does."""
         rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
-        classes = with_above((rule.data_class,))
-        column_classes = self._followed | {column.column_class for column in rule.columns}
+        classes = add_ancestor_classes((rule.data_class,))
+        column_classes = self._inheritable_column_classes | {column.column_class for column in rule.columns}
         return {
-            **self._common,
+            **self._base_state,
             "column_class": TextDomain("column class", only=column_classes),
-            "name": TextDomain("asset", shapes=(glob(rule.pattern),), outside=earlier),
+            "name": TextDomain("asset", shapes=(parse_glob(rule.pattern),), outside=earlier),
             "resource in": SetDomain("data class", has=classes, within=classes),
         }
 
     @cached_property
-    def _followed(self) -> frozenset[str]:
+    def _inheritable_column_classes(self) -> frozenset[str]:
         """The classes that a column of any asset may have: the empty class, and those that follow it from an input."""
-        listed = {column.column_class for rule in self.names.assets or () for column in rule.classed()}
+        listed = {
+            column.column_class for rule in self.names.assets or () for column in rule.list_column_classes()
+        }
         return frozenset({"", *listed} - {PLAIN})
 
     @cached_property
-    def _common(self) -> dict[str, Domain]:
+    def _base_state(self) -> dict[str, Domain]:
         state: dict[str, Domain] = {name: IntegerDomain((bounds,)) for name, bounds in INTEGERS.items()}
         state.update({name: BoolDomain() for name in _TRUTHS})
-        state.update({name: TextDomain(kind, shapes=shapes(kind)) for name, kind in TEXTS.items()})
+        state.update({name: TextDomain(kind, shapes=get_name_patterns(kind)) for name, kind in TEXTS.items()})
         state.update({name: SetDomain(kind) for name, kind in SETS.items()})
-        state["subject"] = TextDomain("subject", shapes=shapes("subject"))
+        state["subject"] = TextDomain("subject", shapes=get_name_patterns("subject"))
         state["kind"] = TextDomain("kind", only=frozenset({"person", "agent", "automation"}))
         state["member"] = TextDomain("organization", only=self.names.members)
-        state["principal in"] = SetDomain("authority class", within=self.names.known("authority class"))
-        state["approvals"] = SetDomain("authority class", within=self.names.known("authority class"))
+        state["principal in"] = SetDomain(
+            "authority class", within=self.names.get_known_names("authority class")
+        )
+        state["approvals"] = SetDomain(
+            "authority class", within=self.names.get_known_names("authority class")
+        )
         state["resource in"] = SetDomain("data class")
         if self.action == "include":
             # `include` is evaluated once for each group of columns, so there is at least one column.
             state["columns"] = IntegerDomain(((1, COLUMNS_MAX),))
         return state
 
-    def _unclassed(self, rules: tuple[AssetRule, ...]) -> DomainState:
+    def _build_unclassified_state(self, rules: tuple[AssetRule, ...]) -> DomainState:
         """The state for assets that no rule of the classification matches. Their classes are those of their inputs."""
         return {
-            **self._common,
-            "column_class": TextDomain("column class", only=self._followed),
+            **self._base_state,
+            "column_class": TextDomain("column class", only=self._inheritable_column_classes),
             "name": TextDomain(
-                "asset", shapes=shapes("asset"), outside=tuple(rule.pattern for rule in rules)
+                "asset", shapes=get_name_patterns("asset"), outside=tuple(rule.pattern for rule in rules)
             ),
-            "resource in": SetDomain("data class", within=self.names.known("data class")),
+            "resource in": SetDomain("data class", within=self.names.get_known_names("data class")),
         }
 
 
-def possible(premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
+def is_satisfiable(premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
     """Whether some request satisfies a rule in Cedar's JSON policy format."""
-    return any(possible_from(state, premises, policy) for state in premises.states)
+    return any(is_satisfiable_in_state(state, premises, policy) for state in premises.initial_states)
 
 
-def possible_for(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
+def is_satisfiable_for_assets(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
     """Whether some request to materialize one of some assets satisfies a rule."""
     premises = RequestAssumptions("materialize")
-    state = {**premises.states[0], "name": TextDomain("asset", only=frozenset(assets))}
-    return possible_from(state, premises, policy)
+    state = {**premises.initial_states[0], "name": TextDomain("asset", only=frozenset(assets))}
+    return is_satisfiable_in_state(state, premises, policy)
 
 
-def possible_from(state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
+def is_satisfiable_in_state(
+    state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]
+) -> bool:
     """Whether any request that a state admits satisfies a rule."""
     walk = _ConditionWalker(premises)
     left: DomainState | None = state
-    for scope in scope_entities(policy):
-        left = walk.scoped(left, *scope, wanted=True) if left is not None else None
+    for scope in iter_scope_entities(policy):
+        left = walk.narrow_by_scope(left, *scope, wanted=True) if left is not None else None
     for condition in policy["conditions"]:
         if left is None:
             return False
-        left = walk.narrowed(left, condition["body"], condition["kind"] == "when")
+        left = walk.narrow_by_condition(left, condition["body"], condition["kind"] == "when")
     return left is not None
 
 
-def constant(premises: RequestAssumptions, condition: Expression) -> bool | None:
+def find_constant_value(premises: RequestAssumptions, condition: Expression) -> bool | None:
     """The value of a condition if it is the same for every request. Else None."""
-    states = premises.states
-    if all(_ConditionWalker(premises).narrowed(state, condition, True) is None for state in states):
+    states = premises.initial_states
+    if all(
+        _ConditionWalker(premises).narrow_by_condition(state, condition, True) is None for state in states
+    ):
         return False
-    if all(_ConditionWalker(premises).narrowed(state, condition, False) is None for state in states):
+    if all(
+        _ConditionWalker(premises).narrow_by_condition(state, condition, False) is None for state in states
+    ):
         return True
     return None
 
 
-def certain_from(state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
+def is_always_satisfied_in_state(
+    state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]
+) -> bool:
     """Whether every request that a state admits satisfies a rule. False if the walk cannot prove it."""
     walk = _ConditionWalker(premises)
     return all(
-        walk.scoped(state, variable, operator, entity, wanted=False) is None
-        for variable, operator, entity in scope_entities(policy)
+        walk.narrow_by_scope(state, variable, operator, entity, wanted=False) is None
+        for variable, operator, entity in iter_scope_entities(policy)
     ) and all(
-        walk.narrowed(state, condition["body"], condition["kind"] != "when") is None
+        walk.narrow_by_condition(state, condition["body"], condition["kind"] != "when") is None
         for condition in policy["conditions"]
     )
 
 
-def scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
+def iter_scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
     """The entities that the scope of a rule names: variable, operator and entity."""
     for variable in ("principal", "resource"):
         scope = policy[variable]
@@ -183,13 +200,15 @@ class _ConditionWalker:
         self._premises = premises
         self._steps = STEPS_MAX
 
-    def scoped(
+    def narrow_by_scope(
         self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
     ) -> DomainState | None:
         """The state that is left if a request is, or is not, within an entity that a scope names."""
-        return self._entities(state, {"Var": variable}, [entity], operator, wanted)
+        return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
 
-    def narrowed(self, state: DomainState, expression: Expression, wanted: bool) -> DomainState | None:  # noqa: FBT001
+    def narrow_by_condition(
+        self, state: DomainState, expression: Expression, wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a condition has the wanted value. None if no request gives it this value."""
         self._steps -= 1
         if self._steps < 0:
@@ -198,30 +217,32 @@ class _ConditionWalker:
         if operator == "Value":
             return state if below is wanted else None
         if operator == "!":
-            return self.narrowed(state, below["arg"], not wanted)
+            return self.narrow_by_condition(state, below["arg"], not wanted)
         if operator in ("&&", "||"):
-            terms = [(term, wanted) for term in chain(operator, expression)]
+            terms = [(term, wanted) for term in flatten_operator_chain(operator, expression)]
             if (operator == "&&") == wanted:
-                return self._all(state, terms)
-            return _merge_branches(state, [self.narrowed(state, *term) for term in terms])
+                return self._narrow_by_all_terms(state, terms)
+            return _merge_branches(state, [self.narrow_by_condition(state, *term) for term in terms])
         if operator == "if-then-else":
             ways = (
-                self._all(state, [(below["if"], True), (below["then"], wanted)]),
-                self._all(state, [(below["if"], False), (below["else"], wanted)]),
+                self._narrow_by_all_terms(state, [(below["if"], True), (below["then"], wanted)]),
+                self._narrow_by_all_terms(state, [(below["if"], False), (below["else"], wanted)]),
             )
             return _merge_branches(state, ways)
-        return self._atom(state, operator, expression, wanted)
+        return self._narrow_by_atom(state, operator, expression, wanted)
 
-    def _all(self, state: DomainState, terms: Sequence[tuple[Expression, bool]]) -> DomainState | None:
+    def _narrow_by_all_terms(
+        self, state: DomainState, terms: Sequence[tuple[Expression, bool]]
+    ) -> DomainState | None:
         left: DomainState | None = state
         # Terms with branches come last: the other terms narrow the state first, which can rule out branches.
         for term, wanted in sorted(terms, key=lambda t: not t[0].keys().isdisjoint(_BRANCHES)):
             if left is None:
                 return None
-            left = self.narrowed(left, term, wanted)
+            left = self.narrow_by_condition(left, term, wanted)
         return left
 
-    def _atom(
+    def _narrow_by_atom(
         self, state: DomainState, operator: str, expression: Expression, wanted: bool
     ) -> DomainState | None:  # noqa: FBT001
         below = expression[operator]
@@ -229,32 +250,40 @@ class _ConditionWalker:
             # Four of the six comparisons are expressed by `==` and `<`.
             turned, swap, negate = _TURNED[operator]
             sides = (below["right"], below["left"]) if swap else (below["left"], below["right"])
-            return self._compared(state, turned, *sides, wanted is not negate)
+            return self._narrow_by_comparison(state, turned, *sides, wanted is not negate)
         if operator in _SETS:
-            return self._set(state, operator, expression, wanted)
-        if operator == "like" and attribute(below["left"]) in TEXTS:
-            pattern = like_pattern(expression)
-            return _narrow_attribute(state, _key(below["left"]), lambda d: _like(d, pattern, wanted))
+            return self._narrow_by_set_operation(state, operator, expression, wanted)
+        if operator == "like" and get_attribute_name(below["left"]) in TEXTS:
+            pattern = parse_like_pattern(expression)
+            return _narrow_attribute(
+                state, _get_state_key(below["left"]), lambda d: _narrow_text_by_pattern(d, pattern, wanted)
+            )
         if operator == "in":
-            entities = _entities_of(below["right"])
+            entities = _extract_entity_literals(below["right"])
             if entities is not None:
-                return self._entities(state, below["left"], entities, "in", wanted)
+                return self._narrow_by_entities(state, below["left"], entities, "in", wanted)
         if operator == "is":
-            return self._is(state, below, wanted)
-        return self._truth(state, expression, wanted)
+            return self._narrow_by_type_test(state, below, wanted)
+        return self._narrow_by_boolean(state, expression, wanted)
 
-    def _truth(self, state: DomainState, expression: Expression, wanted: bool) -> DomainState | None:  # noqa: FBT001
+    def _narrow_by_boolean(
+        self, state: DomainState, expression: Expression, wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a truth value, or an expression that the walk does not understand, is as wanted.
 
         Such an expression has the same value everywhere in the rule.
         """
-        name = attribute(expression)
+        name = get_attribute_name(expression)
         key = name if name in _TRUTHS else json.dumps(expression, sort_keys=True)
         return _narrow_attribute(
-            {key: BoolDomain(), **state}, key, lambda d: d.to(wanted) if isinstance(d, BoolDomain) else d
+            {key: BoolDomain(), **state},
+            key,
+            lambda d: d.narrow_to(wanted) if isinstance(d, BoolDomain) else d,
         )
 
-    def _is(self, state: DomainState, below: dict[str, Any], wanted: bool) -> DomainState | None:  # noqa: FBT001
+    def _narrow_by_type_test(
+        self, state: DomainState, below: dict[str, Any], wanted: bool
+    ) -> DomainState | None:  # noqa: FBT001
         types = {
             "principal": "Subject",
             "resource": "Asset" if self._premises.action == "materialize" else "Column",
@@ -262,14 +291,14 @@ class _ConditionWalker:
         entity_type = types.get(below["left"].get("Var", ""), below["entity_type"])
         if entity_type != below["entity_type"]:
             return None if wanted else state
-        inner = _entities_of(below["in"]) if "in" in below else None
+        inner = _extract_entity_literals(below["in"]) if "in" in below else None
         if inner is not None:
-            return self._entities(state, below["left"], inner, "in", wanted)
+            return self._narrow_by_entities(state, below["left"], inner, "in", wanted)
         return state if wanted or "in" in below else None
 
     # Comparisons
 
-    def _compared(
+    def _narrow_by_comparison(
         self,
         state: DomainState,
         operator: str,
@@ -277,19 +306,19 @@ class _ConditionWalker:
         right: Expression,
         wanted: bool,  # noqa: FBT001
     ) -> DomainState | None:
-        one, other = self._range(state, left), self._range(state, right)
+        one, other = self._compute_integer_range(state, left), self._compute_integer_range(state, right)
         if one is not None and other is not None:
-            if operator == "==" and _same(left, right):
+            if operator == "==" and _are_equivalent(left, right):
                 return state if wanted else None
-            return _compare_ranges(state, operator, (left, one), (right, other), wanted)
+            return _narrow_by_range_comparison(state, operator, (left, one), (right, other), wanted)
         if operator == "==":
-            return self._equal(state, left, right, wanted)
-        return self._truth(state, {operator: {"left": left, "right": right}}, wanted)
+            return self._narrow_by_equality(state, left, right, wanted)
+        return self._narrow_by_boolean(state, {operator: {"left": left, "right": right}}, wanted)
 
-    def _equal(
+    def _narrow_by_equality(
         self, state: DomainState, left: Expression, right: Expression, wanted: bool
     ) -> DomainState | None:  # noqa: FBT001
-        if _same(left, right):
+        if _are_equivalent(left, right):
             return state if wanted else None
         if "Value" in left:
             left, right = right, left
@@ -297,33 +326,37 @@ class _ConditionWalker:
         if "Value" in left and "Value" in right:
             return state if (left == right) is wanted else None
         if isinstance(value, bool):
-            return self.narrowed(state, left, value is wanted)
-        if isinstance(value, str) and attribute(left) in TEXTS:
-            return _narrow_attribute(state, _key(left), lambda d: _among(d, [value], wanted))
-        entities = _entities_of(right)
+            return self.narrow_by_condition(state, left, value is wanted)
+        if isinstance(value, str) and get_attribute_name(left) in TEXTS:
+            return _narrow_attribute(
+                state, _get_state_key(left), lambda d: _narrow_text_by_names(d, [value], wanted)
+            )
+        entities = _extract_entity_literals(right)
         if entities is not None and "Set" not in right:
-            return self._entities(state, left, entities, "==", wanted)
+            return self._narrow_by_entities(state, left, entities, "==", wanted)
         for one, other in ((left, right), (right, left)):
-            texts = _texts_of(other)
-            if attribute(one) in SETS and texts is not None and wanted:
-                return _narrow_attribute(state, _key(one), partial(_exactly, names=texts))
-        return self._truth(state, {"==": {"left": left, "right": right}}, wanted)
+            texts = _extract_string_literals(other)
+            if get_attribute_name(one) in SETS and texts is not None and wanted:
+                return _narrow_attribute(
+                    state, _get_state_key(one), partial(_narrow_set_to_exact_names, names=texts)
+                )
+        return self._narrow_by_boolean(state, {"==": {"left": left, "right": right}}, wanted)
 
-    def _range(self, state: DomainState, expression: Expression) -> tuple[int, int] | None:
+    def _compute_integer_range(self, state: DomainState, expression: Expression) -> tuple[int, int] | None:
         """The least and the greatest value of an integer expression. None for other expressions."""
         ((operator, below),) = expression.items()
         if operator == "Value":
             return (below, below) if type(below) is int else None
         if operator == ".":
             domain = state.get(below["attr"])
-            return (domain.least, domain.most) if isinstance(domain, IntegerDomain) else None
+            return (domain.minimum, domain.maximum) if isinstance(domain, IntegerDomain) else None
         if operator == "neg":
-            of = self._range(state, below["arg"])
+            of = self._compute_integer_range(state, below["arg"])
             return None if of is None else (-of[1], -of[0])
         if operator not in ("+", "-", "*", "if-then-else"):
             return None
         names = ("then", "else") if operator == "if-then-else" else ("left", "right")
-        one, other = (self._range(state, below[name]) for name in names)
+        one, other = (self._compute_integer_range(state, below[name]) for name in names)
         if one is None or other is None:
             return None
         if operator == "if-then-else":
@@ -337,38 +370,46 @@ class _ConditionWalker:
 
     # Memberships
 
-    def _set(
+    def _narrow_by_set_operation(
         self, state: DomainState, operator: str, expression: Expression, wanted: bool
     ) -> DomainState | None:  # noqa: FBT001
         below = expression[operator]
         if operator == "isEmpty":
             one = below["arg"]
-            if attribute(one) in SETS:
+            if get_attribute_name(one) in SETS:
                 return _narrow_attribute(
-                    state, _key(one), lambda d: d.being_empty(wanted) if isinstance(d, SetDomain) else d
+                    state,
+                    _get_state_key(one),
+                    lambda d: d.constrain_emptiness(wanted) if isinstance(d, SetDomain) else d,
                 )
-            return self._truth(state, expression, wanted)
+            return self._narrow_by_boolean(state, expression, wanted)
         left, right = below["left"], below["right"]
-        if operator == "containsAny" and attribute(right) in SETS:
+        if operator == "containsAny" and get_attribute_name(right) in SETS:
             left, right = right, left
-        texts = _texts_of(right)
-        if attribute(left) in SETS and texts is not None:
-            return _narrow_attribute(state, _key(left), lambda d: _narrow_set(d, operator, texts, wanted))
-        known = _texts_of(left)
+        texts = _extract_string_literals(right)
+        if get_attribute_name(left) in SETS and texts is not None:
+            return _narrow_attribute(
+                state, _get_state_key(left), lambda d: _narrow_set(d, operator, texts, wanted)
+            )
+        known = _extract_string_literals(left)
         if known is None:
-            return self._truth(state, expression, wanted)
+            return self._narrow_by_boolean(state, expression, wanted)
         if texts is not None:
             holds = (any if operator == "containsAny" else all)(text in known for text in texts)
             return state if holds is wanted else None
-        if operator == "contains" and attribute(right) in TEXTS:
-            return _narrow_attribute(state, _key(right), lambda d: _among(d, known, wanted))
-        if operator == "containsAll" and attribute(right) in SETS and wanted:
+        if operator == "contains" and get_attribute_name(right) in TEXTS:
             return _narrow_attribute(
-                state, _key(right), lambda d: d.among(known) if isinstance(d, SetDomain) else d
+                state, _get_state_key(right), lambda d: _narrow_text_by_names(d, known, wanted)
             )
-        return self._truth(state, expression, wanted)
+        if operator == "containsAll" and get_attribute_name(right) in SETS and wanted:
+            return _narrow_attribute(
+                state,
+                _get_state_key(right),
+                lambda d: d.require_subset_of(known) if isinstance(d, SetDomain) else d,
+            )
+        return self._narrow_by_boolean(state, expression, wanted)
 
-    def _entities(
+    def _narrow_by_entities(
         self,
         state: DomainState,
         left: Expression,
@@ -382,14 +423,14 @@ class _ConditionWalker:
         if len(types) == 1 and (left in _OWNERS):
             (kind,) = types
             if kind == "Subject" and whose == "principal":
-                return _narrow_attribute(state, "subject", lambda d: _among(d, names, wanted))
+                return _narrow_attribute(state, "subject", lambda d: _narrow_text_by_names(d, names, wanted))
             if kind == "Asset" and whose == "resource":
-                return _narrow_attribute(state, "name", lambda d: _among(d, names, wanted))
+                return _narrow_attribute(state, "name", lambda d: _narrow_text_by_names(d, names, wanted))
             key = _CLASSES.get(kind, "")
             if operator == "in" and key.startswith(whose):
                 return _narrow_attribute(state, key, lambda d: _narrow_set(d, "containsAny", names, wanted))
         expression: Expression = {operator: [left, list(entities)]}
-        return self._truth(state, expression, wanted)
+        return self._narrow_by_boolean(state, expression, wanted)
 
 
 _BRANCHES: Final = frozenset({"||", "&&", "if-then-else", "!"})
@@ -410,7 +451,7 @@ _TURNED: Final[Mapping[str, tuple[str, bool, bool]]] = {
 """For each comparison the one that expresses it, whether its sides are swapped, and whether its result is negated."""
 
 
-def like_pattern(expression: Expression) -> Glob:
+def parse_like_pattern(expression: Expression) -> Glob:
     pattern: list[str | dict[str, str]] = expression["like"]["pattern"]
     return tuple(None if isinstance(part, str) else part["Literal"] for part in pattern)
 
@@ -422,14 +463,14 @@ def _merge_branches(state: DomainState, ways: Iterable[DomainState | None]) -> D
     return open_ways[0] if len(open_ways) == 1 else state
 
 
-def _key(expression: Expression) -> str:
+def _get_state_key(expression: Expression) -> str:
     """An attribute's key in a state. The writer of an output is its requester's organization, so both share a key."""
-    name = attribute(expression)
+    name = get_attribute_name(expression)
     return "member" if name == "writer" else name
 
 
-def _same(left: Expression, right: Expression) -> bool:
-    return left == right or (_key(left) != "" and _key(left) == _key(right))
+def _are_equivalent(left: Expression, right: Expression) -> bool:
+    return left == right or (_get_state_key(left) != "" and _get_state_key(left) == _get_state_key(right))
 
 
 def _narrow_attribute(state: DomainState, key: str, narrow: _Narrow) -> DomainState | None:
@@ -437,38 +478,38 @@ def _narrow_attribute(state: DomainState, key: str, narrow: _Narrow) -> DomainSt
     return None if left is None else {**state, key: left}
 
 
-def _among(domain: Domain, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_text_by_names(domain: Domain, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, TextDomain):
         return domain
-    return domain.among(names) if wanted else domain.besides(names)
+    return domain.narrow_to(names) if wanted else domain.exclude_values(names)
 
 
-def _like(domain: Domain, pattern: Glob, wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_text_by_pattern(domain: Domain, pattern: Glob, wanted: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, TextDomain):
         return domain
-    return domain.matching(pattern) if wanted else domain.not_matching(pattern)
+    return domain.require_match(pattern) if wanted else domain.exclude_matches(pattern)
 
 
-def _exactly(domain: Domain, names: Sequence[str]) -> Domain | None:
+def _narrow_set_to_exact_names(domain: Domain, names: Sequence[str]) -> Domain | None:
     if not isinstance(domain, SetDomain):
         return domain
-    left = domain.among(names)
-    return None if left is None else left.having(names)
+    left = domain.require_subset_of(names)
+    return None if left is None else left.require_all(names)
 
 
 def _narrow_set(domain: Domain, operator: str, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, SetDomain):
         return domain
     if operator == "containsAny":
-        return domain.having_some(names) if wanted else domain.lacking(names)
+        return domain.require_any(names) if wanted else domain.exclude_values(names)
     if wanted:
-        return domain.having(names)
+        return domain.require_all(names)
     if len(set(names)) == 1:
-        return domain.lacking(names)
+        return domain.exclude_values(names)
     return None if domain.has.issuperset(names) else domain
 
 
-def _compare_ranges(
+def _narrow_by_range_comparison(
     state: DomainState,
     operator: str,
     left: tuple[Expression, tuple[int, int]],
@@ -486,31 +527,35 @@ def _compare_ranges(
     left_of: DomainState | None = state
     (one, one_range), (other, other_range) = left, right
     for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
-        if left_of is not None and _key(attr) and value[0] == value[1]:
-            bounded = partial(_bounded, operator=operator, value=value[0], is_left=is_left, wanted=wanted)
-            left_of = _narrow_attribute(left_of, _key(attr), bounded)
+        if left_of is not None and _get_state_key(attr) and value[0] == value[1]:
+            bounded = partial(
+                _narrow_integer_domain, operator=operator, value=value[0], is_left=is_left, wanted=wanted
+            )
+            left_of = _narrow_attribute(left_of, _get_state_key(attr), bounded)
     return left_of
 
 
-def _bounded(domain: Domain, operator: str, value: int, is_left: bool, wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_integer_domain(
+    domain: Domain, operator: str, value: int, is_left: bool, wanted: bool
+) -> Domain | None:  # noqa: FBT001
     """The values of an integer that are left by its comparison with a number. `is_left`: the integer is on the left."""
     if not isinstance(domain, IntegerDomain):
         return domain
     if operator == "==":
-        return domain.within(value, value) if wanted else domain.without(value)
+        return domain.narrow_to_range(value, value) if wanted else domain.exclude_value(value)
     if is_left:
-        return domain.within(most=value - 1) if wanted else domain.within(least=value)
-    return domain.within(least=value + 1) if wanted else domain.within(most=value)
+        return domain.narrow_to_range(most=value - 1) if wanted else domain.narrow_to_range(least=value)
+    return domain.narrow_to_range(least=value + 1) if wanted else domain.narrow_to_range(most=value)
 
 
-def _texts_of(expression: Expression) -> list[str] | None:
+def _extract_string_literals(expression: Expression) -> list[str] | None:
     """The texts in a literal text or a set of literal texts. None for other expressions."""
     members: list[Expression] = expression.get("Set", [expression])
     texts = [member["Value"] for member in members if isinstance(member.get("Value"), str)]
     return texts if len(texts) == len(members) else None
 
 
-def _entities_of(expression: Expression) -> list[dict[str, str]] | None:
+def _extract_entity_literals(expression: Expression) -> list[dict[str, str]] | None:
     """The entities in a literal entity or a set of literal entities. None for other expressions."""
     members: list[Expression] = expression.get("Set", [expression])
     entities = [m["Value"]["__entity"] for m in members if isinstance(m.get("Value"), dict)]

@@ -17,7 +17,7 @@ Expression: TypeAlias = dict[str, Any]
 _ORDER: Final = ("left", "arg", "if", "then", "else", "right", "in")
 
 
-def operands(expression: Expression) -> tuple[Expression, ...]:
+def get_operands(expression: Expression) -> tuple[Expression, ...]:
     """The expressions directly below one, in the order in which they are written."""
     ((operator, below),) = expression.items()
     if operator == "Set":
@@ -27,13 +27,13 @@ def operands(expression: Expression) -> tuple[Expression, ...]:
     return tuple(below[name] for name in _ORDER if name in below)
 
 
-def parts(expression: Expression) -> Iterator[Expression]:
+def iter_subexpressions(expression: Expression) -> Iterator[Expression]:
     """An expression and all below it, in the order in which they are written. An attribute follows its owner."""
     waiting: list[tuple[Expression, bool]] = [(expression, False)]
     # In a loop: a chain of operators is nested as deep as it is long.
     while waiting:
         part, met = waiting.pop()
-        if met or not (below := operands(part)):
+        if met or not (below := get_operands(part)):
             yield part
             continue
         waiting.append((part, True))
@@ -45,33 +45,39 @@ class ExpressionTokens:
 
     def __init__(self, written: ParsedRule) -> None:
         self.effect = written.statement.effect
-        scope, conditions = _scope_and_condition_tokens(written.statement)
+        scope, conditions = _split_scope_and_condition_tokens(written.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]
         bodies = [condition["body"] for condition in written.policy["conditions"]]
-        written_parts = [part for body in bodies for part in parts(body) if _has_own_token(part)]
+        written_parts = [
+            part for body in bodies for part in iter_subexpressions(body) if _has_own_token(part)
+        ]
         padded = ["", *(token.text for token in conditions), ""]
-        leaves = [token for i, token in enumerate(conditions) if _is_leaf(*padded[i : i + 3])]
+        leaves = [
+            token for i, token in enumerate(conditions) if _is_literal_or_attribute_token(*padded[i : i + 3])
+        ]
         # If tokens and parts do not match in number, every place is that of the rule: a wrong place would be worse.
         same = len(leaves) == len(written_parts)
         self._by_part: Mapping[int, Token] = (
             {id(part): token for part, token in zip(written_parts, leaves, strict=True)} if same else {}
         )
 
-    def of(self, expression: Expression) -> Token:
+    def find_token(self, expression: Expression) -> Token:
         """The token of an expression. Else that of its first number or text, of its first attribute, or of the rule."""
         if id(expression) in self._by_part:
             return self._by_part[id(expression)]
-        placed = [part for part in parts(expression) if id(part) in self._by_part]
+        placed = [part for part in iter_subexpressions(expression) if id(part) in self._by_part]
         literal = next((part for part in placed if "." not in part), None)
         chosen = literal or next(iter(placed), None)
         return self.effect if chosen is None else self._by_part[id(chosen)]
 
-    def of_scope(self, name: str) -> Token:
+    def find_scope_token(self, name: str) -> Token:
         """The token with which the scope names an entity."""
         return next((token for token in self._scope if token.text == f'"{name}"'), self.effect)
 
 
-def _scope_and_condition_tokens(statement: RuleStatement) -> tuple[tuple[Token, ...], tuple[Token, ...]]:
+def _split_scope_and_condition_tokens(
+    statement: RuleStatement,
+) -> tuple[tuple[Token, ...], tuple[Token, ...]]:
     """The tokens of the scope, and the tokens after it."""
     start = statement.tokens.index(statement.effect)
     depth = 0
@@ -87,12 +93,12 @@ def _has_own_token(part: Expression) -> bool:
     return "." in part or "like" in part or ("Value" in part and type(part["Value"]) is not bool)
 
 
-def _is_leaf(before: str, token: str, after: str) -> bool:
+def _is_literal_or_attribute_token(before: str, token: str, after: str) -> bool:
     named = before == "." and after != "("
     return token.startswith('"') or token.isdigit() or named
 
 
-def chain(operator: str, expression: Expression) -> list[Expression]:
+def flatten_operator_chain(operator: str, expression: Expression) -> list[Expression]:
     """The operands of a chain such as `a && b && c`, which is nested as deep as it is long."""
     terms: list[Expression] = []
     while operator in expression:
@@ -101,7 +107,7 @@ def chain(operator: str, expression: Expression) -> list[Expression]:
     return [expression, *reversed(terms)]
 
 
-def attribute(expression: Expression) -> str:
+def get_attribute_name(expression: Expression) -> str:
     """The name of the attribute that an expression reads, or an empty text. Each name belongs to one type only."""
     name: str = expression["."]["attr"] if "." in expression else ""
     return name

@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.engine import classes_above
+from comity.attestation.policy.cedar_errors import suggest_name
+from comity.attestation.policy.engine import expand_class_ancestors
 from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Taxonomy
 from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, ITEMS_MAX, NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import (
@@ -24,10 +24,10 @@ from comity.protocol.serialization.identifiers import (
     MemberId,
     Realm,
     SpiffeId,
-    member_of,
-    pattern_matches,
+    get_member_id,
+    matches_pattern,
 )
-from comity.protocol.serialization.name_escaping import AssetName, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, split_asset_name
 
 NameKind: TypeAlias = Literal[
     "asset",
@@ -138,7 +138,7 @@ _WANTED: Final[Mapping[NameKind, str]] = {
 
 
 @lru_cache(maxsize=4_096)
-def fits(kind: NameKind, text: str) -> bool:
+def is_valid_name(kind: NameKind, text: str) -> bool:
     """Whether a text has the form of a name of that kind."""
     if text == "" and kind == "column class":
         return True
@@ -149,22 +149,22 @@ def fits(kind: NameKind, text: str) -> bool:
     return True
 
 
-def glob(pattern: str) -> Glob:
+def parse_glob(pattern: str) -> Glob:
     """A pattern in which every `*` stands for any characters. It matches all that the same `AssetPattern` matches."""
     return tuple(None if c == "*" else c for c in pattern.replace("**", "*"))
 
 
 @lru_cache(maxsize=16_384)
-def _between_stars(pattern: Glob) -> tuple[str, ...]:
+def _split_on_wildcards(pattern: Glob) -> tuple[str, ...]:
     """The texts before, between and after the stars. Empty if no name is that long."""
     stars = [-1, *(place for place, sign in enumerate(pattern) if sign is None), len(pattern)]
     texts = tuple("".join(map(str, pattern[star + 1 : end])) for star, end in pairwise(stars))
     return texts if sum(map(len, texts)) <= NAME_BYTES_MAX else ()
 
 
-def meets(one: Glob, other: Glob) -> bool:
+def globs_overlap(one: Glob, other: Glob) -> bool:
     """Whether some text matches both."""
-    fewer, more = sorted((_between_stars(one), _between_stars(other)), key=len)
+    fewer, more = sorted((_split_on_wildcards(one), _split_on_wildcards(other)), key=len)
     if len(fewer) > 1:
         # The stars of each take in the middle of the other.
         ends_alike = fewer[-1].endswith(more[-1]) or more[-1].endswith(fewer[-1])
@@ -179,23 +179,23 @@ def meets(one: Glob, other: Glob) -> bool:
     return text.startswith(more[0]) and text.endswith(more[-1], place)
 
 
-def shapes(kind: NameKind) -> tuple[Glob, ...] | None:
+def get_name_patterns(kind: NameKind) -> tuple[Glob, ...] | None:
     """Patterns of which every name of that kind matches one. None if the kind has no such patterns."""
     known = _SHAPES.get(kind)
-    return None if known is None else tuple(glob(shape) for shape in known)
+    return None if known is None else tuple(parse_glob(shape) for shape in known)
 
 
 @lru_cache(maxsize=4_096)
-def can_be_like(kind: NameKind, pattern: Glob) -> bool:
+def can_name_match(kind: NameKind, pattern: Glob) -> bool:
     """Whether a name of that kind can match a pattern."""
     if not _CHARACTERS[kind].issuperset(c for c in pattern if c is not None):
         return False
-    return any(meets(pattern, shape) for shape in shapes(kind) or (glob("*"),))
+    return any(globs_overlap(pattern, shape) for shape in get_name_patterns(kind) or (parse_glob("*"),))
 
 
-def with_above(names: Iterable[str]) -> frozenset[str]:
+def add_ancestor_classes(names: Iterable[str]) -> frozenset[str]:
     """Classes and all that they lie within by their paths."""
-    return frozenset(classes_above(names, {}))
+    return frozenset(expand_class_ancestors(names, {}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +227,7 @@ class PolicyNames:
     namespaces: frozenset[str] | None = None
 
     @classmethod
-    def of(
+    def from_policy(
         cls,
         policy: Policy,
         taxonomy: Taxonomy | None = None,
@@ -244,72 +244,78 @@ class PolicyNames:
             authority_classes=None if taxonomy is None else frozenset(c.name for c in taxonomy.classes),
             authority_within={c.name: c.within for c in taxonomy.classes if c.within} if taxonomy else {},
             data_classes=frozenset(rule.data_class for rule in rules),
-            column_classes=frozenset(c.column_class for rule in policy.entries() for c in rule.classed()),
+            column_classes=frozenset(
+                c.column_class for rule in policy.list_entries() for c in rule.list_column_classes()
+            ),
             purposes=frozenset(purpose.name for bundle in policies for purpose in bundle.purposes),
             named_columns=frozenset(name for purpose in policy.purposes for name in purpose.columns),
-            assets=policy.entries(),
+            assets=policy.list_entries(),
             patterns=frozenset(rule.pattern for rule in rules),
             members=None if epoch is None else frozenset(member.id for member in epoch.members),
             namespaces=None if epoch is None else frozenset(n for m in epoch.members for n in m.namespaces),
         )
 
-    def known(self, kind: NameKind) -> frozenset[str] | None:
+    def get_known_names(self, kind: NameKind) -> frozenset[str] | None:
         """All names of a kind. None if they are not known or cannot be listed."""
         listed: Mapping[NameKind, frozenset[str] | None] = {
-            "authority class": None if self.authority_classes is None else with_above(self.authority_classes),
+            "authority class": None
+            if self.authority_classes is None
+            else add_ancestor_classes(self.authority_classes),
             "column class": None if self.column_classes is None else self.column_classes | {""},
-            "data class": None if self.data_classes is None else with_above(self.data_classes),
+            "data class": None if self.data_classes is None else add_ancestor_classes(self.data_classes),
             "organization": self.members,
             "purpose": self.purposes,
         }
         return listed.get(kind)
 
-    def has(self, kind: NameKind, text: str) -> bool:
+    def has_name(self, kind: NameKind, text: str) -> bool:
         """Whether something has this name. True if the names of this kind are not known."""
-        known = self.known(kind)
+        known = self.get_known_names(kind)
         if known is not None:
             return text in known
         if kind == "subject":
-            return self.members is None or member_of(text) in self.members
+            return self.members is None or get_member_id(text) in self.members
         if kind == "asset":
-            return (self.namespaces is None or member_of(text) in self.namespaces) and (
-                self.patterns is None or any(pattern_matches(pattern, text) for pattern in self.patterns)
+            return (self.namespaces is None or get_member_id(text) in self.namespaces) and (
+                self.patterns is None or any(matches_pattern(pattern, text) for pattern in self.patterns)
             )
         return True
 
-    def has_like(self, kind: NameKind, pattern: Glob) -> bool:
+    def has_matching_name(self, kind: NameKind, pattern: Glob) -> bool:
         """Whether something has a name that matches a pattern. True if the names of this kind are not known."""
-        known = self.patterns if kind == "asset" else self.known(kind)
-        return known is None or any(meets(pattern, glob(name)) for name in known)
+        known = self.patterns if kind == "asset" else self.get_known_names(kind)
+        return known is None or any(globs_overlap(pattern, parse_glob(name)) for name in known)
 
-    def nearest(self, kind: NameKind, text: str) -> str:
+    def suggest_name(self, kind: NameKind, text: str) -> str:
         """The name that was probably meant, as a question. Else the form of a name of that kind, which may be empty."""
-        meant = self._nearest_asset(text) if kind == "asset" else ""
-        if kind == "subject" and (near := nearest(member_of(text), self.members or ())):
-            meant = text.replace(member_of(text), near[:-1], 1) + "?"
+        meant = self._suggest_asset(text) if kind == "asset" else ""
+        if kind == "subject" and (near := suggest_name(get_member_id(text), self.members or ())):
+            meant = text.replace(get_member_id(text), near[:-1], 1) + "?"
         if kind in _WANTED:
-            return meant or ("" if fits(kind, text) else _WANTED[kind])
+            return meant or ("" if is_valid_name(kind, text) else _WANTED[kind])
         choice = CHOICES.get(kind, ())
-        return nearest(text, (self.known(kind) or frozenset(choice)) - {""}) or " | ".join(choice)
+        return suggest_name(text, (self.get_known_names(kind) or frozenset(choice)) - {""}) or " | ".join(
+            choice
+        )
 
-    def _nearest_asset(self, text: str) -> str:
+    def _suggest_asset(self, text: str) -> str:
         """The nearest asset by its whole id. Else, for a path without its writer, the nearest by path."""
-        candidates = list(self._assets_beside(text))
-        near = nearest(text, candidates)
-        if near or fits("asset", text):
+        candidates = list(self._iter_candidate_assets(text))
+        near = suggest_name(text, candidates)
+        if near or is_valid_name("asset", text):
             return near
-        by_path = {AssetName.of_id(candidate).path: candidate for candidate in reversed(candidates)}
-        path = nearest(parts_of(text)[-1], by_path)
+        by_path = {AssetName.from_id(candidate).path: candidate for candidate in reversed(candidates)}
+        path = suggest_name(split_asset_name(text)[-1], by_path)
         return f"{by_path[path[:-1]]}?" if path else ""
 
-    def _assets_beside(self, text: str) -> Iterator[str]:
+    def _iter_candidate_assets(self, text: str) -> Iterator[str]:
         """The ids and patterns of assets that may have been meant by a text."""
         writers = sorted(self.namespaces or ())
-        domain, *path = parts_of(text)
+        domain, *path = split_asset_name(text)
         if path and (not writers or domain in writers):
             writers = [domain]
         for pattern in sorted(self.patterns or ()):
-            name = AssetName.of_id(pattern)
+            name = AssetName.from_id(pattern)
             if name.member == "*" and writers:
                 yield from (f"{writer}/{name.path}" for writer in writers)
             else:

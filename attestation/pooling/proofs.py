@@ -12,7 +12,7 @@ import msgspec
 
 from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.evaluation.claims import ReadableRecord, read_version
+from comity.attestation.evaluation.claims import ReadableRecord, find_permitted_partition
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.decision_inputs.editions import Edition
@@ -20,19 +20,19 @@ from comity.protocol.errors import VerificationError
 from comity.protocol.exchange.bundle import decode_bundle
 from comity.protocol.pooling.aggregates import SiteResponse
 from comity.protocol.pooling.files import AggregatesFile, PooledProof
-from comity.protocol.pooling.merging import PooledResult, pool_answers
+from comity.protocol.pooling.merging import PooledResult, pool_responses
 from comity.protocol.pooling.records import (
     ANSWERS,
     POOLED,
     Offer,
     PooledQuery,
-    asset_of,
-    offer_named,
-    terms_digest,
+    build_query_asset_id,
+    compute_terms_digest,
+    parse_offer_id,
 )
-from comity.protocol.pooling.response_validation import decode_answer_file
+from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.pooling.terms import TableTerms
-from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
+from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_decode_record
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,28 +63,30 @@ class _ProofRecords:
     def __init__(self, data: bytes) -> None:
         self.bundle = decode_bundle(data)
         self._by_id = {record.id: record for record in (*self.bundle.epochs, *self.bundle.records)}
-        questions = self.targets(PooledQuery)
+        questions = self.list_targets(PooledQuery)
         _require(len(questions) == 1, "a proof must contain exactly one pooled query")
         self.question = questions[0]
 
     def get(self, record_id: bytes | None, form: type[B]) -> DecodedRecord[B]:
-        record = decoded(self._by_id.get(record_id or b""), form)
+        record = try_decode_record(self._by_id.get(record_id or b""), form)
         if record is None:
             raise VerificationError(
                 "pooling_wrong", f"the proof is missing a required {form.__name__.lower()} record"
             )
         return record
 
-    def targets(self, form: type[B]) -> list[DecodedRecord[B]]:
-        return list(filter(None, (decoded(self._by_id.get(target), form) for target in self.bundle.targets)))
+    def list_targets(self, form: type[B]) -> list[DecodedRecord[B]]:
+        return list(
+            filter(None, (try_decode_record(self._by_id.get(target), form) for target in self.bundle.targets))
+        )
 
-    def version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
+    def find_version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
         """A member's version for the question, and its intent."""
         question = self.question
-        asset = asset_of(member, kind, question.body.table, self.bundle.coalition, question.id)
+        asset = build_query_asset_id(member, kind, question.body.table, self.bundle.coalition, question.id)
         versions = [
             target
-            for target in self.targets(MaterializationRecord)
+            for target in self.list_targets(MaterializationRecord)
             if (target.member, target.body.asset) == (member, asset)
         ]
         _require(len(versions) == 1, f"the proof must contain exactly one version of {asset}")
@@ -94,28 +96,28 @@ class _ProofRecords:
         _require(intent.purpose == question.body.purpose, f"{asset} was permitted for a different purpose")
         return versions[0], intent
 
-    def offer(self, site: str) -> DecodedRecord[Offer]:
+    def find_site_offer(self, site: str) -> DecodedRecord[Offer]:
         """The offer under which a site has answered."""
-        return self.get(offer_named(self.version(site, ANSWERS)[1].code.revision), Offer)
+        return self.get(parse_offer_id(self.find_version(site, ANSWERS)[1].code.revision), Offer)
 
     def find_permitted_inputs(self, version: MaterializationRecord) -> frozenset[bytes]:
         """Return the inputs that a quorum signed for a version. Its writer can list fewer in the version itself."""
         intent, permit = self.get(version.intent, Intent), self.get(version.permit, Permit)
         records: dict[bytes, ReadableRecord] = {intent.id: intent, permit.id: permit}
-        permitted = read_version(version, records.get)
-        return frozenset() if permitted is None else permitted.group.all_inputs()
+        permitted = find_permitted_partition(version, records.get)
+        return frozenset() if permitted is None else permitted.group.collect_input_ids()
 
-    def terms_for(self, version: MaterializationRecord) -> TableTerms:
+    def find_terms_in_force(self, version: MaterializationRecord) -> TableTerms:
         """The terms of the question, which were in force when a version was permitted."""
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
-        named = [terms for terms in tables if terms_digest(terms) == self.question.body.terms]
+        named = [terms for terms in tables if compute_terms_digest(terms) == self.question.body.terms]
         _require(named, f"the query's table definition was not active when {version.asset} was permitted")
         return named[0]
 
 
-def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
+def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
     """Verify a proof under roots.
 
     Raises:
@@ -125,8 +127,8 @@ def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Editi
     report = verify_bundle(proof.bundle, roots, engines)
     records = _ProofRecords(proof.bundle)
     question = records.question
-    version, intent = records.version(question.member, POOLED)
-    terms = records.terms_for(version.body)
+    version, intent = records.find_version(question.member, POOLED)
+    terms = records.find_terms_in_force(version.body)
     _require(
         intent.credential == question.body.credential,
         "the site responses were pooled under a different credential",
@@ -142,7 +144,7 @@ def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Editi
     _require(
         proof.answers.keys().isdisjoint(proof.missing), "a site is listed as missing but also has a response"
     )
-    inputs = {records.version(site, ANSWERS)[0].id for site in proof.answers}
+    inputs = {records.find_version(site, ANSWERS)[0].id for site in proof.answers}
     _require(
         inputs == set(version.body.inputs), "the pooled result was derived from different site responses"
     )
@@ -156,8 +158,8 @@ def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Editi
         inputs == set(records.find_permitted_inputs(version.body)),
         "the site responses in the proof differ from those covered by the result's permit",
     )
-    answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
-    pooled = pool_answers(terms, answers, proof.missing)
+    answers = {site: _verify_site_response(records, site, file) for site, file in proof.answers.items()}
+    pooled = pool_responses(terms, answers, proof.missing)
     figures = AggregatesFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
     _require(
@@ -166,14 +168,14 @@ def verify_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Editi
     )
     if omitted:
         # An honest proof from 0.5 or earlier can omit sites, but so can a rewritten one. Neither is reported as exact.
-        pooled = pool_answers(terms, answers, (*proof.missing, *omitted))
-    cuts = {site: records.offer(site).body.cut for site in answers}
+        pooled = pool_responses(terms, answers, (*proof.missing, *omitted))
+    cuts = {site: records.find_site_offer(site).body.cut for site in answers}
     return PooledReport(report, question, terms, version.id, pooled, cuts, omitted)
 
 
-def _verified_answer(records: _ProofRecords, site: str, file: AggregatesFile) -> SiteResponse:
+def _verify_site_response(records: _ProofRecords, site: str, file: AggregatesFile) -> SiteResponse:
     question = records.question
-    version, offer = records.version(site, ANSWERS)[0], records.offer(site)
+    version, offer = records.find_version(site, ANSWERS)[0], records.find_site_offer(site)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )
@@ -186,8 +188,8 @@ def _verified_answer(records: _ProofRecords, site: str, file: AggregatesFile) ->
         file.digest == version.body.content.digest,
         f"the response from {site} differs from the one that the site signed",
     )
-    answer = decode_answer_file(file.content)
-    least = max(records.terms_for(version.body).least_group, offer.body.least_group)
+    answer = decode_site_response(file.content)
+    least = max(records.find_terms_in_force(version.body).least_group, offer.body.least_group)
     _require(
         answer.least_group >= least, f"the response from {site} uses a smaller minimum group size than agreed"
     )

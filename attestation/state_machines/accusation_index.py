@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Mapping
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.attestation.evaluation.tally import is_cast_under
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import records_in_proof
+from comity.protocol.bodies.contradictions import decode_proof_records
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -29,28 +29,28 @@ class AccusationIndex:
         self._proof_ids: dict[str, set[bytes]] = {}
 
     def add(self, proof: VerifiedRecord[MisbehaviorProof], directory: KeyDirectory) -> None:
-        shown = records_in_proof(proof.body)
+        shown = decode_proof_records(proof.body)
         if not shown:
             return
         member = shown[0].header.member
         self._written[proof.member, member, proof.body.rule] += 1
         self._proof_ids.setdefault(member, set()).add(proof.id)
         if proof.body.rule == "two_votes":
-            for vote in (verify(record, directory).as_a(Vote) for record in shown):
+            for vote in (verify_record(record, directory).as_type(Vote) for record in shown):
                 self._double_votes.setdefault(vote.body.epoch, []).append(vote)
             self._discounted.clear()
 
-    def discounted(self, epoch: EpochState) -> frozenset[str]:
+    def find_double_voters(self, epoch: EpochState) -> frozenset[str]:
         """The members that cast two votes in one round, one of which would count under an epoch."""
         if epoch.id not in self._discounted:
             votes = self._double_votes.get(epoch.id, ())
             self._discounted[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))
         return self._discounted[epoch.id]
 
-    def written(self, by: str, against: str, rule: str) -> int:
+    def count_proofs(self, by: str, against: str, rule: str) -> int:
         """How many proofs of a rule one member has written against another."""
         return self._written[by, against, rule]
 
-    def proofs(self) -> Mapping[str, frozenset[bytes]]:
+    def get_proof_ids_by_member(self) -> Mapping[str, frozenset[bytes]]:
         """The ids of the proofs, by the member that they are against."""
         return {member: frozenset(ids) for member, ids in sorted(self._proof_ids.items())}

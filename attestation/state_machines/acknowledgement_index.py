@@ -48,30 +48,30 @@ class AcknowledgmentIndex:
             del self._waiting_of[member][record.id, waiting]
             self._new[waiting] = None
 
-    def keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
+    def get_acknowledging_keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
         """The keys with which a member acknowledged an adverse record."""
         return frozenset(key for name, key in self._signers_of.get(adverse, ()) if name == member)
 
     @property
-    def owes(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether `take_new` would return records."""
         return bool(self._new)
 
-    def look_at(self, adverse: bytes) -> None:
+    def add_pending(self, adverse: bytes) -> None:
         """Let `take_new` return a stored record that may still wait for its subject."""
         self._new[adverse] = None
 
-    def was_looked_at(self, records: Iterable[AnyRecord]) -> None:
+    def discard_pending(self, records: Iterable[AnyRecord]) -> None:
         """Leave records out of `take_new`: an earlier process has acknowledged them, or had no reason to."""
         for record in records:
             self._new.pop(record.id, None)
 
-    def take_new(self) -> tuple[bytes, ...]:
+    def drain_pending(self) -> tuple[bytes, ...]:
         """Ids of revocations and suspensions that arrived since the last call, or whose subject arrived since then."""
         new, self._new = tuple(self._new), {}
         return new
 
-    def wait_for(self, subject: bytes, adverse: AnyRecord) -> None:
+    def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:
         """Let `take_new` return an adverse record again when its subject is held.
 
         If a member has too many records waiting, its own oldest one is forgotten. Other members lose nothing.

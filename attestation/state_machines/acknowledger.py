@@ -12,10 +12,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.signing import key_id
-from comity.attestation.evaluation.adverse import takes_back
-from comity.attestation.evaluation.reporting_rights import credentials_above
-from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.evaluation.adverse import is_effective_revocation
+from comity.attestation.evaluation.reporting_rights import collect_author_credentials
+from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import SUBJECTS_MAX
@@ -41,30 +41,34 @@ class AcknowledgmentStatus:
         return len(self.acknowledged) >= self.quorum
 
 
-def acknowledge(holdings: RecordSet, author: SigningIdentity, now: int) -> tuple[SignedRecord, ...]:
+def acknowledge_revocations(
+    holdings: RecordSet, author: SigningIdentity, now: int
+) -> tuple[SignedRecord, ...]:
     """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
 
     New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
     Only a record whose author may take its subject back is acknowledged, even if it is a suspension that has ended.
     """
     owed: list[bytes] = []
-    for adverse_id in holdings.acknowledged.take_new():
-        if author.signer.key_id in _acknowledging_keys(holdings, adverse_id, author.member):
+    for adverse_id in holdings.acknowledged.drain_pending():
+        if author.signer.key_id in _get_acknowledging_keys(holdings, adverse_id, author.member):
             continue
         record = holdings.peek(adverse_id)
-        if record is not None and _takes_something_back(holdings, record):
+        if record is not None and _revokes_known_record(holdings, record):
             owed.append(adverse_id)
     body = Acknowledgement(salt=NO_SALT)
     batches = (sorted(owed[start : start + SUBJECTS_MAX]) for start in range(0, len(owed), SUBJECTS_MAX))
-    return tuple(author.write("acknowledgement", body, now, subject=tuple(batch)) for batch in batches)
+    return tuple(
+        author.create_record("acknowledgement", body, now, subject=tuple(batch)) for batch in batches
+    )
 
 
-def _acknowledging_keys(holdings: RecordSet, adverse: bytes, member: str) -> frozenset[bytes]:
-    holdings.state.bring_about((adverse,))
-    return holdings.acknowledged.keys(adverse, member)
+def _get_acknowledging_keys(holdings: RecordSet, adverse: bytes, member: str) -> frozenset[bytes]:
+    holdings.state.load_records_about((adverse,))
+    return holdings.acknowledged.get_acknowledging_keys(adverse, member)
 
 
-def _takes_something_back(holdings: RecordSet, record: AnyRecord) -> bool:
+def _revokes_known_record(holdings: RecordSet, record: AnyRecord) -> bool:
     """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
 
     A record has no effect if votes skip it because there are too many about its subject.
@@ -74,27 +78,27 @@ def _takes_something_back(holdings: RecordSet, record: AnyRecord) -> bool:
     for subject in record.header.subject:
         target = holdings.get(subject)
         if target is None:
-            holdings.acknowledged.wait_for(subject, record)
+            holdings.acknowledged.defer_until_subject_arrives(subject, record)
             continue
-        links = credentials_above([target], holdings.get)
-        looked_at = (adverse.id for adverse in holdings.adverse_about((subject,)))
-        if takes_back(record, target, links, None) and record.id in looked_at:
+        links = collect_author_credentials([target], holdings.get)
+        looked_at = (adverse.id for adverse in holdings.list_adverse_records((subject,)))
+        if is_effective_revocation(record, target, links, None) and record.id in looked_at:
             return True
     return False
 
 
-def acknowledging_members(holdings: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
+def get_acknowledgment_status(holdings: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
     """The members that have acknowledged a revocation or suspension, by the records that this node holds.
 
     A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
     certificate in force of each node counts.
     """
-    nodes = nodes_of_members(holdings, now)
+    nodes = get_node_certificates_by_member(holdings, now)
     epoch = holdings.epoch
     acknowledged: list[str] = []
     for member in sorted(epoch.members):
-        keys = {key_id(record.body.key) for record in nodes.get(member, {}).values()}
-        if keys and keys <= _acknowledging_keys(holdings, adverse, member):
+        keys = {compute_key_id(record.body.key) for record in nodes.get(member, {}).values()}
+        if keys and keys <= _get_acknowledging_keys(holdings, adverse, member):
             acknowledged.append(member)
     missing = sorted(set(epoch.members) - set(acknowledged))
     return AcknowledgmentStatus(tuple(acknowledged), tuple(missing), epoch.quorum)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from comity.attestation.authority.epochs import EpochState
 from comity.protocol.bodies.governance import Commit, Prepare
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import AnyRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 
 class BallotChoice(NamedTuple):
@@ -90,7 +90,7 @@ class BallotTracker:
         A key has a say if the epoch lists it for ballots, or its organization has certified it since it was listed.
         Distinct members count towards a quorum. A commit locks its member to the highest choice that it has committed.
         """
-        if not (is_a(record, Prepare) or is_a(record, Commit)):
+        if not (has_body_type(record, Prepare) or has_body_type(record, Commit)):
             return
         body = record.body
         if body.previous != self.epoch.id:
@@ -98,9 +98,9 @@ class BallotTracker:
         if record.header.subject != (body.epoch,):
             # `commits_of` would not count it.
             return
-        if not self.epoch.counts(record):
+        if not self.epoch.is_valid_ballot_statement(record):
             return
-        choice, before = BallotChoice(body.ballot, body.epoch), self.stated_by(record.member)
+        choice, before = BallotChoice(body.ballot, body.epoch), self.get_member_state(record.member)
         lock = before.lock
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})
@@ -114,18 +114,18 @@ class BallotTracker:
             voters.add(record.member)
             if len(voters) >= self.epoch.quorum:
                 self.prepared.add(choice)
-            if self.owner(body.ballot) == record.member:
+            if self.get_leader(body.ballot) == record.member:
                 opened = self._opened.setdefault(record.member, [])
                 place = bisect_left(opened, choice)
                 if choice not in opened[place : place + 1]:
                     opened.insert(place, choice)
         self._statements[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
 
-    def owner(self, ballot: int) -> str:
+    def get_leader(self, ballot: int) -> str:
         """The member that opens a ballot: it prepares first, and the others follow."""
         return self._members[ballot % len(self._members)]
 
-    def opened(self, until: int) -> list[BallotChoice]:
+    def list_opened_ballots(self, until: int) -> list[BallotChoice]:
         """For each member, the last ballot up to `until` that it has opened, and with which epoch. The newest first.
 
         One for each member: so a member that opens many ballots hides none of another.
@@ -136,26 +136,26 @@ class BallotTracker:
             choices += opened[place - 1 : place] if place else ()
         return sorted(choices, reverse=True)
 
-    def pauses(self, member: str) -> int:
+    def compute_backoff_exponent(self, member: str) -> int:
         """How often a member has to double the pause between the ballots that it opens.
 
         It does so for each ballot since a quorum last took part, because the others may be away. Every third of
         the earlier ballots counts, too, because messages may take longer than a ballot.
         """
-        lasts = sorted((self.stated_by(voter).last for voter in self._members), reverse=True)
+        lasts = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
         answered = bisect_left(opened, BallotChoice(lasts[self.epoch.quorum - 1] + 1, b""))
         return len(opened) - answered + answered // 3
 
-    def is_under_way(self, epochs: Container[bytes]) -> bool:
+    def is_commit_in_progress(self, epochs: Container[bytes]) -> bool:
         """Whether a quorum has prepared one of these epochs, and all may still commit it: nobody has gone further."""
         last = max((statements.last for statements in self._statements.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
-    def stated_by(self, member: str) -> MemberBallotState:
+    def get_member_state(self, member: str) -> MemberBallotState:
         return self._statements.get(member, MemberBallotState())
 
-    def commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
+    def get_quorum_commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
         """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""
         chosen_in = sorted(choice for choice in self._committed if choice.epoch == epoch)
         return tuple(commit for choice in chosen_in for commit in self._commits[choice].values())

@@ -14,29 +14,35 @@ from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 DELETED: Final = "deleted"
 EXCHANGE, STORE = "exchange", "store"
 """The places: the copies for partners, and the writer's own files."""
 
 
-def deletion_subject(version: bytes) -> bytes:
+def compute_deletion_subject(version: bytes) -> bytes:
     return sha256(DELETED.encode() + version)
 
 
-def deletion(author: SigningIdentity, version: bytes, place: str, files: int, at: int) -> SignedRecord:
+def sign_deletion_record(
+    author: SigningIdentity, version: bytes, place: str, files: int, at: int
+) -> SignedRecord:
     """Sign that some files of a version were deleted in a place, and that none was left there."""
     body = Observation(
         NO_SALT, DELETED, parameters={"files": files, "place": place, "version": version.hex()}
     )
-    return author.write("observation", body, at, subject=(deletion_subject(version),), outcome="withdrawn")
+    return author.create_record(
+        "observation", body, at, subject=(compute_deletion_subject(version),), outcome="withdrawn"
+    )
 
 
-def deletions(
+def list_deletion_records(
     holdings: RecordSet, version: bytes, writer: str, place: str
 ) -> list[VerifiedRecord[Observation]]:
     """The deletions of a version in a place. Only the node of its writer can have seen them."""
-    held = only(Observation, holdings.adverse_about({deletion_subject(version)}))
+    held = filter_by_body_type(
+        Observation, holdings.list_adverse_records({compute_deletion_subject(version)})
+    )
     wanted = (writer, "node", DELETED, place)
     return [r for r in held if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == wanted]

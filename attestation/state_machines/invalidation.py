@@ -17,18 +17,18 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.findings import short
+from comity.attestation.authority.findings import shorten_record_id
 from comity.attestation.evaluation.adverse import (
     ANCESTOR_FAILED,
     OUT_OF_DATE,
     AdverseEffects,
+    evaluate_adverse_records,
     is_out_of_date,
-    says_out_of_date,
-    weigh_adverse,
+    is_out_of_date_report,
 )
-from comity.attestation.evaluation.claims import read_version
+from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.reporting_rights import ReportingRights
-from comity.attestation.state_machines.evaluation_context import adverse_to
+from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
@@ -37,7 +37,7 @@ from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.decision_inputs.value_obligations import LISTS, VALUE_OBLIGATIONS
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
@@ -73,9 +73,9 @@ class VersionFindings:
     marked: bool = False
 
 
-def version_findings(holdings: RecordSet, made: VersionRecord, now: int) -> VersionFindings | None:
+def get_version_findings(holdings: RecordSet, made: VersionRecord, now: int) -> VersionFindings | None:
     """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
-    effects = adverse_effects(holdings, made, now)
+    effects = compute_version_adverse_effects(holdings, made, now)
     if effects is None:
         return None
     codes = {finding.cause.code for finding in effects.against.get(made.id, ())}
@@ -84,56 +84,67 @@ def version_findings(holdings: RecordSet, made: VersionRecord, now: int) -> Vers
     return VersionFindings(frozenset(codes), made.id in effects.marked)
 
 
-def out_of_date(holdings: RecordSet, version: bytes, now: int) -> bool:
+def is_version_out_of_date(holdings: RecordSet, version: bytes, now: int) -> bool:
     """Whether a withdrawal has reached a version."""
-    is_reported = any(says_out_of_date(adverse.body) for adverse in holdings.adverse_about({version}))
+    is_reported = any(
+        is_out_of_date_report(adverse.body) for adverse in holdings.list_adverse_records({version})
+    )
     record = holdings.get(version, MaterializationRecord) if is_reported else None
-    effects = adverse_effects(holdings, record, now) if record is not None else None
+    effects = compute_version_adverse_effects(holdings, record, now) if record is not None else None
     return effects is not None and is_out_of_date(effects, version)
 
 
-def adverse_effects(holdings: RecordSet, version: VersionRecord, now: int) -> AdverseEffects | None:
+def compute_version_adverse_effects(
+    holdings: RecordSet, version: VersionRecord, now: int
+) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
     """
-    governance = holdings.governance()
+    governance = holdings.get_governance()
     if governance is None:
         return None
-    candidates, links = adverse_to({version.id}, holdings)
+    candidates, links = find_adverse_records({version.id}, holdings)
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
-    adverse = (*candidates.values(), *holdings.slot_rivals(version))
-    return weigh_adverse(adverse, version, None, {version.id: version}, {}, speakers, now)
+    adverse = (*candidates.values(), *holdings.find_conflicting_versions(version))
+    return evaluate_adverse_records(adverse, version, None, {version.id: version}, {}, speakers, now)
 
 
 # The newest version that stands
 
 
-def taken_back(holdings: RecordSet, made: AnyRecord) -> frozenset[str]:
+def get_retraction_outcomes(holdings: RecordSet, made: AnyRecord) -> frozenset[str]:
     """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
-    adverse = holdings.adverse_about({made.id})
+    adverse = holdings.list_adverse_records({made.id})
     own = (record for record in adverse if record.header.kind == "actuation" and record.member == made.member)
     return frozenset(record.header.outcome for record in own if record.header.outcome)
 
 
-def standing_version(holdings: RecordSet, newest: bytes) -> bytes | None:
+def resolve_head_version(holdings: RecordSet, newest: bytes) -> bytes | None:
     """The version that counts as a slot's newest, given the promoted version of the highest generation.
 
     If `newest` was rolled back, this is the last earlier version that was not taken back, or None if none is held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
-    version = holdings.get(newest, MaterializationRecord) if holdings.adverse_about({newest}) else None
-    if version is None or "rolled_back" not in taken_back(holdings, version):
+    version = holdings.get(newest, MaterializationRecord) if holdings.list_adverse_records({newest}) else None
+    if version is None or "rolled_back" not in get_retraction_outcomes(holdings, version):
         return newest
-    before = _standing_before(holdings, version)
+    before = _find_rollback_target(holdings, version)
     return before.id if before is not None else None
 
 
-def _standing_before(holdings: RecordSet, version: VersionRecord) -> VersionRecord | None:
-    return next((old for old in versions_before(holdings, version) if not taken_back(holdings, old)), None)
+def _find_rollback_target(holdings: RecordSet, version: VersionRecord) -> VersionRecord | None:
+    return next(
+        (
+            old
+            for old in iter_previous_versions(holdings, version)
+            if not get_retraction_outcomes(holdings, old)
+        ),
+        None,
+    )
 
 
-def versions_before(holdings: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
+def iter_previous_versions(holdings: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
@@ -151,7 +162,7 @@ def versions_before(holdings: RecordSet, version: VersionRecord) -> Iterator[Ver
 # Rollbacks, quarantines and marks
 
 
-def take_back(
+def retract_failed_version(
     holdings: RecordSet,
     author: SigningIdentity,
     made: VersionRecord,
@@ -173,9 +184,13 @@ def take_back(
 
     Returns the record that takes the version back; None if there is nothing to take back.
     """
-    if made.member != author.member or made.header.outcome != "promoted" or taken_back(holdings, made):
+    if (
+        made.member != author.member
+        or made.header.outcome != "promoted"
+        or get_retraction_outcomes(holdings, made)
+    ):
         return None
-    wrong = version_findings(holdings, made, now)
+    wrong = get_version_findings(holdings, made, now)
     if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
@@ -186,7 +201,7 @@ def take_back(
     )
     header = made.header
     try:
-        return author.write(
+        return author.create_record(
             "actuation",
             body,
             now,
@@ -208,19 +223,19 @@ def _can_roll_back(
 
     Versions in one of the realms `APART` replace no earlier version.
     """
-    permitted = read_version(version.body, holdings.get)
+    permitted = find_permitted_partition(version.body, holdings.get)
     if version.header.realm in APART or permitted is None or not permitted.group.reversible:
         return False
-    withheld = set(permitted.columns_withheld(holdings.get))
-    before = _standing_before(holdings, version)
+    withheld = set(permitted.list_withheld_columns(holdings.get))
+    before = _find_rollback_target(holdings, version)
     if before is None:
         return False
     if permitted.group.listed:
-        withheld.update(permitted.columns_beyond(before.body.content.columns))
-    return is_cleared(before) and _keeps_to_permit(before, version, withheld)
+        withheld.update(permitted.find_disallowed_columns(before.body.content.columns))
+    return is_cleared(before) and _satisfies_later_permit(before, version, withheld)
 
 
-def _keeps_to_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
+def _satisfies_later_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
     kept = before.header.governance.restrictions if before.header.governance is not None else ()
     wanted = later.header.governance.restrictions if later.header.governance is not None else ()
@@ -240,7 +255,7 @@ def is_as_strict(one: Obligation, other: Obligation) -> bool:
     return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
 
 
-def mark(
+def update_taint_records(
     holdings: RecordSet,
     author: SigningIdentity,
     made: VersionRecord,
@@ -270,69 +285,80 @@ def mark(
         return ()
     if author.member not in {made.member, *state.owners}:
         return ()
-    marks = _marks_by(holdings, author, made.id)
+    marks = _list_own_taint_records(holdings, author, made.id)
     standing = [
-        r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))
+        r
+        for r in marks
+        if not any(b.header.kind == "revocation" for b in holdings.list_adverse_records({r.id}))
     ]
-    inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
+    inputs = [*((get_version_validity(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
     worst, wrong = max(inputs, key=lambda pair: pair[0], default=(VersionValidity.SOUND, b""))
-    ended = [record for record in standing if _cause_of(record) > worst]
+    ended = [record for record in standing if _get_taint_cause(record) > worst]
     may_end = knows_origins and len(marks) < MARKS_MAX
     if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
         return ()
     back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
-    records = [author.write("revocation", back, now, subject=(record.id,)) for record in ended]
+    records = [author.create_record("revocation", back, now, subject=(record.id,)) for record in ended]
     if (
         worst
-        and worst not in map(_cause_of, standing)
-        and (findings := version_findings(holdings, made, now)) is not None
+        and worst not in map(_get_taint_cause, standing)
+        and (findings := get_version_findings(holdings, made, now)) is not None
     ):
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
             {"cause": OUT_OF_DATE, "number": len(marks)} if worst is VersionValidity.OUT_OF_DATE else {}
         )
         if not (OUT_OF_DATE in findings.codes if cause else findings.marked):
-            body = Observation(NO_SALT, ANCESTOR_FAILED, parameters={"input": short(wrong), **cause})
+            body = Observation(
+                NO_SALT, ANCESTOR_FAILED, parameters={"input": shorten_record_id(wrong), **cause}
+            )
             realm = made.header.realm
             records.append(
-                author.write("observation", body, now, subject=(made.id,), outcome="disputed", realm=realm)
+                author.create_record(
+                    "observation", body, now, subject=(made.id,), outcome="disputed", realm=realm
+                )
             )
     return tuple(records)
 
 
-def marked_for_inputs(holdings: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
+def infer_input_validity(holdings: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
-    effects, inputs = adverse_effects(holdings, version, now), set(map(short, version.body.inputs))
+    effects, inputs = (
+        compute_version_adverse_effects(holdings, version, now),
+        set(map(shorten_record_id, version.body.inputs)),
+    )
     held = holdings.get_all(effects.ids if effects is not None else (), Observation)
     marks = (r for r in held if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
-    return max(map(_cause_of, marks), default=VersionValidity.SOUND)
+    return max(map(_get_taint_cause, marks), default=VersionValidity.SOUND)
 
 
-def _cause_of(observation: AnyRecord) -> VersionValidity:
-    return VersionValidity.OUT_OF_DATE if says_out_of_date(observation.body) else VersionValidity.WRONG
+def _get_taint_cause(observation: AnyRecord) -> VersionValidity:
+    return VersionValidity.OUT_OF_DATE if is_out_of_date_report(observation.body) else VersionValidity.WRONG
 
 
-def soundness(holdings: RecordSet, version: bytes, now: int) -> VersionValidity:
-    if out_of_date(holdings, version, now):
+def get_version_validity(holdings: RecordSet, version: bytes, now: int) -> VersionValidity:
+    if is_version_out_of_date(holdings, version, now):
         return VersionValidity.OUT_OF_DATE
-    return VersionValidity.WRONG if is_wrong(holdings, version, now) else VersionValidity.SOUND
+    return (
+        VersionValidity.WRONG if is_invalidated_or_tainted(holdings, version, now) else VersionValidity.SOUND
+    )
 
 
-def is_wrong(holdings: RecordSet, version: bytes, now: int) -> bool:
+def is_invalidated_or_tainted(holdings: RecordSet, version: bytes, now: int) -> bool:
     """Whether a finding or a mark counts against a version now. Versions made from it are then to be marked."""
     # Most inputs have no adverse records, and need not be read again for this.
-    if not holdings.adverse_about({version}):
+    if not holdings.list_adverse_records({version}):
         return False
     record = holdings.get(version, MaterializationRecord)
     if record is None:
         return False
-    findings = version_findings(holdings, record, now)
+    findings = get_version_findings(holdings, record, now)
     return findings is not None and (bool(findings.codes) or findings.marked)
 
 
-def _marks_by(
+def _list_own_taint_records(
     holdings: RecordSet, author: SigningIdentity, version: bytes
 ) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
-    held = only(Observation, holdings.adverse_about({version}))
+    held = filter_by_body_type(Observation, holdings.list_adverse_records({version}))
     return [r for r in held if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED]

@@ -16,8 +16,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.epochs import signers_missing, verify_proposed, without_idle
-from comity.attestation.authority.signing import Signer, key_id, merge_signatures
+from comity.attestation.authority.epochs import (
+    drop_redundant_signatures,
+    list_pending_signers,
+    verify_proposed_epoch,
+)
+from comity.attestation.authority.signing import Signer, compute_key_id, merge_signatures
 from comity.attestation.state_machines.ballots import BallotChoice, may_commit, may_prepare
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Commit, Epoch, NodeCertificate, Prepare
@@ -75,12 +79,12 @@ class ProposalComments:
     declined: Mapping[str, str]
 
 
-def proposal_of(holdings: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
+def read_proposal(holdings: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
     """The comments on a draft. Only its author can withdraw it, and say until when it is proposed."""
     ends = draft.body.started + SIGNING_S_MAX
     until, reason, withdrawn = 0, "", False
     declined: dict[str, str] = {}
-    for record in sorted(holdings.remarks_on(draft.id), key=lambda remark: (remark.header.at, remark.id)):
+    for record in sorted(holdings.list_comments(draft.id), key=lambda remark: (remark.header.at, remark.id)):
         if record.role not in ("organization", "node"):
             continue
         why = str(record.body.parameters.get(REASON, ""))
@@ -114,13 +118,13 @@ class EpochDrafts:
     @property
     def drafts(self) -> tuple[EpochDraft, ...]:
         """The drafts of the epoch after the newest one, with the signatures that have arrived, by their ids."""
-        newest = self._holdings.newest
+        newest = self._holdings.newest_epoch
         overtaken = [i for i, draft in self._drafts.items() if draft.verified.body.previous != newest.id]
         for draft in overtaken:
             del self._drafts[draft]
         return tuple(self._drafts[i] for i in sorted(self._drafts))
 
-    def take(self, record: SignedRecord) -> bool:
+    def add_draft(self, record: SignedRecord) -> bool:
         """Take a draft, or more signatures for one. Returns whether anything was new.
 
         Needless signatures are dropped. If the author has too many drafts that lack signatures, the oldest are dropped,
@@ -129,51 +133,53 @@ class EpochDrafts:
         Raises:
             VerificationError, DecodeError: the record could not follow the newest epoch, or no member has drafted it.
         """
-        newest, known = self._holdings.newest, self._drafts.get(record.id)
+        newest, known = self._holdings.newest_epoch, self._drafts.get(record.id)
         keys = {signature.key for signature in record.signatures}
         if known is not None and keys <= {signature.key for signature in known.record.signatures}:
             return False
-        verify_proposed(newest, record)
+        verify_proposed_epoch(newest, record)
         member = record.header.member
         if member not in newest.members:
             raise VerificationError(
                 "author_wrong", f"{member} cannot draft an epoch because it is not a member", record.id
             )
         both = merge_signatures(known.record, record) if known is not None else record
-        merged = without_idle(newest, both)
+        merged = drop_redundant_signatures(newest, both)
         if known is not None and merged.signatures == known.record.signatures:
             return False
-        verified = verify_proposed(newest, merged)
+        verified = verify_proposed_epoch(newest, merged)
         self._drafts[record.id] = EpochDraft(
-            verified, not signers_missing(newest.body, verified.body, merged)
+            verified, not list_pending_signers(newest.body, verified.body, merged)
         )
-        self._forget_old(member)
+        self._evict_old_drafts(member)
         return True
 
-    def _forget_old(self, member: str) -> None:
+    def _evict_old_drafts(self, member: str) -> None:
         """Drop the oldest drafts of a member that has too many, but none that could be in a ballot."""
         own = [draft for draft in self.drafts if draft.verified.member == member and not draft.is_signed]
         size = 0
-        for place, draft in enumerate(sorted(own, key=_start_order, reverse=True)):
-            size += len(draft.record.encoded())
+        for place, draft in enumerate(sorted(own, key=_get_draft_sort_key, reverse=True)):
+            size += len(draft.record.to_bytes())
             if place >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
                 del self._drafts[draft.verified.id]
 
-    def _fully_signed(self) -> list[EpochDraft]:
+    def _list_fully_signed(self) -> list[EpochDraft]:
         """The drafts of the next epoch that have all required signatures, the oldest first."""
-        newest = self._holdings.newest.id
+        newest = self._holdings.newest_epoch.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
-        return sorted((draft for draft in signed if draft.verified.body.previous == newest), key=_start_order)
+        return sorted(
+            (draft for draft in signed if draft.verified.body.previous == newest), key=_get_draft_sort_key
+        )
 
-    def chosen(self) -> SignedRecord | None:
+    def find_chosen_epoch(self) -> SignedRecord | None:
         """A draft that is the next epoch, by its signatures and the ballots that are held."""
-        newest, ballots = self._holdings.newest, self._holdings.ballots
-        for draft in self._fully_signed():
-            if not newest.has_ballots or ballots.commits(draft.verified.id):
+        newest, ballots = self._holdings.newest_epoch, self._holdings.ballots
+        for draft in self._list_fully_signed():
+            if not newest.has_ballots or ballots.get_quorum_commits(draft.verified.id):
                 return draft.record
         return None
 
-    def due(self, now: int) -> SignedRecord | None:
+    def sign_next_ballot_vote(self, now: int) -> SignedRecord | None:
         """The `commit` that this organization may sign now, else its `prepare` in the newest open ballot, else None.
 
         Store it durably before it is sent, and ask again.
@@ -183,25 +189,25 @@ class EpochDrafts:
         only if a quorum has prepared it.
         """
         epoch, ballots = self._holdings.epoch, self._holdings.ballots
-        ready = {d.verified.id: d for d in self._fully_signed() if d.started <= now + ASK_AHEAD_S}
+        ready = {d.verified.id: d for d in self._list_fully_signed() if d.started <= now + ASK_AHEAD_S}
         if not ready or ballots.epoch.id != epoch.id:
             return None
-        voice = self._ballot_signer()
+        voice = self._find_ballot_signer()
         if voice is None:
             return None
-        stated, prepared = ballots.stated_by(self._author.member), ballots.prepared
+        stated, prepared = ballots.get_member_state(self._author.member), ballots.prepared
         ours = [
             choice for choice in prepared if choice.epoch in ready and may_commit(stated, choice, prepared)
         ]
         if ours:
             return self._sign_choice(voice, "commit", max(ours), now)
-        current = self._current_ballot(now)
-        open_now = ballots.opened(current + 1)
-        is_free = stated.last < current and not ballots.is_under_way(ready)
+        current = self._compute_current_ballot(now)
+        open_now = ballots.list_opened_ballots(current + 1)
+        is_free = stated.last < current and not ballots.is_commit_in_progress(ready)
         if (
             is_free
             and self._should_open_ballot(current, now)
-            and (preferred := self._preferred(ready, now)) is not None
+            and (preferred := self._choose_preferred_draft(ready, now)) is not None
         ):
             open_now.append(BallotChoice(current, preferred))
         # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
@@ -209,11 +215,11 @@ class EpochDrafts:
             draft = ready.get(choice.epoch)
             if draft is None or not may_prepare(stated, choice, prepared):
                 continue
-            if any(other.epoch == choice.epoch for other in prepared) or self._is_wanted(draft, now):
+            if any(other.epoch == choice.epoch for other in prepared) or self._is_proposal_active(draft, now):
                 return self._sign_choice(voice, "prepare", choice, now)
         return None
 
-    def _ballot_signer(self) -> tuple[Signer, bytes] | None:
+    def _find_ballot_signer(self) -> tuple[Signer, bytes] | None:
         """The key with which this node takes part in ballots, and the certificate to bring; None if it takes no part.
 
         An organization has one voice. If the key that the epoch lists is gone, the node that had it goes on with its
@@ -221,73 +227,75 @@ class EpochDrafts:
         An organization key of this epoch must have certified the new key, not before the old key was listed.
         """
         epoch, member = self._holdings.epoch, self._author.member
-        listed = epoch.ballot_key(member)
+        listed = epoch.get_ballot_key_id(member)
         if listed in self._signers:
             return self._signers[listed], b""
         own = self._holdings.get(self._certificate, NodeCertificate)
         if own is None or listed is None:
             return None
         signer = self._author.signer
-        held = [r for r in self._holdings.every(NodeCertificate) if r.member == member]
-        nodes = {record.body.node for record in held if key_id(record.body.key) == listed}
-        if key_id(own.body.key) != signer.key_id or (nodes or {r.body.node for r in held}) != {own.body.node}:
+        held = [r for r in self._holdings.list_by_type(NodeCertificate) if r.member == member]
+        nodes = {record.body.node for record in held if compute_key_id(record.body.key) == listed}
+        if compute_key_id(own.body.key) != signer.key_id or (nodes or {r.body.node for r in held}) != {
+            own.body.node
+        }:
             return None
-        if not epoch.is_voice(member, signer.key_id, own.root_key, own.record):
+        if not epoch.can_sign_ballot(member, signer.key_id, own.root_key, own.record):
             return None
-        return signer, own.record.encoded()
+        return signer, own.record.to_bytes()
 
-    def wakes_at(self, now: int) -> float | None:
+    def get_next_ballot_time(self, now: int) -> float | None:
         """When the next ballot begins, if this organization may have something to say in it."""
-        if not self._fully_signed() or not self._holdings.epoch.has_ballots:
+        if not self._list_fully_signed() or not self._holdings.epoch.has_ballots:
             return None
-        return float(self._holdings.epoch.body.started + (self._clock_ballot(now) + 1) * BALLOT_S)
+        return float(self._holdings.epoch.body.started + (self._compute_clock_ballot(now) + 1) * BALLOT_S)
 
-    def sign_as(self, author: SigningIdentity) -> None:
+    def update_certificate(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._certificate = author.authority
 
-    def silent_until(self, now: int) -> int | None:
+    def get_voting_resume_time(self, now: int) -> int | None:
         """When this organization can take part in ballots again; None if it can now.
 
         If the clock was ahead, it has taken part in a ballot that is still to come. It says nothing in those before.
         """
-        last = self._holdings.ballots.stated_by(self._author.member).last
+        last = self._holdings.ballots.get_member_state(self._author.member).last
         # Members take part up to one ballot after the current one.
-        early = last - 1 - self._current_ballot(now)
+        early = last - 1 - self._compute_current_ballot(now)
         return self._holdings.epoch.body.started + (last - 1) * BALLOT_S if early > 0 else None
 
-    def _clock_ballot(self, now: int) -> int:
+    def _compute_clock_ballot(self, now: int) -> int:
         return (now - self._holdings.epoch.body.started) // BALLOT_S
 
-    def _current_ballot(self, now: int) -> int:
+    def _compute_current_ballot(self, now: int) -> int:
         """The present ballot: that of the clock, or a later one if too few members can still speak in it.
 
         Clocks may have been ahead during a ballot. Their members say nothing in those before, and without them the
         others may be no quorum. So all go on after the ballot that a quorum has not passed yet.
         """
-        ballots, by_clock = self._holdings.ballots, self._clock_ballot(now)
-        lasts = sorted(ballots.stated_by(member).last for member in ballots.epoch.members)
+        ballots, by_clock = self._holdings.ballots, self._compute_clock_ballot(now)
+        lasts = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
         reached = lasts[ballots.epoch.quorum - 1]
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(lasts)
 
     def _should_open_ballot(self, ballot: int, now: int) -> bool:
         """Whether this organization opens a ballot. The more of its ballots were in vain, the fewer it opens."""
         ballots, member = self._holdings.ballots, self._author.member
-        pause = 1 << min(ballots.pauses(member), PAUSES_MAX)
+        pause = 1 << min(ballots.compute_backoff_exponent(member), PAUSES_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0
         # Ballots beyond the clock do not become more with time, so nobody has to pause.
-        return ballots.owner(ballot) == member and (is_turn or ballot > self._clock_ballot(now))
+        return ballots.get_leader(ballot) == member and (is_turn or ballot > self._compute_clock_ballot(now))
 
-    def _preferred(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
+    def _choose_preferred_draft(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
         """The draft to open a ballot with: the one that a quorum prepared last, else the oldest."""
         prepared = max((c for c in self._holdings.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:
             return prepared.epoch
-        return next((i for i, draft in ready.items() if self._is_wanted(draft, now)), None)
+        return next((i for i, draft in ready.items() if self._is_proposal_active(draft, now)), None)
 
-    def _is_wanted(self, draft: EpochDraft, now: int) -> bool:
+    def _is_proposal_active(self, draft: EpochDraft, now: int) -> bool:
         """Whether a draft may still be chosen: its author has not withdrawn it, and its time is not over."""
-        proposal = proposal_of(self._holdings, draft.verified)
+        proposal = read_proposal(self._holdings, draft.verified)
         return not proposal.withdrawn and now < proposal.until
 
     def _sign_choice(
@@ -299,8 +307,8 @@ class EpochDrafts:
         body = form(
             NO_SALT, previous=previous, ballot=choice.ballot, epoch=choice.epoch, certificate=certificate
         )
-        return replace(self._author, signer=signer).write(kind, body, now, subject=(choice.epoch,))
+        return replace(self._author, signer=signer).create_record(kind, body, now, subject=(choice.epoch,))
 
 
-def _start_order(draft: EpochDraft) -> tuple[int, bytes]:
+def _get_draft_sort_key(draft: EpochDraft) -> tuple[int, bytes]:
     return draft.started, draft.verified.id

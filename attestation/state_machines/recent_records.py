@@ -32,25 +32,25 @@ class RecentRecords(OrderedDict[bytes, AnyRecord]):
             self.used.add(record_id)
         return record
 
-    def hold(self, record: AnyRecord) -> None:
+    def add(self, record: AnyRecord) -> None:
         self[record.id] = record
         self.used.add(record.id)
-        self.size += _size(record)
+        self.size += _get_record_size(record)
 
-    def let_go(self) -> AnyRecord | None:
+    def evict_oldest(self) -> AnyRecord | None:
         """Remove the oldest record if there are too many bytes. Returns the record."""
         return self._remove(next(iter(self))) if self.size > RECENT_BYTES_MAX else None
 
-    def let_go_unused(self) -> list[AnyRecord]:
+    def evict_unused(self) -> list[AnyRecord]:
         """Remove the records that were not used since the last call. Returns them."""
         unused, self.used = [i for i in self if i not in self.used], set()
         return [self._remove(record_id) for record_id in unused]
 
     def _remove(self, record_id: bytes) -> AnyRecord:
         record = self.pop(record_id)
-        self.size -= _size(record)
+        self.size -= _get_record_size(record)
         return record
 
 
-def _size(record: AnyRecord) -> int:
+def _get_record_size(record: AnyRecord) -> int:
     return len(record.record.header_bytes) + len(record.record.body_bytes or b"")

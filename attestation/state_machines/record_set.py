@@ -16,12 +16,12 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, cast, overload
 
 from comity.attestation.authority.epochs import EpochState, verify_genesis, verify_successor
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.attestation.authority.waiting_records import WaitingRecords
-from comity.attestation.evaluation.adverse import may_take_back
+from comity.attestation.evaluation.adverse import get_allowed_revokers
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
-from comity.attestation.evaluation.reporting_rights import credentials_above
-from comity.attestation.policy.rules import compile_rules, rule_beyond
+from comity.attestation.evaluation.reporting_rights import collect_author_credentials
+from comity.attestation.policy.rules import compile_rules, describe_unsupported_rule
 from comity.attestation.state_machines.accusation_index import AccusationIndex
 from comity.attestation.state_machines.acknowledgement_index import AcknowledgmentIndex
 from comity.attestation.state_machines.ballots import BallotTracker
@@ -29,7 +29,7 @@ from comity.attestation.state_machines.recent_records import RecentRecords
 from comity.attestation.state_machines.ticket_runs import TicketRunIndex
 from comity.attestation.state_machines.tracked_intent import NewRecordIndex
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import RULES, VersionSlot, round_of, slot_of
+from comity.protocol.bodies.contradictions import RULES, VersionSlot, get_version_slot, get_voting_round
 from comity.protocol.bodies.governance import (
     Comment,
     Credential,
@@ -39,7 +39,7 @@ from comity.protocol.bodies.governance import (
     Policy,
     Taxonomy,
 )
-from comity.protocol.decision_inputs.editions import Edition, engine_for, excess
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation, select_engine
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK, GovernanceIndex
 from comity.protocol.decision_inputs.launch_tickets import MemberTicket, is_second_run
 from comity.protocol.decision_inputs.unread_records import read_brief
@@ -50,10 +50,15 @@ from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.kinds import KIND_OF, kinds_with
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.kinds import KIND_OF, list_kinds_with_trait
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
-_READ_LATER: Final = kinds_with("read_later")
+_READ_LATER: Final = list_kinds_with_trait("read_later")
 PERMITS_READ_MAX: Final = 1_024
 """Permits whose records were read from the store. That is more than the permits that are in use at one time."""
 SLOTS_HELD_MAX: Final = 16_384
@@ -89,7 +94,7 @@ class VoucherEntry(NamedTuple):
     id: bytes
 
 
-def require_rules(record: AnyRecord) -> None:
+def validate_policy_rules(record: AnyRecord) -> None:
     """Reject a policy whose rules do not compile, like any other malformed record.
 
     Raises:
@@ -158,7 +163,7 @@ class RecordSet:
 
     # Epochs
 
-    def adopt(
+    def adopt_epoch(
         self, record: SignedRecord, now: int | None = None, commits: Iterable[SignedRecord] = ()
     ) -> EpochState:
         """Verify the next epoch, or first a genesis, and add it to the chain. A known epoch is only returned.
@@ -176,7 +181,7 @@ class RecordSet:
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
-        held_commits = self.ballots.commits(record.id) if chain else ()
+        held_commits = self.ballots.get_quorum_commits(record.id) if chain else ()
         state = (
             verify_successor(chain[-1], record, (*held_commits, *commits))
             if chain
@@ -190,18 +195,20 @@ class RecordSet:
                 record.id,
             )
         # Records of new members verify from now on. The epoch in force decides which records count.
-        self.directory.admit_members(state.body.members, state.body.ballot_keys)
+        self.directory.add_member_keys(state.body.members, state.body.ballot_keys)
         (self._coming if is_early or self._coming else self._epochs).append(state)
         self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
-        self._ballots = BallotTracker(state, (*self.state.of_kind("prepare"), *self.state.of_kind("commit")))
+        self._ballots = BallotTracker(
+            state, (*self.state.list_by_kind("prepare"), *self.state.list_by_kind("commit"))
+        )
         self._governance = None
         return state
 
-    def knows_epoch(self, record_id: bytes) -> bool:
+    def has_epoch(self, record_id: bytes) -> bool:
         """Whether an epoch is in the chain, including epochs that have not begun."""
         return any(state.id == record_id for state in self.chain)
 
-    def begin(self, now: int) -> tuple[EpochState, ...]:
+    def activate_due_epochs(self, now: int) -> tuple[EpochState, ...]:
         """Put the epochs in force whose time has come. Returns them."""
         due = [state for state in self._coming if state.body.started <= now + ASK_AHEAD_S]
         if due:
@@ -211,7 +218,7 @@ class RecordSet:
         return tuple(due)
 
     @property
-    def begins_next(self) -> int | None:
+    def next_activation_time(self) -> int | None:
         """The time from which `begin` puts another epoch in force; None if no epoch waits."""
         return self._coming[0].body.started - ASK_AHEAD_S if self._coming else None
 
@@ -222,7 +229,7 @@ class RecordSet:
         return self._epochs[-1]
 
     @property
-    def newest(self) -> EpochState:
+    def newest_epoch(self) -> EpochState:
         """The last epoch of the chain, whether or not it has begun."""
         return self.ballots.epoch
 
@@ -242,33 +249,33 @@ class RecordSet:
         """All epochs, including those that have not begun."""
         return (*self._epochs, *self._coming)
 
-    def epoch_records(self) -> tuple[SignedRecord, ...]:
+    def list_epoch_records(self) -> tuple[SignedRecord, ...]:
         return tuple(state.verified.record for state in self._epochs)
 
     @property
     def engine(self) -> bytes:
         """The engine that judges now."""
-        return self._engine()[0]
+        return self._select_engine()[0]
 
     @property
     def edition(self) -> Edition:
-        return self._engine()[1]
+        return self._select_engine()[1]
 
-    def _engine(self) -> tuple[bytes, Edition]:
+    def _select_engine(self) -> tuple[bytes, Edition]:
         """The engine for the epoch in force, and its edition. Every record that arrives asks for it."""
         epoch = self.epoch
         if self._engine_of_epoch is None or self._engine_of_epoch[0] != epoch.number:
-            self._engine_of_epoch = (epoch.number, engine_for(epoch.body.engines, self.engines))
+            self._engine_of_epoch = (epoch.number, select_engine(epoch.body.engines, self.engines))
         return self._engine_of_epoch[1]
 
-    def governance(self) -> Governance | None:
+    def get_governance(self) -> Governance | None:
         """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
 
         A former member still gets epochs, and no policies. It keeps the last governance that it holds.
         """
         if self._governance is None and self._epochs:
             epochs = reversed(self._epochs) if self._is_former_member() else [self.epoch]
-            self._governance = next(filter(None, map(self.governance_at, epochs)), None)
+            self._governance = next(filter(None, map(self.compile_governance, epochs)), None)
         return self._governance
 
     def _is_former_member(self) -> bool:
@@ -276,21 +283,23 @@ class RecordSet:
             return False
         return any(self.holder in epoch.members for epoch in self._epochs)
 
-    def judging_by(self, governance: Governance) -> RecordSet:
+    def with_governance(self, governance: Governance) -> RecordSet:
         """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
         supposed = copy(self)
         supposed._governance = governance  # noqa: SLF001  # an object of this class
         return supposed
 
-    def missing_bodies(self) -> tuple[bytes, ...]:
+    def list_missing_governance_digests(self) -> tuple[bytes, ...]:
         """Digests of the taxonomy and the policies that the epoch names and that are not held."""
         if not self._epochs:
             return ()
         return tuple(
-            digest for kind, digest in self.epoch.body.governing() if (kind, digest) not in self._by_body
+            digest
+            for kind, digest in self.epoch.body.list_taxonomy_and_policies()
+            if (kind, digest) not in self._by_body
         )
 
-    def governance_at(
+    def compile_governance(
         self, epoch: EpochState, judged_by: tuple[bytes, Edition] | None = None
     ) -> Governance | None:
         """An epoch with its taxonomy and compiled policies; None if one of them is not held or does not compile.
@@ -299,13 +308,13 @@ class RecordSet:
             judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
         """
         body = epoch.body
-        taxonomy = self._body_of(Taxonomy, body.taxonomy)
+        taxonomy = self._find_body(Taxonomy, body.taxonomy)
         if taxonomy is None:
             return None
         bundles: list[CompiledPolicy] = []
-        engine, edition = judged_by or engine_for(body.engines, self.engines)
+        engine, edition = judged_by or select_engine(body.engines, self.engines)
         for digest in body.policies:
-            policy = self._body_of(Policy, digest)
+            policy = self._find_body(Policy, digest)
             if policy is None:
                 return None
             try:
@@ -320,26 +329,28 @@ class RecordSet:
         known_epochs = {state.id: state for state in self._epochs[: epoch.number + 1]}
         return Governance(epoch, MappingProxyType(known_epochs), taxonomy, tuple(bundles), engine, edition)
 
-    def sentences_at(self, epoch: bytes) -> dict[str, str]:
+    def get_rule_descriptions(self, epoch: bytes) -> dict[str, str]:
         """The sentences that the held policies of an epoch give their rules. No rule is compiled for that."""
         state = self.epochs.get(epoch)
         if state is None:
             return {}
-        policies = (self._body_of(Policy, digest) for digest in state.body.policies)
+        policies = (self._find_body(Policy, digest) for digest in state.body.policies)
         return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
 
-    def governing(self, epoch: Epoch) -> list[SignedRecord]:
+    def list_governing_records(self, epoch: Epoch) -> list[SignedRecord]:
         """The records of the taxonomy and the policies of an epoch. Records that are not held are left out."""
-        records = (self.with_body(kind, digest) for kind, digest in epoch.governing())
+        records = (
+            self.find_by_body_digest(kind, digest) for kind, digest in epoch.list_taxonomy_and_policies()
+        )
         return [verified.record for verified in records if verified is not None]
 
-    def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:
+    def find_by_body_digest(self, kind: str, digest: bytes) -> AnyRecord | None:
         """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
         return self.get(self._by_body.get((kind, digest)))
 
-    def _body_of(self, form: type[B], digest: bytes) -> B | None:
-        record = self.with_body(KIND_OF[form], digest)
-        return record.body if is_a(record, form) else None
+    def _find_body(self, form: type[B], digest: bytes) -> B | None:
+        record = self.find_by_body_digest(KIND_OF[form], digest)
+        return record.body if has_body_type(record, form) else None
 
     # Records
 
@@ -370,44 +381,44 @@ class RecordSet:
             record, sender, was_verified = queue.popleft()
             if self.peek(record.id) is not None:
                 continue
-            problem = self._header_problem(record)
+            problem = self._find_header_problem(record)
             if problem is not None:
                 rejected.append((record, problem))
                 continue
-            missing_authority = self._missing_authority(record)
+            missing_authority = self._find_missing_authority(record)
             if missing_authority is not None:
-                self._parking.park(record, sender, missing_authority)
+                self._parking.enqueue(record, sender, missing_authority)
                 parked.append(record)
                 continue
             try:
-                verified = verify(record, self.directory, verified_before=was_verified)
+                verified = verify_record(record, self.directory, verified_before=was_verified)
                 if not examined:
                     self._require_readable(verified)
                     if self._must_compile_rules(verified):
-                        require_rules(verified)
+                        validate_policy_rules(verified)
             except (VerificationError, DecodeError) as exc:
                 rejected.append((record, exc))
                 continue
-            self._hold(verified)
+            self._index_record(verified)
             admitted.append(verified)
             if isinstance(verified.body, NodeCertificate | Credential):
-                self.directory.admit(verified)
-                for unparked, its_sender in self._parking.unpark(verified.id):
+                self.directory.add_certified_key(verified)
+                for unparked, its_sender in self._parking.pop_for_authority(verified.id):
                     queue.append((unparked, its_sender, False))  # Its signature is always verified.
         admitted_ids = {record.id for record in admitted}
         still_parked = tuple(record for record in parked if record.id not in admitted_ids)
         return AdmissionResult(tuple(admitted), still_parked, tuple(rejected))
 
-    def _missing_authority(self, record: SignedRecord) -> bytes | None:
+    def _find_missing_authority(self, record: SignedRecord) -> bytes | None:
         """The id of an authority that a record has to wait for, or None. Stored authorities are read first."""
-        authority = self.directory.wants(record)
+        authority = self.directory.find_missing_authority(record)
         while authority is not None and authority in self.state.unread:
             # Reading the authority admits it, which adds its key to the directory.
             self.state.get(authority)
-            authority = self.directory.wants(record)
+            authority = self.directory.find_missing_authority(record)
         return authority
 
-    def expect(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
+    def register_stored_headers(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
         """Take note of stored governance records that this member has held before, by their ids and headers.
 
         Most of them are read when a query needs them. Kinds of which there are few are read now.
@@ -419,20 +430,22 @@ class RecordSet:
                 unread.add(record_id, brief)
         for record_id, brief in briefs.items():
             if brief.kind in TAKING_BACK and not all(subject in briefs for subject in brief.subject):
-                self.acknowledged.look_at(record_id)
+                self.acknowledged.add_pending(record_id)
         self._read_stored(
-            unread.take(record_id for record_id, brief in briefs.items() if brief.kind not in _READ_LATER)
+            unread.pop_with_authorities(
+                record_id for record_id, brief in briefs.items() if brief.kind not in _READ_LATER
+            )
         )
 
     def _read_stored(self, ids: Iterable[bytes]) -> None:
         stored = (self._load(record_id) for record_id in ids) if self._load is not None else ()
         records = (record for record in stored if record is not None)
-        self.acknowledged.was_looked_at(self.admit(records, examined=True, verified_before=True).admitted)
+        self.acknowledged.discard_pending(self.admit(records, examined=True, verified_before=True).admitted)
 
-    def hold(self, verified: AnyRecord) -> None:
+    def add_verified(self, verified: AnyRecord) -> None:
         """Hold a record of the execution log that was verified under this directory already."""
         if self.peek(verified.id) is None:
-            self._hold(verified)
+            self._index_record(verified)
 
     def _must_compile_rules(self, record: AnyRecord) -> bool:
         """Whether the rules of a record have to compile now: the rules of owners, and of policies that an epoch names.
@@ -453,17 +466,17 @@ class RecordSet:
             DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
         """
         size = len(record.record.body_bytes or b"")
-        overrun = excess(record.body, self.edition, size) if self._examines else None
+        overrun = find_limit_violation(record.body, self.edition, size) if self._examines else None
         if overrun is not None:
             raise DecodeError(
                 f"the record exceeds a limit of the coalition's policy evaluation engines: `{overrun.what}`"
                 f" is {overrun.count}, but the epoch's engines support at most {overrun.most}"
             )
         rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
-        if rule := rule_beyond(rules, self.edition):
+        if rule := describe_unsupported_rule(rules, self.edition):
             raise DecodeError(f"unsupported policy feature: {rule}, which the epoch's engines do not support")
 
-    def _header_problem(self, record: SignedRecord) -> VerificationError | None:
+    def _find_header_problem(self, record: SignedRecord) -> VerificationError | None:
         if record.header.kind == "epoch":
             return VerificationError(
                 "author_wrong", "an epoch cannot be submitted as an ordinary record", record.id
@@ -474,22 +487,22 @@ class RecordSet:
             )
         return None
 
-    def authorities_wanted(self) -> tuple[bytes, ...]:
+    def list_missing_authorities(self) -> tuple[bytes, ...]:
         """Ids of the authorities that parked records wait for."""
-        return self._parking.wanted()
+        return self._parking.list_missing_authorities()
 
-    def _hold(self, verified: AnyRecord) -> None:
+    def _index_record(self, verified: AnyRecord) -> None:
         header = verified.header
-        if verified.record.kind.log_of(header.outcome) == "governance":
+        if verified.record.kind.select_log(header.outcome) == "governance":
             self.state.add(verified)
         else:
-            self._execution.hold(verified)
+            self._execution.add(verified)
             for subject in header.subject:
                 self._about.setdefault(subject, set()).add(verified.id)
             if self._load is not None:
                 # Old records may leave memory only if they can be loaded again.
-                while (oldest := self._execution.let_go()) is not None:
-                    self._let_go(oldest)
+                while (oldest := self._execution.evict_oldest()) is not None:
+                    self._remove_from_indexes(oldest)
         if self._examines:
             self._index_and_find_contradictions(verified)
         if header.kind in ("prepare", "commit"):
@@ -509,14 +522,14 @@ class RecordSet:
             self._by_body[body_key] = min(self._by_body.get(body_key, verified.id), verified.id)
             self._governance = None
 
-    def let_go_unused(self) -> None:
+    def evict_unused(self) -> None:
         """Remove the decisions' records that were not used since the last call. The store still has them."""
-        for record in self._execution.let_go_unused():
-            self._let_go(record)
+        for record in self._execution.evict_unused():
+            self._remove_from_indexes(record)
 
-    def _let_go(self, record: AnyRecord) -> None:
+    def _remove_from_indexes(self, record: AnyRecord) -> None:
         """Remove a record from the indexes. The next query about its subjects or its slot reads the store again."""
-        slot = slot_of(record)
+        slot = get_version_slot(record)
         if slot is not None:
             self._slots.pop(slot, None)
         for subject in record.header.subject:
@@ -532,36 +545,36 @@ class RecordSet:
         A key may sign one ask and one vote per intent and t (a round), and a member may promote one version per
         generation of a partition (a slot).
         """
-        round_ = round_of(verified)
+        round_ = get_voting_round(verified)
         if round_ is not None:
             # A digest takes less memory than the names and ids in a round.
             digest = sha256(encode(list(round_)))
-            self._note_contradiction(verified, self._rounds.setdefault(digest, verified.id))
+            self._record_contradiction(verified, self._rounds.setdefault(digest, verified.id))
             if len(self._rounds) > ROUNDS_HELD_MAX:
                 self._rounds.popitem(last=False)
-        slot = slot_of(verified)
+        slot = get_version_slot(verified)
         if slot is not None:
-            version_ids = self._versions_in(slot)
+            version_ids = self._load_slot_version_ids(slot)
             version_ids.add(verified.id)
-            self._note_contradiction(verified, min(version_ids))
-            self._note_contradiction(verified, max(version_ids))
+            self._record_contradiction(verified, min(version_ids))
+            self._record_contradiction(verified, max(version_ids))
         self.launches.add(verified)
-        if is_a(verified, MisbehaviorProof):
+        if has_body_type(verified, MisbehaviorProof):
             self.accused.add(verified, self.directory)
         self.acknowledged.add(verified)
         self._news.add(verified)
 
-    def take_news(self) -> NewRecordIndex:
+    def drain_new_records(self) -> NewRecordIndex:
         """The records that were held since the last call."""
         news, self._news = self._news, NewRecordIndex()
         return news
 
-    def _note_contradiction(self, verified: AnyRecord, other: bytes) -> None:
+    def _record_contradiction(self, verified: AnyRecord, other: bytes) -> None:
         if other != verified.id:
             pair = (min(verified.id, other), max(verified.id, other))
-            self.put_back(verified.member, pair)
+            self.queue_contradiction(verified.member, pair)
 
-    def put_back(self, member: str, pair: tuple[bytes, bytes]) -> None:
+    def queue_contradiction(self, member: str, pair: tuple[bytes, bytes]) -> None:
         """Keep a contradiction for the next call of `take_contradictions`.
 
         The newest `CONTRADICTIONS_MAX` of each member are kept, so no member crowds out the others.
@@ -571,46 +584,53 @@ class RecordSet:
             waiting.append(pair)
             del waiting[:-CONTRADICTIONS_MAX]
 
-    def take_contradictions(self) -> tuple[tuple[AnyRecord, AnyRecord], ...]:
+    def drain_contradictions(self) -> tuple[tuple[AnyRecord, AnyRecord], ...]:
         """Pairs of records that contradict each other, found since the last call, without those that were proved."""
         if not self._contradictions:
             return ()
         pairs, self._contradictions = self._contradictions, {}
-        unproved = (pair for member in sorted(pairs) for pair in pairs[member] if not self._is_proved(pair))
+        unproved = (
+            pair
+            for member in sorted(pairs)
+            for pair in pairs[member]
+            if not self._has_contradiction_proof(pair)
+        )
         record_pairs = [(self.get(one), self.get(other)) for one, other in unproved]
         return tuple((one, other) for one, other in record_pairs if one is not None and other is not None)
 
-    def _is_proved(self, pair: tuple[bytes, bytes]) -> bool:
-        proofs = only(MisbehaviorProof, self.state.adverse_about(pair))
+    def _has_contradiction_proof(self, pair: tuple[bytes, bytes]) -> bool:
+        proofs = filter_by_body_type(MisbehaviorProof, self.state.find_adverse_records(pair))
         return any(proof.body.rule in RULES and proof.header.subject == pair for proof in proofs)
 
-    def discounted(self, epoch: bytes) -> frozenset[str]:
+    def find_double_voters(self, epoch: bytes) -> frozenset[str]:
         """Members that are shown to have cast two votes under an epoch. Their votes do not count towards a quorum."""
         state = next((state for state in reversed(self._epochs) if state.id == epoch), None)
-        return self.accused.discounted(state) if state is not None else frozenset()
+        return self.accused.find_double_voters(state) if state is not None else frozenset()
 
-    def promoted_in(self, slot: VersionSlot) -> frozenset[bytes]:
+    def get_committed_version_ids(self, slot: VersionSlot) -> frozenset[bytes]:
         """Ids of the promoted actuations of a slot that are held or stored."""
-        return frozenset(self._versions_in(slot))
+        return frozenset(self._load_slot_version_ids(slot))
 
-    def adverse_about(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
+    def list_adverse_records(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
         """Adverse records about any of the subjects, in the order of their ids.
 
         Revocations and suspensions are included if the subject is held and their author may take it back. Those by
         other authors have no effect, and crowd out no valid ones.
         """
-        return self.state.adverse_about(subjects, self._may_take_back)
+        return self.state.find_adverse_records(subjects, self._find_authorized_revokers)
 
-    def remarks_on(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
+    def list_comments(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
         """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
         by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
-        return only(Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids)))
+        return filter_by_body_type(
+            Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids))
+        )
 
-    def _may_take_back(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
+    def _find_authorized_revokers(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
         target = self.get(subject)
         if target is None:
             return frozenset()
-        return may_take_back(target, credentials_above([target], self.get))
+        return get_allowed_revokers(target, collect_author_credentials([target], self.get))
 
     def peek(self, record_id: bytes) -> AnyRecord | None:
         """A record that is in memory."""
@@ -637,30 +657,30 @@ class RecordSet:
             if stored is not None and stored.header.kind != "epoch":
                 self.admit([stored])
                 record = self.peek(record_id)
-        return record if is_a(record, form) else None
+        return record if has_body_type(record, form) else None
 
     def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
         """The held records with these ids whose bodies have this form, in the order of `ids`."""
-        return only(form, map(self.get, ids))
+        return filter_by_body_type(form, map(self.get, ids))
 
-    def every(self, form: type[B]) -> list[VerifiedRecord[B]]:
+    def list_by_type(self, form: type[B]) -> list[VerifiedRecord[B]]:
         """The governance records of one kind, in the order of their ids."""
-        return cast("list[VerifiedRecord[B]]", self.state.of_kind(KIND_OF[form]))
+        return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_OF[form]))
 
-    def slot_rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
+    def find_conflicting_versions(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""
-        slot = slot_of(record)
+        slot = get_version_slot(record)
         if slot is None:
             return ()
-        rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
+        rival_ids = sorted(self._load_slot_version_ids(slot) - {record.id})[:SLOT_RIVALS_MAX]
         return tuple(self.get_all(rival_ids, CanonicalStruct))
 
-    def second_runs(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
+    def find_ticket_reuses(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
         """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
-        others = self.get_all(self.launches.others(intent), CanonicalStruct)
+        others = self.get_all(self.launches.list_other_run_intents(intent), CanonicalStruct)
         return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
 
-    def _versions_in(self, slot: VersionSlot) -> set[bytes]:
+    def _load_slot_version_ids(self, slot: VersionSlot) -> set[bytes]:
         """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
 
         The result is the cached set itself. The store is read once, and again if the slot has left the cache.
@@ -675,7 +695,7 @@ class RecordSet:
             version_ids.remove(max(version_ids))
         return version_ids
 
-    def under(self, permit: bytes) -> tuple[AnyRecord, ...]:
+    def list_permit_records(self, permit: bytes) -> tuple[AnyRecord, ...]:
         """The records of starts and outputs under a permit, as `about` returns them.
 
         The store is read once per permit, because new records are admitted here when they are written. That matters for
@@ -685,18 +705,18 @@ class RecordSet:
             self._permits_read[permit] = None
             while len(self._permits_read) > PERMITS_READ_MAX:
                 self._permits_read.popitem(last=False)
-            return self.about(permit)
+            return self.list_by_subject(permit)
         self._permits_read.move_to_end(permit)
-        return self._held_about(permit)
+        return self._list_indexed_by_subject(permit)
 
-    def about(self, subject: bytes) -> tuple[AnyRecord, ...]:
+    def list_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
         """Held records of the execution log that name a subject, in the order of their ids.
 
         Use `adverse_about` for records that count against the subject.
         """
         if self._load_about is not None:
             self.admit(self._load_about(subject))
-        return self._held_about(subject)
+        return self._list_indexed_by_subject(subject)
 
-    def _held_about(self, subject: bytes) -> tuple[AnyRecord, ...]:
+    def _list_indexed_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
         return tuple(self.get_all(sorted(self._about.get(subject, ())), CanonicalStruct))

@@ -22,40 +22,43 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.reviews import is_statement
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.reviews import is_unexpired_code_statement
 from comity.attestation.evaluation.tally import (
     PermitTally,
     RefusalTally,
     UndecidedTally,
-    contradicted,
-    could_be_more,
-    countable,
-    left_to_wait_for,
-    tally,
+    can_permit_improve,
+    find_contradicted_voters,
+    find_pending_needs,
+    select_countable_votes,
+    tally_votes,
 )
-from comity.attestation.state_machines.evaluation_context import adverse_to, build_case
+from comity.attestation.state_machines.evaluation_context import (
+    build_evaluation_context,
+    find_adverse_records,
+)
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.tracked_intent import (
     ENDED,
     UNDECIDED,
     IntentStatus,
     TrackedIntent,
-    decisive,
-    next_batch,
-    pause_after,
+    compute_retry_backoff,
+    extract_decisive_fields,
+    select_next_batch,
 )
 from comity.attestation.state_machines.vote_request_records import (
     VOTES_WAIT_S,
     VoteRequestRecords,
-    attached_to,
-    gather,
-    records_within,
-    votes_wait_s,
+    compute_vote_timeout_s,
+    gather_supporting_records,
+    select_attached_records,
+    select_records_within_size,
 )
 from comity.protocol.bodies.execution import Claim, Intent, Observation, Permit, Refusal, Vote
-from comity.protocol.bodies.outcome import OutcomeKind, union
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.bodies.outcome import OutcomeKind, merge_reasons
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
     ASK_AGE_S_MAX,
@@ -246,11 +249,11 @@ class Requester:
         self._by_ask: dict[bytes, bytes] = {}
         self._turn = 0
 
-    def sign_as(self, author: SigningIdentity) -> None:
+    def update_certificate(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
-    def notice_clock(self, now: int) -> None:
+    def adjust_for_clock_rollback(self, now: int) -> None:
         """If the clock was set back to before the start of this process, go on as after a start at this time."""
         if now + ASK_PAST_S < self._started:
             self._started = now
@@ -259,27 +262,27 @@ class Requester:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
         return self._under_way.get(intent) or self._finished.get(intent)
 
-    def tracked(self, intent: bytes) -> TrackedIntent | None:
+    def get_tracked_intent(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
         tracked = self.peek(intent)
         if tracked is None and self._load is not None:
             tracked = self._load(intent)
         if tracked is not None:
-            self._remember(tracked)
+            self._cache_intent(tracked)
         return tracked
 
-    def under_way(self) -> tuple[TrackedIntent, ...]:
+    def list_active_intents(self) -> tuple[TrackedIntent, ...]:
         """The intents that news or time may change, in the order of their ids."""
         return tuple(self._under_way[intent_id] for intent_id in sorted(self._under_way))
 
-    def tracked_intents(self) -> tuple[TrackedIntent, ...]:
+    def list_tracked_intents(self) -> tuple[TrackedIntent, ...]:
         """The intents in memory: all that are under way, and the finished ones that were used last."""
         in_memory = {**self._finished, **self._under_way}
         return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
-    def _remember(self, tracked: TrackedIntent) -> None:
+    def _cache_intent(self, tracked: TrackedIntent) -> None:
         intent = tracked.intent.id
-        if tracked.is_under_way():
+        if tracked.is_active():
             self._finished.pop(intent, None)
             self._under_way[intent] = tracked
             return
@@ -293,25 +296,25 @@ class Requester:
         """Process one event. Apply the effects in their order: records are stored before they are sent or used."""
         match event:
             case IntentFiled():
-                return self._file_intent(now, event)
+                return self._handle_new_intent(now, event)
             case EvidenceArrived():
-                return self._take_evidence(now, event)
+                return self._handle_new_evidence(now, event)
             case VoteArrived():
                 return self._count_vote(now, event)
             case VoterAbstained():
-                return self._take_decline(now, event)
+                return self._handle_abstention(now, event)
             case UpdatesArrived():
-                return self._take_news(now, event.members)
+                return self._handle_updates(now, event.members)
             case RevoteRequested():
-                return self._ask_again(now, event.intent)
+                return self._handle_revote(now, event.intent)
             case IntentWithdrawn():
                 return self._withdraw(event.intent)
             case PermitNarrowed():
-                return self._narrow(event)
+                return self._narrow_permit(event)
             case TimePassed():
-                return self._tick(now)
+                return self._handle_timer(now)
 
-    def _file_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
+    def _handle_new_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
         """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing.
 
         The ask waits up to `EVIDENCE_WAIT_S` for announced evidence or vouchers. A rejected record raises its error.
@@ -323,7 +326,7 @@ class Requester:
         intent = self._holdings.get(event.intent.id, Intent)
         if intent is None:
             raise LocalProtocolError("an intent created by this node failed verification")
-        known = self.tracked(intent.id)
+        known = self.get_tracked_intent(intent.id)
         if known is not None:
             return (StatusChanged(intent.id, known.standing),)
         verified_offers = (self._holdings.get(record.id) for record in event.offered)
@@ -334,9 +337,9 @@ class Requester:
             after=event.after,
             together=event.together,
             asks=event.asks,
-            backoff=pause_after(event.asks),
+            backoff=compute_retry_backoff(event.asks),
         )
-        self._remember(tracked)
+        self._cache_intent(tracked)
         admitted = (verified.record for verified in admission.admitted)
         unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
         stored = StoreOwnRecords((*event.offered, *unparked, event.intent))
@@ -348,11 +351,11 @@ class Requester:
             tracked.collects = not event.attests
             tracked.standing, tracked.ask_next = "held", now + EVIDENCE_WAIT_S
             return (stored, WakeAt(tracked.ask_next))
-        return (stored, *self._ask(now, tracked))
+        return (stored, *self._request_votes(now, tracked))
 
-    def _take_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
+    def _handle_new_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
         """Replace an intent's evidence. Ask again if the event demands it, or a waiting intent's judgement changes."""
-        tracked = self.tracked(event.intent)
+        tracked = self.get_tracked_intent(event.intent)
         if tracked is None or tracked.standing in ENDED:
             return ()
         self._holdings.admit((event.attestation,))
@@ -365,15 +368,15 @@ class Requester:
             # A set, even an empty one, marks news to look at when the open ask is over.
             tracked.meanwhile = tracked.meanwhile or set()
         stored = StoreOwnRecords((event.attestation,))
-        must_ask = event.asks or (tracked.is_waiting() and self._judgement_changes(now, tracked))
-        return (stored, *self._ask(now, tracked)) if must_ask else (stored,)
+        must_ask = event.asks or (tracked.is_waiting() and self._has_evaluation_changed(now, tracked))
+        return (stored, *self._request_votes(now, tracked)) if must_ask else (stored,)
 
-    def _ask(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
+    def _request_votes(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
 
         The intent expires if it is too old or has used up its asks.
         """
-        if tracked.asks >= ASKS_PER_INTENT_MAX or tracked.is_old(now):
+        if tracked.asks >= ASKS_PER_INTENT_MAX or tracked.is_too_old(now):
             return self._expire(tracked)
         last_t = max(tracked.ask.body.t if tracked.ask is not None else 0, tracked.after)
         # No vote on a t before the epoch counts.
@@ -382,23 +385,23 @@ class Requester:
         if t > now + ASK_AHEAD_S - 1:
             tracked.standing = "held"
             tracked.ask_next = float(t - ASK_AHEAD_S + 1)
-            self._remember(tracked)
+            self._cache_intent(tracked)
             return (WakeAt(tracked.ask_next),)
-        relied = gather(tracked.intent, self._holdings, t, tracked.offered)
+        relied = gather_supporting_records(tracked.intent, self._holdings, t, tracked.offered)
         epoch = self._holdings.epoch
-        ask = self._sign(tracked, relied.ask(tracked.intent.id, epoch, t), t)
-        self._holdings.hold(ask)
-        tracked.attached = attached_to(tracked.intent, relied.all())
+        ask = self._sign_intent_record(tracked, relied.build_vote_request(tracked.intent.id, epoch, t), t)
+        self._holdings.add_verified(ask)
+        tracked.attached = select_attached_records(tracked.intent, relied.to_dict())
         if tracked.ask is not None:
             self._by_ask.pop(tracked.ask.id, None)
-        tracked.ask, tracked.considered = ask, self._ids_at_hand(tracked, relied)
+        tracked.ask, tracked.considered = ask, self._collect_relevant_record_ids(tracked, relied)
         tracked.votes, tracked.declined, tracked.resent = {}, {}, {}
         tracked.meanwhile = None
         tracked.asks += 1
-        tracked.asked_at, tracked.waits_until = now, now + votes_wait_s(tracked.attached)
+        tracked.asked_at, tracked.waits_until = now, now + compute_vote_timeout_s(tracked.attached)
         tracked.ask_next = None
         tracked.standing = "asking"
-        self._remember(tracked)
+        self._cache_intent(tracked)
         self._by_ask[ask.id] = tracked.intent.id
         return (
             StoreOwnRecords((ask.record,)),
@@ -406,7 +409,7 @@ class Requester:
             WakeAt(tracked.waits_until),
         )
 
-    def _tracked_of_ask(self, ask: bytes) -> TrackedIntent | None:
+    def _find_intent_for_request(self, ask: bytes) -> TrackedIntent | None:
         intent = self._by_ask.get(ask)
         return self._under_way.get(intent) if intent is not None else None
 
@@ -415,7 +418,7 @@ class Requester:
 
         The intent is then settled if the votes so far decide it, or all members have answered.
         """
-        tracked = self._tracked_of_ask(event.ask)
+        tracked = self._find_intent_for_request(event.ask)
         if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
         if event.vote.header.kind != "vote":
@@ -425,26 +428,26 @@ class Requester:
         vote = self._holdings.get(event.vote.id, Vote)
         if vote is None:
             return ()
-        if countable((vote,), tracked.ask, tracked.intent, self._holdings.epoch):
+        if select_countable_votes((vote,), tracked.ask, tracked.intent, self._holdings.epoch):
             tracked.votes.setdefault(vote.member, vote)
         else:
             tracked.declined.setdefault(vote.member, "vote_wrong")
-        return self._conclude(now, tracked)
+        return self._try_to_decide(now, tracked)
 
-    def _take_decline(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
+    def _handle_abstention(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
         """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
-        tracked = self._tracked_of_ask(event.ask)
+        tracked = self._find_intent_for_request(event.ask)
         if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
         sent = tracked.resent.setdefault(event.member, set())
         unsent = (record_id for record_id in event.missing if record_id not in sent)
-        wanted, _ = lineage_of(unsent, self._holdings.get)
+        wanted, _ = collect_lineage(unsent, self._holdings.get)
         if not wanted:
             tracked.declined[event.member] = event.code
-            return self._conclude(now, tracked)
+            return self._try_to_decide(now, tracked)
         # Send the same ask, with the same t, together with the records that the voter lacks.
         first_attached = () if sent else tracked.attached
-        lacked = records_within(
+        lacked = select_records_within_size(
             FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted))
         )
         sent.update(record.id for record in lacked)
@@ -452,11 +455,13 @@ class Requester:
         resend = SendVoteRequest(tracked.ask.record, attached, (event.member,))
         # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
         # records than it can name or one frame can hold.
-        until = min(now + votes_wait_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
+        until = min(now + compute_vote_timeout_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
         tracked.waits_until = max(tracked.waits_until, until)
         return (resend, WakeAt(tracked.waits_until))
 
-    def _conclude(self, now: float, tracked: TrackedIntent, *, waited: bool = False) -> tuple[Effect, ...]:
+    def _try_to_decide(
+        self, now: float, tracked: TrackedIntent, *, waited: bool = False
+    ) -> tuple[Effect, ...]:
         """Settle an intent when no better result is possible, all members have answered, or the wait is over.
 
         A quorum's refusal is final at once. Without a quorum for a permit or refusal, the intent is left waiting.
@@ -474,20 +479,22 @@ class Requester:
         is_final = waited or answered >= set(epoch.members)
         if len(votes) < epoch.quorum and not is_final:
             return ()
-        discounted = self._holdings.discounted(epoch.id)
-        result = tally(votes, tracked.ask, tracked.intent, epoch, discounted)
+        discounted = self._holdings.find_double_voters(epoch.id)
+        result = tally_votes(votes, tracked.ask, tracked.intent, epoch, discounted)
         if isinstance(result, PermitTally) and tracked.together:
-            result = left_to_wait_for(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
+            result = (
+                find_pending_needs(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
+            )
         if isinstance(result, PermitTally):
             silent = frozenset(epoch.members) - answered
-            return self._permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
+            return self._issue_permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
         if isinstance(result, RefusalTally):
-            return self._refuse(tracked, result)
+            return self._issue_refusal(tracked, result)
         if not is_final:
             return ()
         return self._defer(now, tracked, result, epoch.quorum)
 
-    def _permit_or_wait(
+    def _issue_permit_or_wait(
         self,
         now: float,
         tracked: TrackedIntent,
@@ -502,26 +509,32 @@ class Requester:
         A contradicted vote may be a lie: it differs from a group that must include an honest member. After the wait or
         all answers (`is_final`), only such a vote delays the permit, while silent members get `BETTER_VOTES_S` to vote.
         """
-        ask, epoch, votes = tracked.last_ask(), self._holdings.epoch, tuple(tracked.votes.values())
-        suspects = contradicted(votes, epoch)
+        ask, epoch, votes = (
+            tracked.require_last_vote_request(),
+            self._holdings.epoch,
+            tuple(tracked.votes.values()),
+        )
+        suspects = find_contradicted_voters(votes, epoch)
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
             # A false vote does no harm to a claim. But no bundle with it can be judged again.
-            honest = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
+            honest = tally_votes(votes, ask, tracked.intent, epoch, discounted | suspects)
             if isinstance(honest, PermitTally) and honest.claims == permitted.claims:
                 permitted = honest
             elif not is_final:
                 return ()
             elif silent and now < tracked.asked_at + BETTER_VOTES_S:
-                tracked.waits_until = now + votes_wait_s(tracked.attached)
+                tracked.waits_until = now + compute_vote_timeout_s(tracked.attached)
                 resend = SendVoteRequest(ask.record, tracked.attached, tuple(sorted(silent)))
                 return (resend, WakeAt(tracked.waits_until))
-        if not is_final and could_be_more(permitted, votes, ask, tracked.intent, epoch, silent, discounted):
+        if not is_final and can_permit_improve(
+            permitted, votes, ask, tracked.intent, epoch, silent, discounted
+        ):
             return ()
-        return self._permit(tracked, permitted)
+        return self._issue_permit(tracked, permitted)
 
-    def _permit(self, tracked: TrackedIntent, permitted: PermitTally) -> tuple[Effect, ...]:
-        ask = tracked.last_ask()
+    def _issue_permit(self, tracked: TrackedIntent, permitted: PermitTally) -> tuple[Effect, ...]:
+        ask = tracked.require_last_vote_request()
         epoch = self._holdings.epoch
         body = Permit(
             salt=NO_SALT,
@@ -534,27 +547,27 @@ class Requester:
             votes=tuple(sorted(vote.id for vote in permitted.votes)),
             expires=permitted.expires,
         )
-        tracked.permit = self._sign(tracked, body, body.t)
-        self._holdings.hold(tracked.permit)
+        tracked.permit = self._sign_intent_record(tracked, body, body.t)
+        self._holdings.add_verified(tracked.permit)
         judgements = (judgement for vote in permitted.votes for judgement in vote.body.judgements)
         causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
-        tracked.causes = union(tuple(causes))
+        tracked.causes = merge_reasons(tuple(causes))
         tracked.needs = ()
-        stored = (*tracked.signed_votes(), tracked.permit.record)
-        return (StoreOwnRecords(stored), *self._settle(tracked, "permitted"))
+        stored = (*tracked.list_signed_votes(), tracked.permit.record)
+        return (StoreOwnRecords(stored), *self._set_status(tracked, "permitted"))
 
-    def _narrow(self, event: PermitNarrowed) -> tuple[Effect, ...]:
+    def _narrow_permit(self, event: PermitNarrowed) -> tuple[Effect, ...]:
         """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
-        tracked = self.tracked(event.intent)
+        tracked = self.get_tracked_intent(event.intent)
         if tracked is None or tracked.permit is None:
             return ()
         body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, claims=event.claims)
-        tracked.permit = self._sign(tracked, body, tracked.permit.header.at + 1)
-        self._holdings.hold(tracked.permit)
+        tracked.permit = self._sign_intent_record(tracked, body, tracked.permit.header.at + 1)
+        self._holdings.add_verified(tracked.permit)
         return (StoreOwnRecords((tracked.permit.record,)),)
 
-    def _refuse(self, tracked: TrackedIntent, refused: RefusalTally) -> tuple[Effect, ...]:
-        ask = tracked.last_ask()
+    def _issue_refusal(self, tracked: TrackedIntent, refused: RefusalTally) -> tuple[Effect, ...]:
+        ask = tracked.require_last_vote_request()
         epoch = self._holdings.epoch
         body = Refusal(
             salt=NO_SALT,
@@ -565,16 +578,16 @@ class Requester:
             epoch=epoch.id,
             votes=tuple(sorted(vote.id for vote in refused.votes)),
         )
-        tracked.refusal = self._sign(tracked, body, body.t)
-        self._holdings.hold(tracked.refusal)
+        tracked.refusal = self._sign_intent_record(tracked, body, body.t)
+        self._holdings.add_verified(tracked.refusal)
         tracked.causes, tracked.needs = refused.causes, ()
-        stored = (*tracked.signed_votes(), tracked.refusal.record)
-        return (StoreOwnRecords(stored), *self._settle(tracked, "refused"))
+        stored = (*tracked.list_signed_votes(), tracked.refusal.record)
+        return (StoreOwnRecords(stored), *self._set_status(tracked, "refused"))
 
-    def _sign(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
+    def _sign_intent_record(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent. It is not held yet."""
         intent, directory = tracked.intent, self._holdings.directory
-        return self._author.write_verified(
+        return self._author.create_verified_record(
             directory, body, at, subject=(intent.id,), realm=intent.header.realm
         )
 
@@ -595,11 +608,11 @@ class Requester:
         lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
         timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]
-        if lacks_votes or self._own_vote_refuses(tracked):
+        if lacks_votes or self._is_refused_by_own_vote(tracked):
             # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
             # itself. If all members answered, only news can change the result.
             is_briefly_away = not _BRIEF_DECLINES.isdisjoint(tracked.declined.values())
-            may_vote_soon = is_briefly_away or tracked.lacks_lineage()
+            may_vote_soon = is_briefly_away or tracked.is_waiting_on_resent_records()
             if may_vote_soon and tracked.hurries < HURRIES_MAX:
                 # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
                 # votes on an ask that is sent a few seconds later.
@@ -609,21 +622,21 @@ class Requester:
                 tracked.ask_next = now + tracked.backoff
                 tracked.backoff = min(tracked.backoff * 2, ASK_BACKOFF_S_MAX)
             timers.append(WakeAt(tracked.ask_next))
-        settled = (*self._settle(tracked, standing), *timers)
+        settled = (*self._set_status(tracked, standing), *timers)
         # News is reported only once. So the news that arrived during the wait is used now.
         if tracked.meanwhile:
             tracked.meanwhile = tracked.meanwhile - tracked.declined.keys()
-        return (*settled, *self._apply_news_to_batch(now))
+        return (*settled, *self._apply_updates_to_batch(now))
 
-    def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
+    def _is_refused_by_own_vote(self, tracked: TrackedIntent) -> bool:
         own_vote = tracked.votes.get(self._author.member)
         return own_vote is not None and any(
             judgement.outcome.mode == OutcomeKind.REFUSE for judgement in own_vote.body.judgements
         )
 
-    def _settle(self, tracked: TrackedIntent, standing: IntentStatus) -> tuple[Effect, ...]:
+    def _set_status(self, tracked: TrackedIntent, standing: IntentStatus) -> tuple[Effect, ...]:
         tracked.standing = standing
-        self._remember(tracked)
+        self._cache_intent(tracked)
         if tracked.ask is not None:
             # Votes that arrive later are ignored.
             self._by_ask.pop(tracked.ask.id, None)
@@ -632,43 +645,57 @@ class Requester:
     def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """End an intent without a decision. The last votes are stored, so people can see what was missing."""
         tracked.ask_next = None
-        return (StoreOwnRecords(tracked.signed_votes()), *self._settle(tracked, "expired"))
+        return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "expired"))
 
-    def _take_news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
+    def _handle_updates(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
         """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
-        reachable, news = set(members), self._holdings.take_news()
-        tracked_intents, epoch = self.under_way(), self._holdings.epoch.id
+        reachable, news = set(members), self._holdings.drain_new_records()
+        tracked_intents, epoch = self.list_active_intents(), self._holdings.epoch.id
         self._turn += 1
         for number, tracked in enumerate(tracked_intents):
             # One intent in turn is looked at in any case: time changes what counts, too.
             in_turn = number == self._turn % len(tracked_intents)
             is_asking = tracked.standing == "asking"
-            if is_asking or reachable or in_turn or news.concerns(tracked) or tracked.is_outdated(epoch):
+            if (
+                is_asking
+                or reachable
+                or in_turn
+                or news.may_affect(tracked)
+                or tracked.is_from_earlier_epoch(epoch)
+            ):
                 tracked.meanwhile = reachable | (tracked.meanwhile or set())
-        return self._apply_news_to_batch(now)
+        return self._apply_updates_to_batch(now)
 
-    def _apply_news_to_batch(self, now: float) -> tuple[Effect, ...]:
+    def _apply_updates_to_batch(self, now: float) -> tuple[Effect, ...]:
         """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
         concerned = [
-            tracked for tracked in self.under_way() if tracked.is_waiting() and tracked.meanwhile is not None
+            tracked
+            for tracked in self.list_active_intents()
+            if tracked.is_waiting() and tracked.meanwhile is not None
         ]
-        batch = next_batch(concerned)
+        batch = select_next_batch(concerned)
         effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
         for tracked in batch:
             reachable, tracked.meanwhile = tracked.meanwhile, None
             if not tracked.asks:
                 # Its first ask is due already, or waits for a device.
                 continue
-            effects.extend(self._hear(now, tracked, reachable or set()))
+            effects.extend(self._request_votes_if_changed(now, tracked, reachable or set()))
         return tuple(effects)
 
-    def _hear(self, now: float, tracked: TrackedIntent, reachable: set[str]) -> tuple[Effect, ...]:
-        returned = self._count_returns(tracked, reachable)
-        if returned or tracked.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, tracked):
-            return self._ask_soon(now, tracked)
+    def _request_votes_if_changed(
+        self, now: float, tracked: TrackedIntent, reachable: set[str]
+    ) -> tuple[Effect, ...]:
+        returned = self._count_reconnections(tracked, reachable)
+        if (
+            returned
+            or tracked.is_from_earlier_epoch(self._holdings.epoch.id)
+            or self._has_evaluation_changed(now, tracked)
+        ):
+            return self._schedule_vote_request(now, tracked)
         return ()
 
-    def _count_returns(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
+    def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
         """Count a return for each member that did not vote and is reachable again. Returns whether any was counted."""
         silent = (set(self._holdings.epoch.members) - set(tracked.votes)) & reachable
         counted = {member for member in silent if tracked.returns.get(member, 0) < RETURNS_MAX}
@@ -676,56 +703,66 @@ class Requester:
             tracked.returns[member] = tracked.returns.get(member, 0) + 1
         return bool(counted)
 
-    def _judgement_changes(self, now: float, tracked: TrackedIntent) -> bool:
+    def _has_evaluation_changed(self, now: float, tracked: TrackedIntent) -> bool:
         """Whether new records change this organization's own judgement. They count as a change if it cannot compare.
 
         Other members judge by the same function of the same records. Records that change nothing cause no ask, because
         the number of asks is limited. The new records are noted as considered, so they are news only once.
         Only mode, extent, obligations, needs and `live` are compared; other causes or weights alone are no change.
         """
-        relied = gather(tracked.intent, self._holdings, int(now), tracked.offered)
-        at_hand = self._ids_at_hand(tracked, relied)
+        relied = gather_supporting_records(tracked.intent, self._holdings, int(now), tracked.offered)
+        at_hand = self._collect_relevant_record_ids(tracked, relied)
         # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
         absent = self._holdings.get_all(tracked.considered - at_hand, Observation)
-        withdrawn = {record.id for record in absent if is_statement(record, 0)}
+        withdrawn = {record.id for record in absent if is_unexpired_code_statement(record, 0)}
         if at_hand <= tracked.considered and not withdrawn:
             return False
         tracked.considered = (tracked.considered | at_hand) - withdrawn
         own_vote = tracked.votes.get(self._author.member)
-        governance = self._holdings.governance()
+        governance = self._holdings.get_governance()
         if own_vote is None or governance is None:
             return True
-        ask = self._sign(tracked, relied.ask(tracked.intent.id, self._holdings.epoch, int(now)), int(now))
-        judgement = judge(build_case(governance, self._holdings, tracked.intent, ask, relied.all()))
+        ask = self._sign_intent_record(
+            tracked, relied.build_vote_request(tracked.intent.id, self._holdings.epoch, int(now)), int(now)
+        )
+        judgement = evaluate_vote_request(
+            build_evaluation_context(governance, self._holdings, tracked.intent, ask, relied.to_dict())
+        )
         if isinstance(judgement, EvaluationFault):
             return True
-        return decisive(judgement.classes) != decisive(own_vote.body.judgements)
+        return extract_decisive_fields(judgement.classes) != extract_decisive_fields(own_vote.body.judgements)
 
-    def _ids_at_hand(self, tracked: TrackedIntent, gathered: VoteRequestRecords) -> frozenset[bytes]:
+    def _collect_relevant_record_ids(
+        self, tracked: TrackedIntent, gathered: VoteRequestRecords
+    ) -> frozenset[bytes]:
         """The ids of the records that an ask can rely on, and of the adverse records against them.
 
         Adverse records are included, because people must not be asked to approve an intent that is refused.
         This also updates `tracked.awaited`.
         """
-        relied = gathered.all()
-        adverse, links = adverse_to({tracked.intent.id, *relied}, self._holdings)
+        relied = gathered.to_dict()
+        adverse, links = find_adverse_records({tracked.intent.id, *relied}, self._holdings)
         tracked.awaited = gathered.awaited | links.keys()
         return frozenset({*relied, *adverse})
 
-    def _ask_soon(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
+    def _schedule_vote_request(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
         earliest = tracked.asked_at + NEWS_GAP_S
         if now >= earliest:
-            return self._ask(now, tracked)
+            return self._request_votes(now, tracked)
         tracked.ask_next = earliest if tracked.ask_next is None else min(tracked.ask_next, earliest)
-        self._remember(tracked)
+        self._cache_intent(tracked)
         return (WakeAt(tracked.ask_next),)
 
-    def _ask_again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
-        tracked = self.tracked(intent)
+    def _handle_revote(self, now: float, intent: bytes) -> tuple[Effect, ...]:
+        tracked = self.get_tracked_intent(intent)
         if tracked is None or tracked.standing in ("asking", *ENDED):
             return ()
         # A permit that has lapsed must not be the answer meanwhile.
-        return self._ask(now, tracked) if tracked.standing == "permitted" else self._ask_soon(now, tracked)
+        return (
+            self._request_votes(now, tracked)
+            if tracked.standing == "permitted"
+            else self._schedule_vote_request(now, tracked)
+        )
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
         """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
@@ -734,20 +771,20 @@ class Requester:
             return ()
         tracked.ask_next = None
         tracked.needs = ()
-        return (StoreOwnRecords(tracked.signed_votes()), *self._settle(tracked, "withdrawn"))
+        return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "withdrawn"))
 
-    def _tick(self, now: float) -> tuple[Effect, ...]:
+    def _handle_timer(self, now: float) -> tuple[Effect, ...]:
         """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
-        effects = list(self._apply_news_to_batch(now))
+        effects = list(self._apply_updates_to_batch(now))
         due: list[TrackedIntent] = []
-        for tracked in self.under_way():
+        for tracked in self.list_active_intents():
             if tracked.standing == "asking" and now >= tracked.waits_until:
-                effects.extend(self._conclude(now, tracked, waited=True))
-            elif tracked.is_waiting() and tracked.is_old(now):
+                effects.extend(self._try_to_decide(now, tracked, waited=True))
+            elif tracked.is_waiting() and tracked.is_too_old(now):
                 effects.extend(self._expire(tracked))
             elif tracked.ask_next is not None and now >= tracked.ask_next and tracked.standing != "asking":
                 due.append(tracked)
-        batch = next_batch(due)
+        batch = select_next_batch(due)
         for tracked in batch:
-            effects.extend(self._ask(now, tracked))
+            effects.extend(self._request_votes(now, tracked))
         return (*effects, WakeAt(now)) if len(batch) < len(due) else tuple(effects)

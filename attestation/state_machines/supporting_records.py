@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-from comity.attestation.authority.credentials import links_from
+from comity.attestation.authority.credentials import collect_credential_links
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 
-def chain_of(credential: bytes | None, holdings: RecordSet) -> list[VerifiedRecord[Credential]]:
+def get_credential_chain(credential: bytes | None, holdings: RecordSet) -> list[VerifiedRecord[Credential]]:
     """A credential and the credentials above it, up to the first one that is not held."""
-    return links_from(credential, holdings.get)
+    return collect_credential_links(credential, holdings.get)
 
 
-def certificate_of(actuation_id: bytes, holdings: RecordSet) -> list[AnyRecord]:
+def collect_version_evidence(actuation_id: bytes, holdings: RecordSet) -> list[AnyRecord]:
     """An actuation and the records that check it. Records that are not held are left out."""
-    lineage, _ = lineage_of((actuation_id,), holdings.get)
-    return list(lineage.values()) if is_a(lineage.get(actuation_id), MaterializationRecord) else []
+    lineage, _ = collect_lineage((actuation_id,), holdings.get)
+    return list(lineage.values()) if has_body_type(lineage.get(actuation_id), MaterializationRecord) else []
 
 
-def certificate_records(holdings: RecordSet, actuation: bytes) -> list[SignedRecord]:
+def collect_verification_records(holdings: RecordSet, actuation: bytes) -> list[SignedRecord]:
     """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
-    records: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
+    records: dict[bytes, AnyRecord] = {r.id: r for r in collect_version_evidence(actuation, holdings)}
     for record in tuple(records.values()):
         if record.authority is not None:
-            for authority in authorities(holdings, record.authority):
+            for authority in get_authority_chain(holdings, record.authority):
                 records[authority.id] = authority
     return [records[i].record for i in sorted(records)]
 
 
-def authorities(holdings: RecordSet, record_id: bytes) -> list[AnyRecord]:
+def get_authority_chain(holdings: RecordSet, record_id: bytes) -> list[AnyRecord]:
     """A node certificate, or a credential with the credentials above it. Empty if the record is not held."""
     record = holdings.get(record_id)
     if record is None:
         return []
-    return [*chain_of(record_id, holdings)] if record.header.kind == "credential" else [record]
+    return [*get_credential_chain(record_id, holdings)] if record.header.kind == "credential" else [record]

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.launch_tickets import MemberTicket, ticket_named
-from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.decision_inputs.launch_tickets import MemberTicket, get_ticket_id
+from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import AnyRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 RUNS_PER_TICKET_MAX: Final = 2
 TICKETS_HELD_MAX: Final = 16_384
@@ -32,11 +32,11 @@ class TicketRunIndex:
 
     def add(self, record: AnyRecord) -> MemberTicket | None:
         """Add an intent. Returns its ticket if it is the first intent of one of the runs that are kept."""
-        ticket = ticket_named(record)
-        if ticket is None or not is_a(record, Intent):
+        ticket = get_ticket_id(record)
+        if ticket is None or not has_body_type(record, Intent):
             return None
         key = (record.member, ticket)
-        runs = self._runs_under(key)
+        runs = self._load_runs(key)
         run = record.body.run.run
         if run in runs:
             return key if runs[run] == record.id else None
@@ -45,25 +45,25 @@ class TicketRunIndex:
         runs[run] = record.id
         return key
 
-    def others(self, record: AnyRecord) -> tuple[bytes, ...]:
+    def list_other_run_intents(self, record: AnyRecord) -> tuple[bytes, ...]:
         """Ids of intents under the same ticket for other runs."""
-        ticket = ticket_named(record)
-        if ticket is None or not is_a(record, Intent):
+        ticket = get_ticket_id(record)
+        if ticket is None or not has_body_type(record, Intent):
             return ()
-        runs = self._runs_under((record.member, ticket))
+        runs = self._load_runs((record.member, ticket))
         return tuple(sorted(known for run, known in runs.items() if run != record.body.run.run))
 
-    def first_run(self, member: str, ticket: bytes) -> str | None:
+    def find_first_run(self, member: str, ticket: bytes) -> str | None:
         """The first run that was found under a ticket; None if there was no run."""
-        return next(iter(self._runs_under((member, ticket))), None)
+        return next(iter(self._load_runs((member, ticket))), None)
 
-    def _runs_under(self, key: MemberTicket) -> dict[str, bytes]:
+    def _load_runs(self, key: MemberTicket) -> dict[str, bytes]:
         runs = self._runs.get(key)
         if runs is None:
             runs = self._runs[key] = {}
             if self._load is not None:
                 for stored in self._load(key):
-                    if (intent := decoded(stored, Intent)) is not None:
+                    if (intent := try_decode_record(stored, Intent)) is not None:
                         runs.setdefault(intent.body.run.run, stored.id)
             while len(self._runs) > TICKETS_HELD_MAX and self._load is not None:
                 self._runs.popitem(last=False)

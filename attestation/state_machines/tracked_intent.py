@@ -30,8 +30,8 @@ from comity.protocol.limits import (
     ASKS_PER_INTENT_MAX,
 )
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 IntentStatus: TypeAlias = Literal[
     "asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"
@@ -93,7 +93,7 @@ class TrackedIntent:
     needs: tuple[Need, ...] = ()
     resent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
-    def is_under_way(self) -> bool:
+    def is_active(self) -> bool:
         """Whether news or time may change the standing. A permitted intent may have another ask scheduled."""
         return self.standing in UNDECIDED or self.ask_next is not None
 
@@ -101,15 +101,15 @@ class TrackedIntent:
         return self.standing in WAITING
 
     @property
-    def standing_permit(self) -> VerifiedRecord[Permit] | None:
+    def current_permit(self) -> VerifiedRecord[Permit] | None:
         """The permit, unless the intent is asked for again or has ended. It may have expired."""
         return self.permit if self.standing == "permitted" else None
 
-    def evidence(self) -> VerifiedRecord[Attestation] | None:
+    def get_attestation(self) -> VerifiedRecord[Attestation] | None:
         """The evidence that the next ask names."""
-        return next((record for record in self.offered if is_a(record, Attestation)), None)
+        return next((record for record in self.offered if has_body_type(record, Attestation)), None)
 
-    def is_old(self, now: float) -> bool:
+    def is_too_old(self, now: float) -> bool:
         return now - self.intent.header.at > ASK_AGE_S_MAX
 
     def is_from_future(self, now: float) -> bool:
@@ -117,19 +117,19 @@ class TrackedIntent:
         last_t = self.ask.body.t if self.ask is not None else 0
         return max(self.intent.header.at, last_t, self.after) > now + ASK_PAST_S
 
-    def is_outdated(self, epoch: bytes) -> bool:
+    def is_from_earlier_epoch(self, epoch: bytes) -> bool:
         """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""
         return self.ask is not None and all(scope.epoch != epoch for scope in self.ask.body.epochs)
 
-    def signed_votes(self) -> tuple[SignedRecord, ...]:
+    def list_signed_votes(self) -> tuple[SignedRecord, ...]:
         """The votes on the last ask, including votes that no decision rests on: people are shown them all."""
         return tuple(vote.record for vote in self.votes.values())
 
-    def lacks_lineage(self) -> bool:
+    def is_waiting_on_resent_records(self) -> bool:
         """Whether a member was sent records that it lacked, and has not voted yet."""
         return any(sent and member not in self.votes for member, sent in self.resent.items())
 
-    def last_ask(self) -> VerifiedRecord[VoteRequest]:
+    def require_last_vote_request(self) -> VerifiedRecord[VoteRequest]:
         """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
         if self.ask is None:
             raise LocalProtocolError(
@@ -168,27 +168,27 @@ class NewRecordIndex:
         elif isinstance(body, Transition):
             self._patterns.add(body.asset)
 
-    def concerns(self, tracked: TrackedIntent) -> bool:
+    def may_affect(self, tracked: TrackedIntent) -> bool:
         """Whether the records may change what an ask for this intent relies on, or what counts against it."""
         if len(self._keys) > KEYS_MAX:
             return True
         if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.awaited):
             return True
         groups = tracked.intent.body.classes
-        return any(pattern_matches(pattern, group.asset) for pattern in self._patterns for group in groups)
+        return any(matches_pattern(pattern, group.asset) for pattern in self._patterns for group in groups)
 
 
-def pause_after(asks: int) -> float:
+def compute_retry_backoff(asks: int) -> float:
     """The pause after the next ask that is not answered, if this number of asks came before it."""
     return min(ASK_BACKOFF_S_MIN * 2.0 ** min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
 
 
-def next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
+def select_next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
     """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
     return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
 
 
-def decisive(judgements: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
+def extract_decisive_fields(judgements: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
     """The parts of judgements that can change a decision. Notes and weights alone change nothing."""
     return tuple(
         (j.outcome.mode, j.outcome.extent, j.outcome.obligations, j.outcome.needs, j.live) for j in judgements

@@ -15,18 +15,21 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.evaluation.adverse import weigh_adverse
+from comity.attestation.evaluation.adverse import evaluate_adverse_records
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.attestation.evaluation.evidence import names_software
+from comity.attestation.evaluation.evidence import matches_software
 from comity.attestation.evaluation.reporting_rights import ReportingRights
-from comity.attestation.evaluation.reviews import is_statement
-from comity.attestation.state_machines.evaluation_context import adverse_to
+from comity.attestation.evaluation.reviews import is_unexpired_code_statement
+from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import (
-    certificate_of,
-    chain_of,
+    collect_version_evidence,
+    get_credential_chain,
 )
-from comity.attestation.state_machines.voucher_lookup import keys_needed, vouchers_for
+from comity.attestation.state_machines.voucher_lookup import (
+    collect_required_voucher_keys,
+    find_covering_vouchers,
+)
 from comity.protocol.bodies.execution import (
     Attestation,
     Intent,
@@ -38,9 +41,9 @@ from comity.protocol.bodies.execution import (
     VoteRequest,
 )
 from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
-from comity.protocol.decision_inputs.code_reviews import AUTHORED, authors_of, covers
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, covers_asset, get_review_authors
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
@@ -50,8 +53,8 @@ from comity.protocol.limits import (
     RELIED_MAX,
 )
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
 """Adverse records that votes may name because of favourable records by others.
@@ -82,17 +85,17 @@ class VoteRequestRecords:
     awaited: frozenset[bytes | str]
     epochs: Mapping[bytes, AnyRecord]
 
-    def all(self) -> dict[bytes, AnyRecord]:
+    def to_dict(self) -> dict[bytes, AnyRecord]:
         return {**self.lineage, **self.named, **self.epochs}
 
-    def ask(self, intent: bytes, epoch: EpochState, t: int) -> VoteRequest:
+    def build_vote_request(self, intent: bytes, epoch: EpochState, t: int) -> VoteRequest:
         epochs = (ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),)
         return VoteRequest(
             NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage)
         )
 
 
-def gather(
+def gather_supporting_records(
     intent: VerifiedRecord[Intent], holdings: RecordSet, t: int, offered: Iterable[AnyRecord] = ()
 ) -> VoteRequestRecords:
     """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence.
@@ -104,55 +107,57 @@ def gather(
     chosen: dict[bytes, AnyRecord] = {}
     awaited: set[bytes | str] = {intent.id, intent.body.credential}
 
-    def take(record: AnyRecord | None) -> None:
+    def include_record(record: AnyRecord | None) -> None:
         if record is not None and len(chosen) < RELIED_MAX and not record.is_adverse():
             chosen.setdefault(record.id, record)
 
     is_set_aside = holdings.sets_aside(intent.body.credential)
-    links = [] if is_set_aside else chain_of(intent.body.credential, holdings)
+    links = [] if is_set_aside else get_credential_chain(intent.body.credential, holdings)
     for link in links:
-        take(link)
+        include_record(link)
         if link.body.previous is not None:
             awaited.add(link.body.previous)
-            take(holdings.get(link.body.previous))
+            include_record(holdings.get(link.body.previous))
     for record in offered:
-        take(record)
+        include_record(record)
         if isinstance(record.body, Attestation):
             for challenge in record.body.challenges:
-                take(holdings.get(challenge))
-    inputs = sorted(intent.body.inputs())
-    lineage, missing = lineage_of(inputs, holdings.get)
+                include_record(holdings.get(challenge))
+    inputs = sorted(intent.body.collect_input_ids())
+    lineage, missing = collect_lineage(inputs, holdings.get)
     if holdings.edition is Edition.FIRST or missing:
         # If a record is missing, the ask is deferred, and the answer names the missing record. For that the ask has to
         # name the held records one by one.
         for actuation_id in inputs:
-            for record in certificate_of(actuation_id, holdings):
-                take(record)
+            for record in collect_version_evidence(actuation_id, holdings):
+                include_record(record)
         lineage = {}
     states = (version.header.governance for version in holdings.get_all(inputs, MaterializationRecord))
     owners = {owner for state in states if state is not None for owner in state.owners}
-    for record in holdings.every(OwnerPolicy):
-        if record.member in owners and not holdings.state.successors(record):
-            take(record)
-    needed = keys_needed(holdings, intent, t)
-    for voucher in vouchers_for(holdings, needed, t).values():
-        take(voucher.record)
-    behind = (i for voucher in only(Voucher, chosen.values()) for i in voucher.body.epochs)
+    for record in holdings.list_by_type(OwnerPolicy):
+        if record.member in owners and not holdings.state.find_successors(record):
+            include_record(record)
+    needed = collect_required_voucher_keys(holdings, intent, t)
+    for voucher in find_covering_vouchers(holdings, needed, t).values():
+        include_record(voucher.record)
+    behind = (i for voucher in filter_by_body_type(Voucher, chosen.values()) for i in voucher.body.epochs)
     epochs = {epoch.id: epoch for epoch in holdings.get_all(set(behind), RecognizedEpoch)}
     awaited.update(coalition for _, coalition, _ in needed)
-    at_hand = _helpful(intent, inputs, owners, chosen, holdings, t)
+    at_hand = _list_candidate_records(intent, inputs, owners, chosen, holdings, t)
     usable = (r for r in at_hand if r.authority is None or not holdings.sets_aside(r.authority))
-    helpful = _within_adverse_limit(usable, intent, holdings, t)
-    for record in _in_fair_shares(helpful, len(chosen), holdings):
-        take(record)
+    helpful = _limit_to_adverse_budget(usable, intent, holdings, t)
+    for record in _order_by_fair_share(helpful, len(chosen), holdings):
+        include_record(record)
     awaited.update(
-        missing, owners, (key for body in _evidence(chosen) for key in (body.context.code, body.type))
+        missing,
+        owners,
+        (key for body in _list_attestations(chosen) for key in (body.context.code, body.type)),
     )
     awaited.update(group.source for group in intent.body.classes if group.source is not None)
     return VoteRequestRecords(chosen, lineage, frozenset(awaited), epochs)
 
 
-def _helpful(
+def _list_candidate_records(
     intent: VerifiedRecord[Intent],
     input_ids: list[bytes],
     owners: set[str],
@@ -165,34 +170,34 @@ def _helpful(
     A release or a statement about code is left out if an adverse or rival record counts against it or its signer's
     authority. From the third edition on, so are reference values and endorsements. Revoked reports on inputs are, too.
     """
-    observations = only(Observation, holdings.about(intent.id))
+    observations = filter_by_body_type(Observation, holdings.list_by_subject(intent.id))
     # Declined approvals inform people, and are no evidence.
     about = [record for record in observations if not record.is_adverse() and record.body.claim != DECLINED]
     transitions = [
         record
-        for record in transitions_in(holdings, intent.body)
+        for record in list_intent_transitions(holdings, intent.body)
         # The state of an output follows from the ask alone. So a release that was taken back would still count for it.
-        if record.body.type != "release" or not _adverse_count(record, intent, holdings, t)
+        if record.body.type != "release" or not _count_adverse_records(record, intent, holdings, t)
     ]
     return [
         *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
-        *_code_statements(intent, holdings, t),
+        *_select_code_statements(intent, holdings, t),
         *(r for r in transitions if r.member in owners),
         *(
             record
             for record in (
-                *_reference_values(chosen, holdings, t),
-                *_endorsements(chosen, intent, holdings, t),
+                *_select_reference_values(chosen, holdings, t),
+                *_select_endorsements(chosen, intent, holdings, t),
             )
-            if holdings.edition < Edition.THIRD or not _adverse_count(record, intent, holdings, t)
+            if holdings.edition < Edition.THIRD or not _count_adverse_records(record, intent, holdings, t)
         ),
         *about,
-        *_favourable_reports(input_ids, holdings),
+        *_list_favorable_reports(input_ids, holdings),
         *transitions,
     ]
 
 
-def _code_statements(intent: VerifiedRecord[Intent], holdings: RecordSet, t: int) -> list[AnyRecord]:
+def _select_code_statements(intent: VerifiedRecord[Intent], holdings: RecordSet, t: int) -> list[AnyRecord]:
     """The statements in force about the code of an intent. Authors come first, because they limit who can review.
 
     A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
@@ -201,23 +206,27 @@ def _code_statements(intent: VerifiedRecord[Intent], holdings: RecordSet, t: int
     covered: dict[bytes, set[str]] = {}
     held: dict[bytes, VerifiedRecord[Observation]] = {}
     for group in intent.body.classes:
-        for record in only(Observation, holdings.about(group.source) if group.source is not None else ()):
-            if is_statement(record, t) and covers(record.body, group.asset):
+        for record in filter_by_body_type(
+            Observation, holdings.list_by_subject(group.source) if group.source is not None else ()
+        ):
+            if is_unexpired_code_statement(record, t) and covers_asset(record.body, group.asset):
                 held[record.id] = record
                 covered.setdefault(record.id, set()).add(group.asset)
     statements: list[AnyRecord] = []
     assets_of: dict[tuple[object, ...], set[str]] = {}
     for record in sorted(held.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)):
-        same = assets_of.setdefault((record.authority, record.body.claim, authors_of(record.body)), set())
+        same = assets_of.setdefault(
+            (record.authority, record.body.claim, get_review_authors(record.body)), set()
+        )
         if covered[record.id] <= same or holdings.sets_aside(record.id):
             continue
-        if not _adverse_count(record, intent, holdings, t):
+        if not _count_adverse_records(record, intent, holdings, t):
             same |= covered[record.id]
             statements.append(record)
     return statements
 
 
-def _within_adverse_limit(
+def _limit_to_adverse_budget(
     records: Iterable[AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
 ) -> list[AnyRecord]:
     """Leave out favourable records that would make votes name too many adverse records.
@@ -233,28 +242,30 @@ def _within_adverse_limit(
         looked_at[record.member] += 1
         if looked_at[record.member] > RELIED_MAX:
             continue
-        names = _adverse_count(record, intent, holdings, t)
+        names = _count_adverse_records(record, intent, holdings, t)
         if names <= room:
             room -= names
             kept.append(record)
     return kept
 
 
-def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: RecordSet, t: int) -> int:
+def _count_adverse_records(record: AnyRecord, intent: AnyRecord, holdings: RecordSet, t: int) -> int:
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
-    links = chain_of(record.authority, holdings)
-    rivals = sum(len(holdings.state.rivals(link)) for link in (record, *links))
+    links = get_credential_chain(record.authority, holdings)
+    rivals = sum(len(holdings.state.find_conflicting_records(link)) for link in (record, *links))
     authority = holdings.get(record.authority)
     relied = {part.id: part for part in (record, authority, *links) if part is not None}
-    candidates, above = adverse_to(relied, holdings)
-    governance = holdings.governance() if candidates else None
+    candidates, above = find_adverse_records(relied, holdings)
+    governance = holdings.get_governance() if candidates else None
     if governance is None:
         return rivals
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, above)
-    return rivals + len(weigh_adverse(candidates.values(), intent, None, relied, {}, speakers, t).ids)
+    return rivals + len(
+        evaluate_adverse_records(candidates.values(), intent, None, relied, {}, speakers, t).ids
+    )
 
 
-def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: RecordSet) -> list[AnyRecord]:
+def _order_by_fair_share(records: Iterable[AnyRecord], taken: int, holdings: RecordSet) -> list[AnyRecord]:
     """The records with the chains above their keys, ordered so that a fair share of each member comes first.
 
     So a member that publishes many records cannot keep the records of other members out of the ask.
@@ -266,42 +277,44 @@ def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: RecordSe
     for record in {record.id: record for record in records}.values():
         whole = [record]
         if record.role == "subject":
-            whole += chain_of(record.authority, holdings)
+            whole += get_credential_chain(record.authority, holdings)
         used[record.member] = used.get(record.member, 0) + len(whole)
         (first if used[record.member] <= share else later).extend(whole)
     return [*first, *later]
 
 
-def _evidence(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
+def _list_attestations(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
     return [record.body for record in chosen.values() if isinstance(record.body, Attestation)]
 
 
-def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: RecordSet, t: int) -> list[AnyRecord]:
+def _select_reference_values(
+    chosen: Mapping[bytes, AnyRecord], holdings: RecordSet, t: int
+) -> list[AnyRecord]:
     """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
-    evidence, publishers = _evidence(chosen), holdings.epoch.body.publishers
-    published = [r for r in holdings.every(ReferenceValues) if r.member in publishers]
-    software = [r for r in published if any(names_software(r.body, body.context) for body in evidence)]
+    evidence, publishers = _list_attestations(chosen), holdings.epoch.body.publishers
+    published = [r for r in holdings.list_by_type(ReferenceValues) if r.member in publishers]
+    software = [r for r in published if any(matches_software(r.body, body.context) for body in evidence)]
     kinds = {body.type for body in evidence}
     machines = [r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t]
     machines.sort(key=lambda r: (not r.body.roots, -r.header.at))
     return [*software, *machines]
 
 
-def _endorsements(
+def _select_endorsements(
     chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
-    kinds = {body.type for body in _evidence(chosen)} - {"software"}
+    kinds = {body.type for body in _list_attestations(chosen)} - {"software"}
     authors = {intent.member, *holdings.epoch.body.publishers}
-    published = holdings.every(Endorsement) if kinds else ()
+    published = holdings.list_by_type(Endorsement) if kinds else ()
     held = [r for r in published if r.member in authors and r.body.type in kinds and t < r.body.not_after]
     held.sort(key=lambda record: record.header.at, reverse=True)
     if len(held) <= ENDORSEMENTS_MAX:
         return held
-    from comity.attestation.evidence.needed_endorsements import needed
+    from comity.attestation.evidence.needed_endorsements import select_needed_endorsements
 
-    device = next(body for body in _evidence(chosen) if body.type in kinds)
-    first = needed(device.type, device.blob, [record.body.blob for record in held])
+    device = next(body for body in _list_attestations(chosen) if body.type in kinds)
+    first = select_needed_endorsements(device.type, device.blob, [record.body.blob for record in held])
     return [held[place] for place in dict.fromkeys((*first, *range(len(held))))][:ENDORSEMENTS_MAX]
 
 
@@ -311,16 +324,16 @@ def has_approval_set_aside(records: Iterable[SignedRecord], holdings: RecordSet)
     return any(credential is not None and holdings.sets_aside(credential) for credential in credentials)
 
 
-def transitions_in(holdings: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
+def list_intent_transitions(holdings: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
     """Transitions that apply to at least one of the intent's outputs."""
     return [
         record
-        for record in holdings.every(Transition)
-        if any(pattern_matches(record.body.asset, group.asset) for group in intent.classes)
+        for record in holdings.list_by_type(Transition)
+        if any(matches_pattern(record.body.asset, group.asset) for group in intent.classes)
     ]
 
 
-def _favourable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> list[AnyRecord]:
+def _list_favorable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> list[AnyRecord]:
     """The favourable observations and verifications of inputs, without those that were revoked.
 
     A revoked record would cost each vote one of its names for adverse records.
@@ -328,29 +341,33 @@ def _favourable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> list
     reports: list[AnyRecord] = [
         record
         for subject in input_ids
-        for record in holdings.about(subject)
+        for record in holdings.list_by_subject(subject)
         if isinstance(record.body, Observation | Verification) and not record.is_adverse()
     ]
-    against = holdings.adverse_about({record.id for record in reports})
+    against = holdings.list_adverse_records({record.id for record in reports})
     gone = {subject for r in against if r.header.kind == "revocation" for subject in r.header.subject}
     return [record for record in reports if record.id not in gone]
 
 
-def votes_wait_s(attached: Sized) -> float:
+def compute_vote_timeout_s(attached: Sized) -> float:
     """How long to wait for votes on an ask, by the records that travel with it."""
     return VOTES_WAIT_S + max(0, len(attached) - FEW_RECORDS) / RECORDS_PER_S
 
 
-def attached_to(intent: VerifiedRecord[Intent], relied: dict[bytes, AnyRecord]) -> tuple[SignedRecord, ...]:
+def select_attached_records(
+    intent: VerifiedRecord[Intent], relied: dict[bytes, AnyRecord]
+) -> tuple[SignedRecord, ...]:
     """The intent and the execution records that an ask relies on, up to the size that is sent with an ask.
 
     Every member already holds most governance records. A voter that lacks a governance record asks for it.
     """
     records = (relied[i].record for i in sorted(relied))
-    return records_within(ASK_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution")))
+    return select_records_within_size(
+        ASK_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution"))
+    )
 
 
-def records_within(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
+def select_records_within_size(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
     """The first records that fit into a part of a frame: at least one, and at most half of `ASK_RECORDS_MAX`."""
     chosen: list[SignedRecord] = []
     size = 0

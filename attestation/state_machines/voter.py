@@ -23,20 +23,23 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import GroupEvaluation, Intent, Vote, VoteRequest
-from comity.protocol.bodies.outcome import Cause, Outcome, OutcomeKind, full_extent
+from comity.protocol.bodies.outcome import Cause, Outcome, OutcomeKind, build_full_extent
 from comity.protocol.decision_inputs.editions import BOUNDS
-from comity.protocol.decision_inputs.record_dependencies import credentials_of, relied_on
+from comity.protocol.decision_inputs.record_dependencies import (
+    collect_request_dependencies,
+    list_intent_credentials,
+)
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKED_IDS_MAX, START_MARGIN_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,34 +109,34 @@ class Voter:
         self._members_read: set[str] | None = set() if catches_up else None
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
-    def sign_as(self, author: SigningIdentity) -> None:
+    def update_certificate(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
-    def notice_clock(self, now: int) -> None:
+    def adjust_for_clock_rollback(self, now: int) -> None:
         """If the clock was set back to before the start of this process, go on as after a start at this time."""
         if now + ASK_PAST_S < self._started:
             self._started = now
 
-    def caught_up_with(self, member: str) -> None:
+    def mark_synced(self, member: str) -> None:
         """Note that this process has gone through all governance records of a member."""
         if self._members_read is not None:
             self._members_read.add(member)
 
-    def fell_behind(self, member: str) -> None:
+    def mark_out_of_sync(self, member: str) -> None:
         """Note that this process has to go through the governance records of a member again."""
         if self._members_read is not None:
             self._members_read.discard(member)
 
-    def has_read(self, members: AbstractSet[str]) -> bool:
+    def is_synced_with(self, members: AbstractSet[str]) -> bool:
         """Whether this process has gone through the governance records of all these members."""
         return self._members_read is not None and members <= self._members_read
 
-    def votes(self, now: int) -> bool:
+    def is_ready_to_vote(self, now: int) -> bool:
         """Whether the voter votes on an ask that is made now."""
-        return now > self._started + START_MARGIN_S and not self._members_to_read()
+        return now > self._started + START_MARGIN_S and not self._count_members_to_sync()
 
-    def _members_to_read(self) -> int:
+    def _count_members_to_sync(self) -> int:
         """How many more members' records the voter must read before it votes. It needs a quorum, counting itself."""
         if self._members_read is None or self._author.member not in self._holdings.epoch.members:
             return 0
@@ -153,14 +156,14 @@ class Voter:
         new_records = tuple(verified.record for verified in admission.admitted)
         effects: list[Effect] = [StoreRecords(new_records)] if new_records else []
         ask = self._holdings.peek(ask_id)
-        if not is_a(ask, VoteRequest):
-            authorities = map(self._holdings.directory.wants, admission.parked)
+        if not has_body_type(ask, VoteRequest):
+            authorities = map(self._holdings.directory.find_missing_authority, admission.parked)
             missing = tuple(authority for authority in authorities if authority is not None)
             code = "records_missing" if missing else "ask_unreadable"
             return (*effects, SendDecline(ask_id, code, missing=missing))
-        return (*effects, *self._answer(now, ask))
+        return (*effects, *self._vote_or_decline(now, ask))
 
-    def _answer(self, now: int, ask: VerifiedRecord[VoteRequest]) -> tuple[Effect, ...]:
+    def _vote_or_decline(self, now: int, ask: VerifiedRecord[VoteRequest]) -> tuple[Effect, ...]:
         """Vote at most once per intent and time t. A repeated ask gets the same vote, and a different ask a decline.
 
         The node also declines a t far from its clock, another member's ask for an intent, and an ask that it cannot
@@ -174,7 +177,7 @@ class Voter:
                     ask.id, "clock", f"the request time differs from this node's clock by {body.t - now} s"
                 ),
             )
-        self._forget_old_votes(now)
+        self._evict_old_votes(now)
         earlier = self._votes.get((body.intent, body.t))
         if earlier is not None:
             answered_ask, vote = earlier
@@ -197,14 +200,14 @@ class Voter:
                     f"this node just started and only votes on requests timestamped after {ready}",
                 ),
             )
-        behind = self._members_to_read()
+        behind = self._count_members_to_sync()
         if behind:
             return (
                 SendDecline(
                     ask.id, "starting", f"this node has not finished syncing records from {behind} members"
                 ),
             )
-        case = self._case_or_decline(ask)
+        case = self._build_context_or_decline(ask)
         if isinstance(case, SendDecline):
             return (case,)
         if ask.member != case.intent.member:
@@ -216,12 +219,12 @@ class Voter:
                     "only the organization that created an intent can request votes on it",
                 ),
             )
-        judgement = judge(case)
+        judgement = evaluate_vote_request(case)
         if isinstance(judgement, EvaluationFault):
             return (SendDecline(ask.id, judgement.code, judgement.detail),)
         return self._sign_vote(case, judgement)
 
-    def _forget_old_votes(self, now: int) -> None:
+    def _evict_old_votes(self, now: int) -> None:
         """Drop the oldest votes while their t is before the clock's window. Nobody can ask for them again."""
         while self._votes:
             _, t = next(iter(self._votes))
@@ -229,12 +232,12 @@ class Voter:
                 return
             self._votes.popitem(last=False)
 
-    def _case_or_decline(self, ask: VerifiedRecord[VoteRequest]) -> EvaluationContext | SendDecline:
+    def _build_context_or_decline(self, ask: VerifiedRecord[VoteRequest]) -> EvaluationContext | SendDecline:
         """The case: all records that the ask names, and the adverse records that are held against them.
 
         The voter declines if a record is missing or unreadable, the ask is of another epoch, or the epoch is changing.
         """
-        governance = self._holdings.governance()
+        governance = self._holdings.get_governance()
         if governance is None:
             return SendDecline(
                 ask.id,
@@ -244,7 +247,9 @@ class Voter:
         epoch = governance.epoch
         if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
             return SendDecline(ask.id, "epoch_other", f"this node is on epoch {epoch.number}")
-        has_committed_next_epoch = self._holdings.ballots.stated_by(self._author.member).lock is not None
+        has_committed_next_epoch = (
+            self._holdings.ballots.get_member_state(self._author.member).lock is not None
+        )
         if has_committed_next_epoch:
             # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
             return SendDecline(
@@ -255,9 +260,9 @@ class Voter:
         if ask.body.t < epoch.body.started:
             return SendDecline(ask.id, "epoch_other", f"epoch {epoch.number} starts after the request time")
         intent = self._holdings.get(ask.body.intent)
-        relied, lacking = relied_on(ask.body, intent, self._holdings.get)
+        relied, lacking = collect_request_dependencies(ask.body, intent, self._holdings.get)
         # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
-        credentials = credentials_of(relied.values())
+        credentials = list_intent_credentials(relied.values())
         missing_credentials = (
             record_id for record_id in credentials if self._holdings.get(record_id) is None
         )
@@ -269,17 +274,19 @@ class Voter:
             return SendDecline(
                 ask.id, "records_missing", f"{len(missing)} records are missing", missing[:ids_max]
             )
-        if not is_a(intent, Intent):
+        if not has_body_type(intent, Intent):
             return SendDecline(
                 ask.id, "ask_unreadable", "the request refers to a record that is not an intent"
             )
         relied.pop(intent.id, None)
-        return build_case(governance, self._holdings, intent, ask, relied)
+        return build_evaluation_context(governance, self._holdings, intent, ask, relied)
 
     def _sign_vote(self, case: EvaluationContext, judgement: Evaluation) -> tuple[Effect, ...]:
         """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
-        body, intent, t = vote_body(case, judgement), case.intent, case.ask.body.t
-        record = self._author.write("vote", body, at=t, subject=(intent.id,), realm=intent.header.realm)
+        body, intent, t = build_vote_body(case, judgement), case.intent, case.ask.body.t
+        record = self._author.create_record(
+            "vote", body, at=t, subject=(intent.id,), realm=intent.header.realm
+        )
         try:
             decode_body(record)
         except DecodeError as exc:
@@ -288,7 +295,7 @@ class Voter:
         return (StoreVote(intent.id, t, record), SendVote(case.ask.id, record))
 
 
-def vote_body(case: EvaluationContext, judgement: Evaluation) -> Vote:
+def build_vote_body(case: EvaluationContext, judgement: Evaluation) -> Vote:
     """The body of the vote that states a judgement. If it is too large, it refuses every class with `vote_large`."""
     governance, ask = case.governance, case.ask.body
     body = Vote(
@@ -305,11 +312,11 @@ def vote_body(case: EvaluationContext, judgement: Evaluation) -> Vote:
         adverse=judgement.adverse,
     )
     if len(encode(body)) > BOUNDS[governance.edition].vote_bytes:
-        body = msgspec.structs.replace(body, judgements=tuple(map(_refused_as_too_large, body.judgements)))
+        body = msgspec.structs.replace(body, judgements=tuple(map(_build_too_large_refusal, body.judgements)))
     return body
 
 
-def _refused_as_too_large(judgement: GroupEvaluation) -> GroupEvaluation:
+def _build_too_large_refusal(judgement: GroupEvaluation) -> GroupEvaluation:
     """A short refusal with the cause `vote_large`, in place of a judgement that does not fit into a vote."""
     state = msgspec.structs.replace(
         judgement.state,
@@ -319,5 +326,7 @@ def _refused_as_too_large(judgement: GroupEvaluation) -> GroupEvaluation:
         restrictions=(),
         column_classes=(),
     )
-    outcome = Outcome(mode=OutcomeKind.REFUSE, extent=full_extent(0, 0), causes=(Cause(code="vote_large"),))
+    outcome = Outcome(
+        mode=OutcomeKind.REFUSE, extent=build_full_extent(0, 0), causes=(Cause(code="vote_large"),)
+    )
     return GroupEvaluation(outcome=outcome, weight=judgement.weight, state=state)

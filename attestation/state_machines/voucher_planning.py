@@ -17,11 +17,11 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.recognized_coalitions import signer_of
+from comity.attestation.authority.recognized_coalitions import verify_voucher_signature
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.supporting_records import certificate_records
-from comity.attestation.state_machines.vote_request_records import records_within
-from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
+from comity.attestation.state_machines.supporting_records import collect_verification_records
+from comity.attestation.state_machines.vote_request_records import select_records_within_size
+from comity.attestation.state_machines.voucher_lookup import find_covering_vouchers, iter_valid_vouchers
 from comity.attestation.state_machines.voucher_signing import VoucherChecker
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import Revocation
@@ -37,7 +37,7 @@ from comity.protocol.decision_inputs.vouchers import (
 from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
 from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import SignedRecord, id_of
+from comity.protocol.serialization.envelope import SignedRecord, peek_record_id
 
 RENEW_S: Final = VOUCHER_S // 2
 """A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""
@@ -78,7 +78,7 @@ class PendingVoucher:
     def is_complete(self) -> bool:
         return len(self.words) >= self.epoch.quorum
 
-    def take(self, member: str, answer: PeerResponse) -> VoucherRequestFrame | None:
+    def handle_response(self, member: str, answer: PeerResponse) -> VoucherRequestFrame | None:
         """Take a member's answer. Returns the request once more if the member lacks records that are held.
 
         A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
@@ -88,7 +88,11 @@ class PendingVoucher:
             VoucherSignature.__struct_fields__
         ):
             word = VoucherSignature(*answer.records)
-            signer = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
+            signer = (
+                verify_voucher_signature(word, self.request.statement, self.epoch)
+                if _is_signature_decodable(word)
+                else None
+            )
             if signer is not None and signer.member == member and not self.is_complete:
                 self.words[member] = word
                 return None
@@ -97,20 +101,22 @@ class PendingVoucher:
         if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
             return None
         sent = self._sent.setdefault(member, set())
-        records = records_within(ASK_BYTES_MAX, self._records_to_resend(answer.missing, set(sent)))
+        records = select_records_within_size(
+            ASK_BYTES_MAX, self._iter_records_to_resend(answer.missing, set(sent))
+        )
         sent.update(record.id for record in records)
-        again = msgspec.structs.replace(self.request, records=tuple(record.encoded() for record in records))
+        again = msgspec.structs.replace(self.request, records=tuple(record.to_bytes() for record in records))
         return again if records else None
 
-    def _records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
+    def _iter_records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
         """The missing records with those that check them, each once. Many versions can share one permit."""
         for held in filter(None, (self.holdings.get(i) for i in missing if i not in known)):
-            for record in certificate_records(self.holdings, held.id) or [held.record]:
+            for record in collect_verification_records(self.holdings, held.id) or [held.record]:
                 if record.id not in known:
                     known.add(record.id)
                     yield record
 
-    def lack(self) -> Cause:
+    def describe_missing_signatures(self) -> Cause:
         """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
         unsigned = self.epoch.members.keys() - self.words.keys()
         absent = sorted(name for name in unsigned if self.declined.get(name) != "")
@@ -119,7 +125,7 @@ class PendingVoucher:
         return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
 
 
-def _is_readable(word: VoucherSignature) -> bool:
+def _is_signature_decodable(word: VoucherSignature) -> bool:
     """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=VoucherSignature)
@@ -136,32 +142,40 @@ class VoucherPlanner:
     upper: RecordSet
     author: SigningIdentity
 
-    def look(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
+    def check_crossings(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry.
 
         Each result has the objection, if any, and the destinations wanted above to which all owners but the carrier
         agree. There are no results until the lower coalition's policies have arrived.
         """
-        governance, to = self.lower.governance(), self.upper.epoch.coalition
+        governance, to = self.lower.get_governance(), self.upper.epoch.coalition
         if governance is None:
             return {}
         checker = VoucherChecker(self.lower, governance, self.author.member, now)
-        destinations = self._destinations(now)
+        destinations = self._list_onward_destinations(now)
         checks: dict[bytes, CrossingCheck] = {}
         for crossing in crossings:
-            objection = checker.objection(crossing, to)
+            objection = checker.find_objection(crossing, to)
             cause = objection.cause if objection else None
             vouchers = tuple(checker.vouchers.values())
             versions, owners = crossing.versions, crossing.state.owners
-            agreed = [onward for onward in destinations if not checker.not_agreeing(versions, owners, onward)]
-            checks[crossing.entry(to)] = CrossingCheck(crossing, cause, frozenset(agreed), vouchers)
+            agreed = [
+                onward
+                for onward in destinations
+                if not checker.list_nonconsenting_owners(versions, owners, onward)
+            ]
+            checks[crossing.compute_entry_digest(to)] = CrossingCheck(
+                crossing, cause, frozenset(agreed), vouchers
+            )
             checker.vouchers.clear()
         return checks
 
-    def _destinations(self, now: int) -> set[Destination]:
+    def _list_onward_destinations(self, now: int) -> set[Destination]:
         """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
         by_member: dict[str, list[Destination]] = {}
-        for transition in sorted(self.upper.every(Transition), key=lambda transition: -transition.header.at):
+        for transition in sorted(
+            self.upper.list_by_type(Transition), key=lambda transition: -transition.header.at
+        ):
             body = transition.body
             if body.to is not None and body.type == "cross" and now < body.not_after:
                 wanted = Destination(body.to, body.asset, body.purpose)
@@ -169,7 +183,7 @@ class VoucherPlanner:
         share = ONWARD_MAX // MEMBERS_MAX
         return {to for member in self.upper.epoch.members for to in by_member.get(member, [])[:share]}
 
-    def to_take_back(
+    def build_voucher_revocations(
         self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
     ) -> list[SignedRecord]:
         """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
@@ -180,76 +194,84 @@ class VoucherPlanner:
             doubted: vouchers that are also revoked if one of their entries was not checked.
         """
         body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
-        for voucher in standing_vouchers(self.upper, self.author.member, now):
+        for voucher in iter_valid_vouchers(self.upper, self.author.member, now):
             statement = voucher.record.body.statement
             checks = (looked[entry] for entry in statement.entries if entry in looked)
             is_lost = voucher.record.id in doubted and not looked.keys() >= set(statement.entries)
             if is_lost or any(
                 check.objection or not check.onward.issuperset(statement.onward) for check in checks
             ):
-                revocations.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
+                revocations.append(
+                    self.author.create_record("revocation", body, now, subject=(voucher.record.id,))
+                )
         return revocations
 
-    def plan(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
+    def plan_vouchers(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
         """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
         member, lower = self.author.member, self.lower.epoch.coalition
         sound = {entry: check for entry, check in looked.items() if check.objection is None}
-        held = vouchers_for(self.upper, ((member, lower, entry) for entry in sound), now)
-        batches = list(_batches(sound))
+        held = find_covering_vouchers(self.upper, ((member, lower, entry) for entry in sound), now)
+        batches = list(_batch_crossings(sound))
         if len({voucher.record.id for voucher in held.values()}) <= len(batches) + SMALL_MAX:
             due = dict(sound)
             for (_, _, entry), voucher in held.items():
                 statement = voucher.record.body.statement
                 if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward):
                     del due[entry]
-            batches = list(_batches(due))
-        return [self._pending_voucher(batch, now) for batch in batches]
+            batches = list(_batch_crossings(due))
+        return [self._build_pending_voucher(batch, now) for batch in batches]
 
-    def _pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
+    def _build_pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
         epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
         # The clocks of the others may be behind.
         end = now + VOUCHER_S - ASK_PAST_S
         to, member = self.upper.epoch.coalition, self.author.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
-        below = records_within(
+        below = select_records_within_size(
             ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
         )
         crossings = tuple(check.crossing for check in batch.values())
-        records = sorted(record.encoded() for record in below)
+        records = sorted(record.to_bytes() for record in below)
         return PendingVoucher(self.lower, epoch, VoucherRequestFrame(statement, crossings, tuple(records)))
 
-    def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
+    def assemble_voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
         """The voucher of a complete collection, after the epochs that it needs."""
-        chain = self._recognised_epoch_records(now)[: collection.epoch.number + 1]
+        chain = self._build_recognized_epoch_records(now)[: collection.epoch.number + 1]
         words = tuple(collection.words[member] for member in sorted(collection.words))
         body = Voucher(NO_SALT, collection.request.statement, words, tuple(link.id for link in chain))
-        return [*chain, self.author.write("voucher", body, now, subject=(collection.epoch.coalition,))]
+        return [
+            *chain,
+            self.author.create_record("voucher", body, now, subject=(collection.epoch.coalition,)),
+        ]
 
-    def newer_epochs(self, now: int) -> list[SignedRecord]:
+    def list_unpublished_epochs(self, now: int) -> list[SignedRecord]:
         """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
         lower = self.lower.epoch.coalition
-        is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognizedEpoch))
+        is_known = any(
+            peek_record_id(held.body.epoch) == lower for held in self.upper.list_by_type(RecognizedEpoch)
+        )
         return (
-            [link for link in self._recognised_epoch_records(now) if link.id not in self.upper.state]
+            [link for link in self._build_recognized_epoch_records(now) if link.id not in self.upper.state]
             if is_known
             else []
         )
 
-    def _recognised_epoch_records(self, now: int) -> list[SignedRecord]:
-        own = (link for link in self.upper.every(RecognizedEpoch) if link.member == self.author.member)
+    def _build_recognized_epoch_records(self, now: int) -> list[SignedRecord]:
+        own = (link for link in self.upper.list_by_type(RecognizedEpoch) if link.member == self.author.member)
         brought = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []
         for state in self.lower.epochs.values():
-            epoch, before = state.verified.record.encoded(), state.body.previous
-            body = RecognizedEpoch(NO_SALT, epoch, tuple(commit.encoded() for commit in state.commits))
+            epoch, before = state.verified.record.to_bytes(), state.body.previous
+            body = RecognizedEpoch(NO_SALT, epoch, tuple(commit.to_bytes() for commit in state.commits))
             subject = (before,) if before is not None else ()
             chain.append(
-                brought.get(epoch) or self.author.write("recognised_epoch", body, now, subject=subject)
+                brought.get(epoch)
+                or self.author.create_record("recognised_epoch", body, now, subject=subject)
             )
         return chain
 
 
-def _batches(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
+def _batch_crossings(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
     """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
     batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
     for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):

@@ -12,50 +12,50 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.findings import Finding, defer, refuse, version_named
+from comity.attestation.authority.findings import Finding, build_version_parameters, defer, refuse
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import inherited, packed
-from comity.attestation.evaluation.lineage import PermitCheckCache, VerifiedInput, read_input
+from comity.attestation.evaluation.inherited_classes import collect_input_column_classes, pack_column_classes
+from comity.attestation.evaluation.lineage import PermitCheckCache, VerifiedInput, verify_input
 from comity.attestation.evaluation.owners import was_member
 from comity.attestation.evaluation.recognition import (
     AcceptedVoucher,
     VoucherKey,
-    classes_behind,
-    covers,
-    key_of,
+    compute_voucher_key,
+    is_at_least_as_restrictive,
+    list_groups_with_ancestors,
 )
-from comity.attestation.state_machines.invalidation import is_wrong
+from comity.attestation.state_machines.invalidation import is_invalidated_or_tainted
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.releases import lets_cross
-from comity.attestation.state_machines.voucher_lookup import standing_vouchers
+from comity.attestation.state_machines.releases import allows_transfer
+from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.decision_inputs.vouchers import (
     VOUCHED,
     Destination,
     VoucherCandidate,
     VoucherStatement,
-    stands_for,
+    is_placeholder_owner,
 )
 from comity.protocol.exchange.frames import DeclineFrame
 from comity.protocol.limits import LACKED_IDS_MAX, VOUCHED_MAX, VOUCHER_S
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import pattern_within
+from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
 
 
-def vouched_state(holdings: RecordSet, governance: Governance, made: VerifiedInput) -> GovernanceState:
+def build_vouched_state(holdings: RecordSet, governance: Governance, made: VerifiedInput) -> GovernanceState:
     """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
-    relied, _ = lineage_of((made.actuation.id,), holdings.get)
+    relied, _ = collect_lineage((made.actuation.id,), holdings.get)
     classed: dict[tuple[str, str], set[bytes]] = {}
-    for (name, _), keys in inherited(governance, [made], relied).items():
+    for (name, _), keys in collect_input_column_classes(governance, [made], relied).items():
         classed.setdefault((name, ""), set()).update(keys)
-    columns = packed(governance, classed)
+    columns = pack_column_classes(governance, classed)
     return msgspec.structs.replace(made.state, authority_classes=(), column_classes=columns, vouched=False)
 
 
@@ -75,56 +75,66 @@ class VoucherChecker:
         self._below: dict[frozenset[object], list[_CrossingVoucher]] = {}
         self._standing: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
-    def objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
+    def find_objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
         """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree.
 
         A version is unsound if a finding or a mark counts against it or a direct input. The carrier agrees by asking, a
         member by a `cross` transition in force, and a stand-in if all of its vouchers list the destination as onward.
         """
         holdings, governance = self._holdings, self._governance
-        relied, lacking = lineage_of(crossing.versions, holdings.get)
+        relied, lacking = collect_lineage(crossing.versions, holdings.get)
         self.missing.update(lacking)
         certificates = PermitCheckCache(relied)
         for version in crossing.versions:
-            checked = read_input(version, certificates, governance.epochs, governance.edition)
+            checked = verify_input(version, certificates, governance.epochs, governance.edition)
             if isinstance(checked, Finding):
                 return checked
             # Its owners may not have seen this version yet, and then its own mark is still to come.
-            if any(is_wrong(holdings, i, self._t) for i in (version, *checked.actuation.body.inputs)):
-                return refuse("version_unsound", **version_named(checked.actuation))
-            state = vouched_state(holdings, governance, checked)
+            if any(
+                is_invalidated_or_tainted(holdings, i, self._t)
+                for i in (version, *checked.actuation.body.inputs)
+            ):
+                return refuse("version_unsound", **build_version_parameters(checked.actuation))
+            state = build_vouched_state(holdings, governance, checked)
             # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
             as_crossed = msgspec.structs.replace(state, column_classes=crossing.state.column_classes)
-            if as_crossed != crossing.state or not covers(crossing.state, state):
-                return refuse("state_differs", **version_named(checked.actuation))
+            if as_crossed != crossing.state or not is_at_least_as_restrictive(crossing.state, state):
+                return refuse("state_differs", **build_version_parameters(checked.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
-        if owners := self.not_agreeing(crossing.versions, crossing.state.owners, destination):
-            lack = self.voucher_lacking(crossing.versions, owners[0])
+        if owners := self.list_nonconsenting_owners(crossing.versions, crossing.state.owners, destination):
+            lack = self.find_missing_voucher(crossing.versions, owners[0])
             return lack or defer("owner_not_agreed", member=owners[0], asset=crossing.asset, to=to.hex())
         return None
 
-    def voucher_lacking(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
+    def find_missing_voucher(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
         """A missing voucher behind a stand-in. Without it, nobody here knows what its owners agree to."""
-        behind = self._vouchers_behind(versions) if stands_for(owner) else ()
+        behind = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
         return next((lack for name, lack in behind if name == owner and isinstance(lack, Finding)), None)
 
-    def not_agreeing(self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination) -> list[str]:
+    def list_nonconsenting_owners(
+        self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination
+    ) -> list[str]:
         """The owners of some versions that have not agreed to a destination. The carrier agrees by asking."""
         return [
-            owner for owner in owners if owner != self._carrier and not self._has_agreed(owner, versions, to)
+            owner
+            for owner in owners
+            if owner != self._carrier and not self._has_consented(owner, versions, to)
         ]
 
-    def _has_agreed(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
-        if stands_for(owner) and not was_member(self._governance.epochs.values(), owner):
-            behind = [voucher for name, voucher in self._vouchers_behind(versions) if name == owner]
+    def _has_consented(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
+        if is_placeholder_owner(owner) and not was_member(self._governance.epochs.values(), owner):
+            behind = [voucher for name, voucher in self._collect_upstream_vouchers(versions) if name == owner]
             return bool(behind) and all(
-                isinstance(voucher, AcceptedVoucher) and _allows(voucher, to) for voucher in behind
+                isinstance(voucher, AcceptedVoucher) and _allows_destination(voucher, to)
+                for voucher in behind
             )
         if (owner, to) not in self._agrees:
-            self._agrees[owner, to] = lets_cross(self._holdings, owner, to.to, to.asset, to.purpose, self._t)
+            self._agrees[owner, to] = allows_transfer(
+                self._holdings, owner, to.to, to.asset, to.purpose, self._t
+            )
         return self._agrees[owner, to]
 
-    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
+    def _collect_upstream_vouchers(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
         """The stand-ins that own some versions, each with the vouchers of its crossings.
 
         A finding stands for a missing voucher, and None for a crossing that cannot have one. The list is empty if an
@@ -133,12 +143,13 @@ class VoucherChecker:
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
         records = ((version, self._holdings.get(version, MaterializationRecord)) for version in versions)
         steps = frozenset(
-            (held.body.intent, held.body.asset, _has_stand_in(held)) if held else i for i, held in records
+            (held.body.intent, held.body.asset, _has_placeholder_owner(held)) if held else i
+            for i, held in records
         )
         if steps not in self._below:
             distinct: dict[object, _CrossingVoucher] = {}
-            for owner, asset, key in self._crossed_behind(versions):
-                voucher = self._voucher(key, asset) if key else None
+            for owner, asset, key in self._list_upstream_crossings(versions):
+                voucher = self._find_voucher(key, asset) if key else None
                 identity = voucher.record.id if isinstance(voucher, AcceptedVoucher) else voucher is None
                 distinct[owner, identity] = owner, voucher
             self._below[steps] = list(distinct.values())
@@ -146,25 +157,29 @@ class VoucherChecker:
         self.vouchers |= {record.id: record.record for record in held}
         return self._below[steps]
 
-    def _voucher(self, key: VoucherKey, asset: str) -> AcceptedVoucher | Finding:
+    def _find_voucher(self, key: VoucherKey, asset: str) -> AcceptedVoucher | Finding:
         """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
         carrier, coalition, _ = key
         if carrier not in self._standing:
-            standing = reversed(list(standing_vouchers(self._holdings, carrier, self._t)))
-            self._standing[carrier] = {covered: held for held in standing for covered in held.covered()}
+            standing = reversed(list(iter_valid_vouchers(self._holdings, carrier, self._t)))
+            self._standing[carrier] = {
+                covered: held for held in standing for covered in held.iter_covered_keys()
+            }
         if (voucher := self._standing[carrier].get(key)) is not None:
             return voucher
-        if (recognition := self._governance.recognitions(self._t).get(coalition)) is None:
+        if (recognition := self._governance.get_active_recognitions(self._t).get(coalition)) is None:
             return defer("input_not_vouched", input=asset)
         return defer("voucher_missing", input=asset, coalition=recognition.name, member=carrier)
 
-    def _crossed_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, str, VoucherKey | None]]:
+    def _list_upstream_crossings(
+        self, versions: tuple[bytes, ...]
+    ) -> list[tuple[str, str, VoucherKey | None]]:
         """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
         crossed, ahead, is_whole = list[tuple[str, str, VoucherKey | None]](), list(versions), True
         seen: set[object] = set(versions)
         while ahead:
             record = self._holdings.get(version := ahead.pop(), MaterializationRecord)
-            if record is not None and not _has_stand_in(record):
+            if record is not None and not _has_placeholder_owner(record):
                 continue
             intent = self._holdings.get(record.body.intent, Intent) if record is not None else None
             if record is None or intent is None:
@@ -172,31 +187,33 @@ class VoucherChecker:
                 is_whole = False
             elif (intent.id, record.body.asset) not in seen:
                 seen.add((intent.id, record.body.asset))
-                for group in classes_behind(intent.body, record.body.asset):
-                    ahead += (input_id for input_id in group.all_inputs() if input_id not in seen)
-                    seen.update(group.all_inputs())
+                for group in list_groups_with_ancestors(intent.body, record.body.asset):
+                    ahead += (input_id for input_id in group.collect_input_ids() if input_id not in seen)
+                    seen.update(group.collect_input_ids())
                     for crossing in group.crossings:
-                        key = key_of(intent, group, crossing)
-                        for owner in filter(stands_for, crossing.state.owners):
-                            owners_key = key if key and stands_for(owner, key[1]) else None
+                        key = compute_voucher_key(intent, group, crossing)
+                        for owner in filter(is_placeholder_owner, crossing.state.owners):
+                            owners_key = key if key and is_placeholder_owner(owner, key[1]) else None
                             crossed.append((owner, group.asset, owners_key))
         return crossed if is_whole else []
 
 
-def _has_stand_in(version: VerifiedRecord[MaterializationRecord]) -> bool:
-    return version.header.governance is not None and any(map(stands_for, version.header.governance.owners))
+def _has_placeholder_owner(version: VerifiedRecord[MaterializationRecord]) -> bool:
+    return version.header.governance is not None and any(
+        map(is_placeholder_owner, version.header.governance.owners)
+    )
 
 
-def _allows(voucher: AcceptedVoucher, wanted: Destination) -> bool:
+def _allows_destination(voucher: AcceptedVoucher, wanted: Destination) -> bool:
     return any(
         onward.to == wanted.to
-        and pattern_within(wanted.asset, onward.asset)
+        and is_pattern_within(wanted.asset, onward.asset)
         and onward.purpose in ("", wanted.purpose)
         for onward in voucher.record.body.statement.onward
     )
 
 
-def decline_of(
+def find_reason_to_decline(
     holdings: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
 ) -> DeclineFrame | None:
     """Why a member does not sign a statement; None if its records speak for it.
@@ -205,7 +222,7 @@ def decline_of(
     must be valid, sound and as stated. All owners but the carrier must agree to the crossing and each onward
     destination.
     """
-    governance, epoch = holdings.governance(), holdings.epoch
+    governance, epoch = holdings.get_governance(), holdings.epoch
     if governance is None:
         return DeclineFrame("governance_missing")
     if (statement.coalition, statement.epoch) != (epoch.coalition, epoch.id):
@@ -215,28 +232,32 @@ def decline_of(
             "clock", f"by this node's clock, the voucher would expire in {statement.not_after - now} s"
         )
     count = sum(len(crossing.versions) for crossing in crossings)
-    entries = (crossing.entry(statement.to) for crossing in crossings)
+    entries = (crossing.compute_entry_digest(statement.to) for crossing in crossings)
     is_whole = count <= VOUCHED_MAX and statement.entries == tuple(entries)
     if not is_whole or statement.carrier not in epoch.members:
         return DeclineFrame(
             "not_vouched", "the statement does not match these transfers, or its carrier is not a member"
         )
     checker = VoucherChecker(holdings, governance, statement.carrier, now)
-    findings = (checker.objection(crossing, statement.to) for crossing in crossings)
+    findings = (checker.find_objection(crossing, statement.to) for crossing in crossings)
     objections = [finding.cause.code for finding in findings if finding]
     objections += (
         "owner_not_agreed"
         for crossing in crossings
         for onward in statement.onward
-        if checker.not_agreeing(crossing.versions, crossing.state.owners, onward)
+        if checker.list_nonconsenting_owners(crossing.versions, crossing.state.owners, onward)
     )
     if objections and checker.missing:
         return DeclineFrame("records_missing", missing=tuple(sorted(checker.missing))[:LACKED_IDS_MAX])
     return DeclineFrame("not_vouched", objections[0]) if objections else None
 
 
-def word_on(author: SigningIdentity, statement: VoucherStatement, count: int, now: int) -> SignedRecord:
+def sign_voucher_statement(
+    author: SigningIdentity, statement: VoucherStatement, count: int, now: int
+) -> SignedRecord:
     """Sign a statement about a number of versions. The caller stores the observation before it answers."""
     about: dict[str, Parameter] = {"carrier": statement.carrier, "to": statement.to.hex(), "versions": count}
     body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=about)
-    return author.write("observation", body, now, subject=(statement.digest(),), outcome="observed")
+    return author.create_record(
+        "observation", body, now, subject=(statement.compute_digest(),), outcome="observed"
+    )

@@ -11,14 +11,18 @@ import dagster as dg
 from comity.dagster_bridge.introspection.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
-    evaluation_of,
-    is_blocking,
+    build_check_evaluation,
+    is_blocking_check,
 )
-from comity.dagster_bridge.introspection.step_facts import name_in, partition_of, partitions_of
+from comity.dagster_bridge.introspection.step_facts import (
+    get_check_partition,
+    get_step_asset_id,
+    list_output_partitions,
+)
 from comity.node.client import CheckRequest, NodeClient, NodeError
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
-from comity.steps.lifecycle.errors import unavailable
-from comity.steps.tables.formats import unwritable
+from comity.steps.lifecycle.errors import build_node_unavailable_error
+from comity.steps.tables.formats import build_unwritable_error
 
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""
@@ -48,7 +52,7 @@ class CheckReporter:
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
 
-    def take(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+    def submit_result(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
         """Take the result of a check. Returns False if it is about no version that this op has verified or writes.
 
         A result for an asset that this op makes is about its new versions, and waits until one is written. A result
@@ -59,66 +63,70 @@ class CheckReporter:
             NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.
         """
         key, passed = evaluation.asset_key, evaluation.passed
-        only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
-        name, named = evaluation.check_name[:CHECK_NAME_MAX], partition_of(evaluation)
+        only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
+        name, named = evaluation.check_name[:CHECK_NAME_MAX], get_check_partition(evaluation)
         form = CheckRequest(asset, "", name, passed, named, severity="warn" if only_warns else "error")
-        if _is_of_earlier_version(context, evaluation):
+        if _is_for_older_materialization(context, evaluation):
             return False
-        is_new = asset in self.makes and named in ("", *partitions_of(context, key))
-        versions = self._checked_versions(form, is_new=is_new)
+        is_new = asset in self.makes and named in ("", *list_output_partitions(context, key))
+        versions = self._find_checked_versions(form, is_new=is_new)
         for partition, version in versions:
-            self._report(context, replace(form, partition=partition, actuation=version))
+            self._send_result(context, replace(form, partition=partition, actuation=version))
         if versions:
             return True
         if not is_new or not _is_for_own_output(context, evaluation):
             return False
         self._waiting.append(form)
         has_failed = not passed and not only_warns
-        if has_failed and is_blocking(context, evaluation):
+        if has_failed and is_blocking_check(context, evaluation):
             self._failed_blocking.setdefault(asset, form.check)
         return True
 
-    def require_none_bars(self, asset: str) -> None:
+    def require_no_blocking_failure(self, asset: str) -> None:
         """Raise `UnwritableError` if a blocking check has failed for the version that is about to be promoted."""
         if (check := self._failed_blocking.get(asset)) is not None:
-            raise unwritable("check_failed", f"The blocking asset check {check} failed.", check=check)
+            raise build_unwritable_error(
+                "check_failed", f"The blocking asset check {check} failed.", check=check
+            )
 
-    def promoted(self, asset: str, partition: str, version: str) -> None:
+    def report_pending_results(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
         self.written[AssetPartitionKey(asset, partition)] = version
         for form in self._waiting:
             if form.asset == asset and form.partition in ("", partition):
-                self._report(None, replace(form, partition=partition, actuation=version))
+                self._send_result(None, replace(form, partition=partition, actuation=version))
 
-    def _checked_versions(self, form: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
+    def _find_checked_versions(self, form: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
         """The partition and the record's id of each version that a result is about."""
         versions = self.written if is_new else {**self.reads, **self.written}
         of_asset = ((part, version) for (name, part), version in versions.items() if name == form.asset)
         return sorted((part, version) for part, version in of_asset if form.partition in ("", part))
 
-    def _report(self, context: StepExecutionContext | None, form: CheckRequest) -> None:
+    def _send_result(self, context: StepExecutionContext | None, form: CheckRequest) -> None:
         """Send a result to the node. If the node does not record it, only a failed check stops the step."""
         try:
-            self.client.check(replace(form, realm=self.realm))
+            self.client.record_check(replace(form, realm=self.realm))
         except NodeError as exc:
             if not form.passed:
                 what = f"Cannot record that check {form.check} failed for {form.asset}"
-                raise unavailable(what, exc) from exc
+                raise build_node_unavailable_error(what, exc) from exc
             if context is not None:
                 # The run can go on: a check that passed bars nobody.
                 context.log.warning("Comity: Could not record that check %s passed: %s", form.check, exc)
 
 
-def evaluations_in(context: StepExecutionContext, result: object) -> Iterator[dg.AssetCheckEvaluation]:
+def iter_check_evaluations(
+    context: StepExecutionContext, result: object
+) -> Iterator[dg.AssetCheckEvaluation]:
     """The results of checks in anything that a function yields, returns or logs."""
     if isinstance(result, dg.AssetCheckEvaluation):
         yield result
     elif isinstance(result, (dg.MaterializeResult, dg.ObserveResult)):
         for check_result in result.check_results or ():
-            yield from evaluations_in(context, check_result)
+            yield from iter_check_evaluations(context, check_result)
     elif isinstance(result, dg.AssetCheckResult):
         try:
-            yield evaluation_of(context, result)
+            yield build_check_evaluation(context, result)
         except DagsterInvariantViolationError:
             # Dagster raises the same error, except for an observable source asset: there it drops the result.
             context.log.warning(
@@ -126,7 +134,7 @@ def evaluations_in(context: StepExecutionContext, result: object) -> Iterator[dg
             )
 
 
-def say_not_counted(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> None:
+def log_unrecorded_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> None:
     """Say in the step's log that a result is not recorded. For a failed check, that is a warning."""
     say = context.log.info if evaluation.passed else context.log.warning
     say(
@@ -139,9 +147,9 @@ def say_not_counted(context: StepExecutionContext, evaluation: dg.AssetCheckEval
     )
 
 
-def _is_of_earlier_version(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+def _is_for_older_materialization(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
     """Whether an evaluation names a materialization, and Dagster knows a newer one."""
-    target, partition = evaluation.target_materialization_data, partition_of(evaluation)
+    target, partition = evaluation.target_materialization_data, get_check_partition(evaluation)
     if target is None:
         return False
     newer = dg.AssetRecordsFilter(

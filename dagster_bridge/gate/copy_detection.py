@@ -7,31 +7,31 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.engine_outputs import is_in_engine
+from comity.dagster_bridge.gate.engine_outputs import is_engine_output
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, manager_of
+from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, get_output_manager
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.project_io_managers import loaded_by_other_ops
-from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
-from comity.steps.engines.reading import some_rows
+from comity.dagster_bridge.introspection.project_io_managers import iter_sibling_op_inputs
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
+from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.engines.table import Query, Table
-from comity.steps.lifecycle.errors import WriteRefused, refusing
-from comity.steps.project_stores.stored_content import data_at
+from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
+from comity.steps.project_stores.stored_content import resolve_declared_location
 from comity.steps.tables.formats import is_table
 
 
-def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> None:
+def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> None:
     """Load the inputs of a graph again in an op that makes its outputs. The other ops may run in other processes.
 
     Only inputs that other ops load are noted, and only if an input may have a classed column. A failed load warns.
     """
-    if not dict(step.outputs_of(context)):
+    if not dict(step.get_op_outputs(context)):
         return
-    for key, load in loaded_by_other_ops(context):
-        name = name_in(context, key)
-        if not step.comparison().has_classes:
+    for key, load in iter_sibling_op_inputs(context):
+        name = get_step_asset_id(context, key)
+        if not step.get_copy_detector().has_classified_inputs:
             return
-        for partition in step.partitions_read(name):
+        for partition in step.list_input_partitions(name):
             try:
                 value = load(partition)
             except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -41,10 +41,10 @@ def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> N
                 )
                 context.log.warning(text, name, type(exc).__name__)
             else:
-                step.note_loaded(name, value, partition)
+                step.track_loaded_input(name, value, partition)
 
 
-def compared(
+def check_output_for_copies(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> dg.Output[Any]:
     """Compare an output with the step's inputs, and return the output to store.
@@ -56,32 +56,35 @@ def compared(
     """
     name, intent_before = "/".join(key.path), step.answer.intent
 
-    def describe(value: object) -> object:
-        from comity.steps.tables.table_inspection import seen_in
+    def extract_tables(value: object) -> object:
+        from comity.steps.tables.table_inspection import inspect_table_value
 
-        if is_in_engine(step, context, key, value) and not isinstance(value, Query):
-            with step.tables.opened(context, key) as target:
-                return some_rows(target)
-        manager, place = manager_of(context, output.output_name), step.data_place(context, key)
+        if is_engine_output(step, context, key, value) and not isinstance(value, Query):
+            with step.tables.open_table(context, key) as target:
+                return load_comparison_sample(target)
+        manager, place = (
+            get_output_manager(context, output.output_name),
+            step.get_declared_location(context, key),
+        )
         tables: dict[str | None, object] = {
             None: manager.described(value) if isinstance(manager, VerifyingIOManager) else value
         }
         if place is not None and not isinstance(place, Table) and not is_table(value):
-            for partition in partitions_of(context, key):
+            for partition in list_output_partitions(context, key):
                 # The check of the stored data says if the place cannot be read.
                 with contextlib.suppress(Exception):
-                    tables[partition] = seen_in(data_at(place, partition))
+                    tables[partition] = inspect_table_value(resolve_declared_location(place, partition))
         return tables
 
-    with refusing(WriteRefused, f"{name} was not recorded", step.answer):
-        value = step.compare(name, output.value, describe)
+    with translate_store_errors(WriteRefused, f"{name} was not recorded", step.answer):
+        value = step.check_column_copies(name, output.value, extract_tables)
     step.compared_ahead.add(name)
     if step.answer.intent != intent_before:
-        step.begin_again(context)
-    return with_value(output, value)
+        step.recheck_narrowed_permit(context)
+    return replace_output_value(output, value)
 
 
-def with_value(output: dg.Output[Any], value: object) -> dg.Output[Any]:
+def replace_output_value(output: dg.Output[Any], value: object) -> dg.Output[Any]:
     if value is output.value:
         return output
     return type(output)(

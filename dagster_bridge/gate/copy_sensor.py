@@ -32,14 +32,16 @@ def with_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions
     for key, manager in (definitions.resources or {}).items():
         if hasattr(manager, "copy_approved") and manager.publish:
             identity = (key, id(manager), gate.options.home, gate.options.socket, gate.options.token)
-            sensors.append(_sensors.setdefault(repr(identity), _sensor(key, manager, gate)))
+            sensors.append(_sensors.setdefault(repr(identity), _build_copy_sensor(key, manager, gate)))
     return dg.Definitions.merge(definitions, dg.Definitions(sensors=sensors)) if sensors else definitions
 
 
-def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
-    def look(context: dg.SensorEvaluationContext) -> dg.SkipReason:
+def _build_copy_sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
+    def evaluate_tick(context: dg.SensorEvaluationContext) -> dg.SkipReason:
         try:
-            copied, problems = manager.process_config_and_initialize().copy_approved(gate.client(), COPYING_S)
+            copied, problems = manager.process_config_and_initialize().copy_approved(
+                gate.get_client(), COPYING_S
+            )
         except (NodeError, ConfigError) as exc:
             return dg.SkipReason(f"Nothing was copied: {exc}")
         for problem in problems[:PROBLEMS_SAID_MAX]:
@@ -49,7 +51,7 @@ def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
 
     return dg.SensorDefinition(
         name=NAME if key == "io_manager" else f"{NAME}_{key}",
-        evaluation_fn=look,
+        evaluation_fn=evaluate_tick,
         default_status=dg.DefaultSensorStatus.RUNNING,
         description=(
             "Copies versions to partners once they are approved (`each_version`) and deletes out-of-date"

@@ -21,7 +21,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
+from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import CodedReason, OmittedOutput, PermittedOutput, SourceManifest, StepResponse
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.serialization.name_escaping import AssetName
@@ -42,7 +42,7 @@ class DbtModels:
         self._results = ModelResultsFile(self._folder / "results.jsonl")
         self._plan = DbtPlan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
 
-    def plan(
+    def set_plan(
         self,
         outputs: Iterable[PermittedOutput],
         sources: SourceManifest | None,
@@ -51,9 +51,13 @@ class DbtModels:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
         models = {
-            self.ids[AssetName.of_id(output.asset).path]: replace(output, values=None) for output in outputs
+            self.ids[AssetName.from_id(output.asset).path]: replace(output, values=None) for output in outputs
         }
-        stopped = {self.ids[name]: cause for name, cause in _stops(refused) if name in self.ids}
+        stopped = {
+            self.ids[name]: cause
+            for name, cause in _iter_personal_export_refusals(refused)
+            if name in self.ids
+        }
         left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
         code = sources or SourceManifest()
         of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
@@ -65,12 +69,12 @@ class DbtModels:
             sources=replace(code, assets=of_models),
         )
 
-    def observe(self, exports: Iterable[PermittedOutput]) -> None:
+    def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
         """Let dbt build as it would alone, and note the columns of some models."""
-        models = {self.ids[AssetName.of_id(output.asset).path]: output for output in exports}
+        models = {self.ids[AssetName.from_id(output.asset).path]: output for output in exports}
         self._plan = replace(self._plan, models=models, in_audit_mode=True)
 
-    def governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
+    def build_governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
         """The command that runs dbt under the plan.
 
         Each command gets its own file of the plan, because dbt's process removes a file that has keys.
@@ -80,35 +84,35 @@ class DbtModels:
         write_plan(path, replace(self._plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
-    def built(self, name: str) -> ModelResult | None:
+    def get_build_result(self, name: str) -> ModelResult | None:
         """The result of dbt for a model; None if dbt has not built it, or if another program has."""
-        return self._results.so_far().get(self.ids[name])
+        return self._results.read_latest().get(self.ids[name])
 
-    def problems(self) -> dict[str, CodedReason]:
+    def get_refusals(self) -> dict[str, CodedReason]:
         """The models that were refused because of their permit, by the name of their asset."""
-        built = self._results.so_far()
+        built = self._results.read_latest()
         problems = {name: built[model].problem for name, model in self.ids.items() if model in built}
         return {name: problem for name, problem in problems.items() if problem is not None}
 
 
-def dbt_models(
+def find_dbt_models(
     context: StepExecutionContext, keys: Iterable[dg.AssetKey], tables: EngineTables
 ) -> DbtModels | None:
     """The models among the assets that a step makes; None if it makes none with dbt."""
-    declared = ((key, metadata_in(context, key)) for key in keys)
+    declared = ((key, get_asset_metadata(context, key)) for key in keys)
     ids = {key: str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
     if not ids:
         return None
 
-    def declines_digest(key: dg.AssetKey) -> bool:
-        table = tables.table(context, key)
+    def is_hashing_disabled(key: dg.AssetKey) -> bool:
+        table = tables.get_table(context, key)
         return table is not None and not table.digest
 
-    unhashed = (name_in(context, key) for key in ids if declines_digest(key))
-    return DbtModels({name_in(context, key): model for key, model in ids.items()}, unhashed)
+    unhashed = (get_step_asset_id(context, key) for key in ids if is_hashing_disabled(key))
+    return DbtModels({get_step_asset_id(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def content_of(built: ModelResult, partition: str) -> MeasuredVersion:
+def get_model_content(built: ModelResult, partition: str) -> MeasuredVersion:
     """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
     if partition:
         return replace(UNBOUND, columns=tuple(built.columns), dataset=built.dataset)
@@ -118,7 +122,7 @@ def content_of(built: ModelResult, partition: str) -> MeasuredVersion:
     )
 
 
-def say_set_aside(log: dg.DagsterLogManager, name: str, built: ModelResult) -> None:
+def log_model_warnings(log: dg.DagsterLogManager, name: str, built: ModelResult) -> None:
     """Say where older rows and values of a model are now, if they had more than the permit allows."""
     for warning in built.warnings:
         log.warning("Comity: %s", warning)
@@ -131,11 +135,13 @@ def say_set_aside(log: dg.DagsterLogManager, name: str, built: ModelResult) -> N
         )
 
 
-def say_left_out(log: dg.DagsterLogManager, answer: StepResponse, names: Sequence[str]) -> None:
+def log_skipped_models(log: dg.DagsterLogManager, answer: StepResponse, names: Sequence[str]) -> None:
     """Name the models that dbt does not build, each with its reason."""
     if not names:
         return
-    reasons = {AssetName.of_id(output.asset).path: _reason(output) for output in answer.left_out}
+    reasons = {
+        AssetName.from_id(output.asset).path: _format_skip_reason(output) for output in answer.left_out
+    }
     lines = [
         f"{name}: {reasons.get(name, 'not included in the permit')}" for name in names[:LEFT_OUT_SAID_MAX]
     ]
@@ -148,13 +154,13 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepResponse, names: Sequenc
     )
 
 
-def _stops(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
+def _iter_personal_export_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
     """The exports that have no permit because all listed columns are personal, each with its error."""
     for output in refused:
-        name, causes = AssetName.of_id(output.asset).path, {cause.code: cause for cause in output.causes}
+        name, causes = AssetName.from_id(output.asset).path, {cause.code: cause for cause in output.causes}
         if {"personal_kept", "extent_empty"} <= causes.keys():
-            yield name, replace(causes["personal_kept"], message=f"{name}: {_reason(output)}")
+            yield name, replace(causes["personal_kept"], message=f"{name}: {_format_skip_reason(output)}")
 
 
-def _reason(output: OmittedOutput) -> str:
+def _format_skip_reason(output: OmittedOutput) -> str:
     return "; ".join(cause.message or cause.code for cause in (*output.causes, *output.needs))

@@ -11,10 +11,14 @@ from types import NoneType
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, place_of, table_of
-from comity.dagster_bridge.introspection.asset_facts import asset_name, declared_columns
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
-from comity.dagster_bridge.introspection.return_types import origins_in, origins_of
+from comity.dagster_bridge.gate.output_stores import (
+    VerifyingIOManager,
+    find_declared_location,
+    find_declared_table,
+)
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id, get_declared_column_names
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
+from comity.dagster_bridge.introspection.return_types import iter_asset_producers, iter_step_producers
 from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -23,30 +27,32 @@ from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit
 from comity.steps.project_stores.stored_content import DataLocation
 
 
-def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
+def iter_uncheckable_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
     """The assets whose declared columns Comity cannot check: they return no table, and declare no place."""
-    for assets in assets_defs_of(definitions):
+    for assets in iter_executable_assets(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
-        declaring = {key for key, entries in metadata.items() if declared_columns(entries)}
+        declaring = {key for key, entries in metadata.items() if get_declared_column_names(entries)}
         if not declaring or not assets.is_executable:
             continue
-        for origin in origins_in(assets):
+        for origin in iter_asset_producers(assets):
             if origin.key not in declaring:
                 continue
             # The step reports wrong metadata.
             with contextlib.suppress(ConfigError):
-                place = place_of("/".join(origin.key.path), metadata[origin.key], places)
-                if place is None and issubclass(origin.kind(), NO_ROWS):
-                    yield asset_name(origin.key, metadata[origin.key])
+                place = find_declared_location("/".join(origin.key.path), metadata[origin.key], places)
+                if place is None and issubclass(origin.infer_value_type(), NO_ROWS):
+                    yield get_asset_id(origin.key, metadata[origin.key])
 
 
-def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
+def iter_engine_assets(definitions: dg.Definitions, places: Mapping[str, DataLocation]) -> Iterator[str]:
     """The assets that may be tables in an engine, which no IO manager gets."""
-    for assets in assets_defs_of(definitions):
+    for assets in iter_executable_assets(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
-        for origin in origins_in(assets):
+        for origin in iter_asset_producers(assets):
             name = "/".join(origin.key.path)
-            if origin.in_engine(has_table=table_of(name, metadata[origin.key], places) is not None):
+            if origin.infer_engine_write_kind(
+                has_table=find_declared_table(name, metadata[origin.key], places) is not None
+            ):
                 yield name
 
 
@@ -62,31 +68,33 @@ def require_enforceable(
         WriteRefused: the permit withholds data that Comity cannot take out of such a value. Or Comity must see the
             columns, the value has no rows (None, a number, text, bytes or a path), and no place is declared.
     """
-    for origin in origins_of(context):
+    for origin in iter_step_producers(context):
         under_permit = under_permit_of(origin.key)
-        if under_permit is None or not under_permit.must_see:
+        if under_permit is None or not under_permit.requires_inspection:
             continue
-        kind = origin.kind()
+        kind = origin.infer_value_type()
         # An op of a graph does not have the IO managers of the other ops.
         manager = getattr(context.resources, origin.output.io_manager_key, None)
         store_can_restrict = (
-            under_permit.restricts
+            under_permit.is_restricted
             and isinstance(manager, VerifyingIOManager)
             and manager.may_hold(kind, under_permit.permitted)
         )
         if manager is None and kind is not NoneType:
             continue
-        if obstacle := under_permit.obstacle(kind, is_held=store_can_restrict):
-            raise _refusal(under_permit, f"{obstacle} The step was not started.")
+        if obstacle := under_permit.explain_unenforceable(kind, is_held=store_can_restrict):
+            raise _build_refusal(under_permit, f"{obstacle} The step was not started.")
 
 
-def refused_late(
+def build_post_execution_refusal(
     under_permit: OutputUnderPermit, text: str, value: object = None, cause: CodedReason | None = None
 ) -> WriteRefused:
     """The error of a step whose function has run, and may have stored data by itself."""
-    return _refusal(under_permit, under_permit.after_work(text, value), cause)
+    return _build_refusal(under_permit, under_permit.format_post_run_refusal(text, value), cause)
 
 
-def _refusal(under_permit: OutputUnderPermit, text: str, cause: CodedReason | None = None) -> WriteRefused:
+def _build_refusal(
+    under_permit: OutputUnderPermit, text: str, cause: CodedReason | None = None
+) -> WriteRefused:
     cause = cause or CodedReason(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
     return WriteRefused(text, [cause], under_permit.answer)

@@ -13,27 +13,36 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager
-from comity.dagster_bridge.introspection.asset_facts import behind_view, belongs_in, name_of
-from comity.dagster_bridge.introspection.column_facts import DBT_ID
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, keeps_by_run
-from comity.dagster_bridge.introspection.project_io_managers import (
-    as_spark_frame,
-    of_partition,
-    partitions_in,
+from comity.dagster_bridge.introspection.asset_facts import (
+    get_asset_id_from_graph,
+    get_partition_conditions,
+    trace_view_sources,
 )
-from comity.dagster_bridge.introspection.resources import table_behind
-from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, is_run_scoped_manager
+from comity.dagster_bridge.introspection.project_io_managers import (
+    list_context_partitions,
+    narrow_context_to_partition,
+    with_spark_frame_type,
+)
+from comity.dagster_bridge.introspection.resources import get_manager_table
+from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import CodedReason, NodeError, ReadRequest, ReadResponse
-from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
+from comity.protocol.bodies.engine_media_types import is_engine_table, is_written_externally
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import has_member
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
-from comity.steps.engines.contents import recorded_content
-from comity.steps.lifecycle.errors import ReadRefused, missing, refusing, unanswered
+from comity.protocol.serialization.name_escaping import has_member_prefix
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
+from comity.steps.engines.contents import measure_for_verification
+from comity.steps.lifecycle.errors import (
+    ReadRefused,
+    build_input_missing_error,
+    translate_node_error,
+    translate_store_errors,
+)
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, loaded_content
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, measure_loaded_value
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
-from comity.steps.tables.formats import is_batch_frame, is_table
+from comity.steps.tables.formats import is_spark_batch_frame, is_table
 
 
 @dataclass(slots=True)
@@ -48,15 +57,15 @@ class EngineInput:
 
     @property
     def name(self) -> str:
-        return name_in(self.context, self.key)
+        return get_step_asset_id(self.context, self.key)
 
     @property
     def is_declared(self) -> bool:
-        return self.tables.table(self.context, self.key) is not None
+        return self.tables.get_table(self.context, self.key) is not None
 
-    def is_likely(self) -> bool:
+    def is_likely_engine_table(self) -> bool:
         """Whether it pays to ask the node how the input was hashed, before an IO manager loads all of its rows."""
-        return self.is_declared or DBT_ID in metadata_in(self.context, self.key)
+        return self.is_declared or DBT_ID in get_asset_metadata(self.context, self.key)
 
     def verify(self, partitions: Iterable[str]) -> None:
         """Verify an input that the step does not load. A value that an IO manager keeps elsewhere stays unverified.
@@ -64,40 +73,42 @@ class EngineInput:
         Raises:
             StepError: a record does not vouch for the table, or there is no such table.
         """
-        from comity.steps.engines.reading import is_of_rows
+        from comity.steps.engines.reading import is_table_media_type
 
-        if all(map(is_of_rows, self._recorded_media_types(partitions))):
-            self._compare(partial(self.tables.opened, self.context, self.key))
+        if all(map(is_table_media_type, self._get_recorded_media_types(partitions))):
+            self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
 
     def require_current_view(self, partitions: Iterable[str]) -> None:
         """Raise `ReadRefused` for a view that may show other rows than its record stands for, if no digest tells."""
         graph = self.context.job_def.asset_layer.asset_graph
-        views, sources = behind_view(graph, self.key)
+        views, sources = trace_view_sources(graph, self.key)
         if not views:
             return
         made = sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
         if made:
-            raise self._view_error(f"this step rematerializes its source {min(made).to_user_string()}")
+            raise self._build_stale_view_error(
+                f"this step rematerializes its source {min(made).to_user_string()}"
+            )
         whole = getattr(graph, "source_asset_graph", graph)
-        names = sorted(name_of(whole, view) for view in views)
+        names = sorted(get_asset_id_from_graph(whole, view) for view in views)
         for partition in partitions:
-            answer = self._view_answer(partition, names)
+            answer = self._fetch_view_status(partition, names)
             is_hashed = answer.bound and (self.name, partition) in self.course.reads
             if is_hashed:
                 continue
             if answer.changed_sources:
-                raise self._view_error(
+                raise self._build_stale_view_error(
                     f"its source {answer.changed_sources[0]} has changed since the view was recorded"
                 )
 
-    def _view_answer(self, partition: str, views: list[str]) -> ReadResponse:
+    def _fetch_view_status(self, partition: str, views: list[str]) -> ReadResponse:
         form = ReadRequest(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
         try:
-            return self.course.client.read(form)
+            return self.course.client.verify_input(form)
         except NodeError as exc:
-            raise unanswered(ReadRefused, f"Cannot verify {self.name}", exc) from exc
+            raise translate_node_error(ReadRefused, f"Cannot verify {self.name}", exc) from exc
 
-    def _view_error(self, why: str) -> ReadRefused:
+    def _build_stale_view_error(self, why: str) -> ReadRefused:
         text = (
             f"{self.name} is a view, and {why}. This step's lineage would therefore refer to a version that"
             f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
@@ -105,42 +116,49 @@ class EngineInput:
         )
         return ReadRefused(text, [CodedReason("content_changed", message=text)], self.course.answer)
 
-    def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
+    def verify_before_load(self, manager: Any, loading: dg.InputContext) -> bool:
         """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
 
         Comity hashes the IO manager's table, or else its Spark frame, or else the declared table. If there is none of
         these, the input stays unverified, and the result is still True. Raises as `verify`.
         """
-        media_types = self._recorded_media_types(partitions_in(loading))
+        media_types = self._get_recorded_media_types(list_context_partitions(loading))
         has_digest = any(media_types)
-        hashed_in_engine = any(map(is_in_engine, media_types))
+        hashed_in_engine = any(map(is_engine_table, media_types))
         is_engine_table = hashed_in_engine or (not has_digest and self.is_declared)
         if not is_engine_table:
             return False
-        with contextlib.ExitStack() as stack, refusing(ReadRefused, f"Cannot verify {self.name}", None):
-            target = _table_of_manager(manager, loading, stack) if has_digest else None
+        with (
+            contextlib.ExitStack() as stack,
+            translate_store_errors(ReadRefused, f"Cannot verify {self.name}", None),
+        ):
+            target = _open_manager_table(manager, loading, stack) if has_digest else None
             if target is not None:
-                self._compare(lambda: contextlib.nullcontext(target))
+                self._verify_partitions(lambda: contextlib.nullcontext(target))
                 return True
             hashed_by_spark = any("dialect=spark" in media_type for media_type in media_types)
             if hashed_by_spark and importlib.util.find_spec("pyspark"):
-                self._compare_frames(manager, loading)
+                self._verify_spark_frames(manager, loading)
             if self.is_declared:
-                self._compare(partial(self.tables.opened, self.context, self.key))
+                self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
         return True
 
-    def _compare_frames(self, manager: Any, loading: dg.InputContext) -> None:
+    def _verify_spark_frames(self, manager: Any, loading: dg.InputContext) -> None:
         """Verify a frame of Spark that the step wants in another class, if its IO manager also loads it as a frame."""
         for partition in list(self.recorded):
             frame = None
             with contextlib.suppress(Exception):
-                frame = manager.load_input(as_spark_frame(of_partition(loading, partition)))
-            if is_batch_frame(frame):
+                frame = manager.load_input(
+                    with_spark_frame_type(narrow_context_to_partition(loading, partition))
+                )
+            if is_spark_batch_frame(frame):
                 # The frame is the version, whichever table a pattern names for it.
                 del self.recorded[partition]
-                content = loaded_content(frame)
-                self.course.read(
-                    ProjectStoreInput(self.name, {partition: content}.__getitem__, has_member(self.name)),
+                content = measure_loaded_value(frame)
+                self.course.read_input(
+                    ProjectStoreInput(
+                        self.name, {partition: content}.__getitem__, has_member_prefix(self.name)
+                    ),
                     partition,
                 )
 
@@ -153,10 +171,10 @@ class EngineInput:
         media_types = [media_type for media_type in self.recorded.values() if media_type]
         if not media_types or not self.is_declared:
             return manager.load_input(loading)
-        keeps_files = keeps_by_run(manager) or isinstance(manager, VerifyingIOManager)
+        keeps_files = is_run_scoped_manager(manager) or isinstance(manager, VerifyingIOManager)
         if not keeps_files:
             return manager.load_input(loading)
-        if all(map(is_only_checked, media_types)):
+        if all(map(is_written_externally, media_types)):
             value_manager = (
                 manager.beside(self.context.instance) if isinstance(manager, VerifyingIOManager) else manager
             )
@@ -169,15 +187,18 @@ class EngineInput:
         )
         raise ReadRefused(text, [CodedReason("input_not_bound", {"asset": self.name})], self.course.answer)
 
-    def _recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
+    def _get_recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
         """The media type in each partition's record; empty without a digest. The node's answers are cached."""
         if not self.recorded:
             self.recorded = {
-                partition: self.course.recorded_as(self.name, partition) for partition in partitions
+                partition: self.course.fetch_recorded_media_type(self.name, partition)
+                for partition in partitions
             }
         return list(self.recorded.values())
 
-    def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]) -> None:
+    def _verify_partitions(
+        self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]
+    ) -> None:
         """Have the node verify each partition, or raise `ReadRefused`. A partition with neither record nor rows passes.
 
         A missing table raises `InputMissing` if an engine made the recorded digest. Otherwise it stays unverified.
@@ -185,38 +206,47 @@ class EngineInput:
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (
             contextlib.ExitStack() as stack,
-            refusing(ReadRefused, f"Cannot verify {name}", self.course.answer),
+            translate_store_errors(ReadRefused, f"Cannot verify {name}", self.course.answer),
         ):
             target = cache(lambda: stack.enter_context(connect()))
 
-            def belongs(partition: str) -> PartitionFilter:
-                return belongs_in(node, partition, target().table.partition_column)
+            def build_partition_filter(partition: str) -> PartitionFilter:
+                return get_partition_conditions(node, partition, target().table.partition_column)
 
-            def content(partition: str) -> tuple[MeasuredVersion, object]:
+            def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
                 media_type = self.recorded[partition]
                 if not media_type:
                     return UNBOUND, UNREAD
-                return recorded_content(target(), belongs(partition), media_type), UNREAD
+                return measure_for_verification(
+                    target(), build_partition_filter(partition), media_type
+                ), UNREAD
 
             for partition, media_type in self.recorded.items():
                 try:
-                    self.course.read(ProjectStoreInput(name, content, partners=has_member(name)), partition)
+                    self.course.read_input(
+                        ProjectStoreInput(name, measure_partition, partners=has_member_prefix(name)),
+                        partition,
+                    )
                 except FileMissingError as exc:
                     # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
-                    if is_in_engine(media_type):
-                        raise missing(f"{name} was not found at its declared location: {exc}", name) from exc
+                    if is_engine_table(media_type):
+                        raise build_input_missing_error(
+                            f"{name} was not found at its declared location: {exc}", name
+                        ) from exc
                 except ReadRefused as exc:
                     is_unrecorded_partition = bool(partition) and exc.codes == ["lineage_missing"]
-                    if not is_unrecorded_partition or target().has_rows(belongs(partition)):
+                    if not is_unrecorded_partition or target().has_partition_rows(
+                        build_partition_filter(partition)
+                    ):
                         raise
 
 
-def _table_of_manager(
+def _open_manager_table(
     manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack
 ) -> ConnectedTable | None:
     """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
-    if (table := table_behind(manager, loading)) is not None:
+    if (table := get_manager_table(manager, loading)) is not None:
         with contextlib.suppress(ConfigError):
-            target = stack.enter_context(opened(table, ""))
+            target = stack.enter_context(open_table(table, ""))
             return target if target.engine.can_restrict else None
     return None

@@ -15,7 +15,7 @@ from typing import Any
 import dagster as dg
 
 from comity.dagster_bridge.gate.dbt_models import DbtModels
-from comity.dagster_bridge.gate.engine_outputs import is_in_engine
+from comity.dagster_bridge.gate.engine_outputs import is_engine_output
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import (
@@ -23,19 +23,27 @@ from comity.dagster_bridge.introspection.export_detection import (
     find_dbt_writes,
     suggest_export_in_step,
 )
-from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext, function_of
-from comity.dagster_bridge.introspection.return_types import origins_of
-from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
+from comity.dagster_bridge.introspection.internals import (
+    NoValueSentinel,
+    StepExecutionContext,
+    get_op_function,
+)
+from comity.dagster_bridge.introspection.return_types import iter_step_producers
+from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import NodeClient, PermittedOutput, StepRequest, StepResponse
 from comity.steps.engines.engine_base import Engine
-from comity.steps.engines.exports import noting
-from comity.steps.evidence.direct_writes import own_writes
-from comity.steps.lifecycle.errors import WriteRefused, refusing
-from comity.steps.lifecycle.exports import in_audit_mode, observe, send_audit_note
-from comity.steps.project_stores.enforceable import NO_ROWS, no_table
+from comity.steps.engines.exports import defer_column_reports
+from comity.steps.evidence.direct_writes import find_direct_writes
+from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
+from comity.steps.lifecycle.exports import (
+    build_audit_mode_export,
+    report_audit_mode_output,
+    send_audit_column_report,
+)
+from comity.steps.project_stores.enforceable import NO_ROWS, describe_non_table_return
 
 
-def send_if_unseen(
+def check_non_tabular_export(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
 ) -> None:
     """Let a closed export pass whose function has returned no table, if it has read only closed exports.
@@ -45,61 +53,68 @@ def send_if_unseen(
     Raises:
         WriteRefused: it has another input. The function has run by then.
     """
-    under_permit = step.under_permit(context, key)
+    under_permit = step.get_output_permit(context, key)
     if under_permit is None:
         return
-    if not under_permit.permitted.has_list:
+    if not under_permit.permitted.has_allowlist:
         if step.dbt is None and value is not NoValueSentinel and not isinstance(value, NO_ROWS):
             step.exports.report_unread_columns(under_permit.permitted, value)
         return
-    if step.dbt is not None or is_in_engine(step, context, key, value):
+    if step.dbt is not None or is_engine_output(step, context, key, value):
         return
     kind = NoneType if value is NoValueSentinel else value.__class__
     if issubclass(kind, NO_ROWS):
-        what = f"The function ran, but {name_in(context, key)} was not recorded"
-        with refusing(WriteRefused, what, step.answer):
-            step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
+        what = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        with translate_store_errors(WriteRefused, what, step.answer):
+            step.exports.mark_export_uninspected(
+                under_permit.permitted, step.answer, describe_non_table_return(kind)
+            )
 
 
-def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
+def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
     """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
-    for _, key in step.outputs_of(context):
-        if under_permit := step.under_permit(context, key):
-            step.exports.warn_if_suggested(under_permit.permitted, suggest_export_in_step(context, key))
+    for _, key in step.get_op_outputs(context):
+        if under_permit := step.get_output_permit(context, key):
+            step.exports.warn_if_location_suggests_export(
+                under_permit.permitted, suggest_export_in_step(context, key)
+            )
             if step.dbt is not None:
-                _warn_of_dbt_writes(
-                    step, under_permit.permitted, metadata_in(context, key), is_unread=key in signs.unread
+                _warn_about_dbt_writes(
+                    step,
+                    under_permit.permitted,
+                    get_asset_metadata(context, key),
+                    is_unread=key in signs.unread,
                 )
     if step.dbt is not None:
         return
-    scan = cache(partial(own_writes, function_of(context.op_def)))
-    for origin in origins_of(context):
-        under_permit = step.under_permit(context, origin.key)
+    scan = cache(partial(find_direct_writes, get_op_function(context.op_def)))
+    for origin in iter_step_producers(context):
+        under_permit = step.get_output_permit(context, origin.key)
         if under_permit is None:
             continue
         if under_permit.permitted.export is None:
             manager, is_unread = signs.managers.get(origin.key, ""), origin.key in signs.unread
-            step.exports.warn_if_sent(under_permit.permitted, scan, manager, is_unread=is_unread)
-        elif not issubclass(origin.kind(), NO_ROWS):
-            step.exports.warn_of_own_writes(under_permit.permitted, scan)
+            step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
+        elif not issubclass(origin.infer_value_type(), NO_ROWS):
+            step.exports.warn_about_direct_writes(under_permit.permitted, scan)
 
 
-def _warn_of_dbt_writes(
+def _warn_about_dbt_writes(
     step: GovernedStep, output: PermittedOutput, metadata: Mapping[str, Any], *, is_unread: bool
 ) -> None:
     if output.export is not None:
-        step.exports.warn_of_own_writes(output, partial(find_dbt_writes, metadata, is_restricted=True))
+        step.exports.warn_about_direct_writes(output, partial(find_dbt_writes, metadata, is_restricted=True))
     elif step.exports.is_closed:
         # Downstream models read an external model's file, but not a file that a hook writes.
         writes = [write for write in find_dbt_writes(metadata) if is_unread or write.call != "external"]
-        step.exports.warn_if_sent(output, lambda: writes, is_unread=True)
+        step.exports.warn_if_undeclared_export(output, lambda: writes, is_unread=True)
 
 
-def note_model(step: GovernedStep, name: str) -> None:
+def report_model_columns(step: GovernedStep, name: str) -> None:
     """Tell the node the columns that dbt's process has seen in the query of an export."""
-    built = step.dbt.built(name) if step.dbt is not None else None
+    built = step.dbt.get_build_result(name) if step.dbt is not None else None
     if built is not None and built.returned is not None:
-        step.exports.note(built.returned)
+        step.exports.report_columns(built.returned)
 
 
 @dataclass(slots=True)
@@ -111,28 +126,35 @@ class AuditModeStep:
     answer: StepResponse
     _dbt: DbtModels | None = None
 
-    def look_at(self, name: str, value: object) -> None:
-        built = self._dbt.built(name) if self._dbt is not None and name in self._dbt.ids else None
+    def inspect_output(self, name: str, value: object) -> None:
+        built = self._dbt.get_build_result(name) if self._dbt is not None and name in self._dbt.ids else None
         if built is not None and built.returned is not None:
-            send_audit_note(self.client, self.form, built.returned)
+            send_audit_column_report(self.client, self.form, built.returned)
         elif not isinstance(value, NO_ROWS):
-            observe(self.client, self.form, self.answer, name, lambda: value)
+            report_audit_mode_output(self.client, self.form, self.answer, name, lambda: value)
 
-    def noting(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
+    def report_query_columns(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
         """As `engines.exports.noting`, for the query of an output."""
-        return noting(in_audit_mode(self.answer, name), partial(send_audit_note, self.client, self.form))
+        return defer_column_reports(
+            build_audit_mode_export(self.answer, name),
+            partial(send_audit_column_report, self.client, self.form),
+        )
 
-    def dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+    def build_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt. It notes the columns of exports, if it is the dbt of this Python anyway."""
         keys = context.assets_def.keys if context.assets_def is not None else ()
         exports = {
-            key: output for key in keys if (output := in_audit_mode(self.answer, name_in(context, key)))
+            key: output
+            for key in keys
+            if (output := build_audit_mode_export(self.answer, get_step_asset_id(context, key)))
         }
-        ids = {name_in(context, key): metadata_in(context, key).get(DBT_ID) for key in exports}
+        ids = {
+            get_step_asset_id(context, key): get_asset_metadata(context, key).get(DBT_ID) for key in exports
+        }
         if not command[1:] or not exports or None in ids.values():
             return command
         if Path(shutil.which(command[0]) or "").parent != Path(sys.executable).parent:
             return command
         self._dbt = DbtModels({name: str(model) for name, model in ids.items()})
-        self._dbt.observe(exports.values())
-        return self._dbt.governed_command(command, None)
+        self._dbt.set_audit_plan(exports.values())
+        return self._dbt.build_governed_command(command, None)

@@ -57,17 +57,17 @@ class GovernanceFailure(dg.Failure):
     retryable = False
 
 
-def shorten_trace(failure: GovernanceFailure) -> None:
+def shorten_traceback(failure: GovernanceFailure) -> None:
     """Leave only frames of the project's code in the stack trace that Dagster shows, or else the last frame.
 
     The description already has the text of a cause that is an error of Comity.
     """
-    failure.__traceback__ = _project_frames(failure.__traceback__)
+    failure.__traceback__ = _filter_project_frames(failure.__traceback__)
     if isinstance(failure.__cause__, ComityError):
         failure.__cause__ = None
 
 
-def _project_frames(trace: TracebackType | None) -> TracebackType | None:
+def _filter_project_frames(trace: TracebackType | None) -> TracebackType | None:
     frames: list[TracebackType] = []
     while trace is not None:
         package = str(trace.tb_frame.f_globals.get("__name__", "")).partition(".")[0]
@@ -121,12 +121,12 @@ class NodeUnavailable(GovernanceFailure):
     """The node didn't respond. This doesn't mean that the step was refused, so its retry policy may retry it."""
 
 
-def term_values(terms: Sequence[CodedReason]) -> list[dict[str, object]]:
+def serialize_reasons(terms: Sequence[CodedReason]) -> list[dict[str, object]]:
     """Terms as JSON values."""
     return [msgspec.to_builtins(term) for term in terms]
 
 
-def causes_of(failure: GovernanceFailure) -> list[CodedReason]:
+def get_failure_causes(failure: GovernanceFailure) -> list[CodedReason]:
     return msgspec.convert(failure.metadata[CAUSES].value, list[CodedReason])
 
 
@@ -140,16 +140,16 @@ _FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {
 }
 
 
-def failure_of(error: errors.StepError) -> GovernanceFailure:
+def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
     """The failure by which Dagster shows an error. A retry policy repeats it only if the outcome is `unavailable`."""
-    causes: Sequence[Mapping[str, object]] = term_values(error.causes)
+    causes: Sequence[Mapping[str, object]] = serialize_reasons(error.causes)
     if isinstance(error, errors.NodeUnavailable):
         # The description has the sentence, and programs compare this value as a whole.
         causes = [{"code": code} for code in error.codes]
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(error.outcome),
         CAUSES: dg.MetadataValue.json(causes),
-        NEEDS: dg.MetadataValue.json(term_values(error.needs)),
+        NEEDS: dg.MetadataValue.json(serialize_reasons(error.needs)),
         **{f"comity/{name}": dg.MetadataValue.text(text) for name, text in error.details.items()},
     }
     if error.answer is not None:
@@ -165,9 +165,9 @@ def failure_of(error: errors.StepError) -> GovernanceFailure:
 
 
 @contextlib.contextmanager
-def as_failures() -> Generator[None]:
+def raise_as_dagster_failures() -> Generator[None]:
     """Decorate a function that Dagster calls, so that it raises Dagster's failures."""
     try:
         yield
     except errors.StepError as error:
-        raise failure_of(error).with_traceback(error.__traceback__) from error.__cause__
+        raise to_dagster_failure(error).with_traceback(error.__traceback__) from error.__cause__

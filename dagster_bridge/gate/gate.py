@@ -27,43 +27,48 @@ from typing import Any, Final, NamedTuple
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.copy_detection import compared, note_inputs_of_graph
+from comity.dagster_bridge.gate.copy_detection import check_output_for_copies, reload_graph_inputs
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
-from comity.dagster_bridge.gate.exports import AuditModeStep, note_model, send_if_unseen, warn_of_own_writes
+from comity.dagster_bridge.gate.exports import (
+    AuditModeStep,
+    check_non_tabular_export,
+    report_model_columns,
+    warn_about_direct_writes,
+)
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
     GovernanceFailure,
-    as_failures,
-    causes_of,
-    shorten_trace,
+    get_failure_causes,
+    raise_as_dagster_failures,
+    shorten_traceback,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.output_metadata import columns_withheld
+from comity.dagster_bridge.gate.output_metadata import find_withheld_columns
 from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
-from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
+from comity.dagster_bridge.gate.preview_writes import check_step_on_local_node, iter_unisolated_outputs
 from comity.dagster_bridge.gate.result_inspector import StepResultInspector
-from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, listed
+from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, load_asset_sources
 from comity.dagster_bridge.introspection.export_detection import ExportHints
-from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
+from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, build_no_retry_tags
 from comity.dagster_bridge.introspection.internals import (
     ResultInspector,
     StepExecutionContext,
-    current_step,
-    gate_of,
-    ops_of,
+    get_current_step,
+    get_op_gate,
+    iter_ops,
 )
-from comity.dagster_bridge.introspection.pooling_ops import pools
+from comity.dagster_bridge.introspection.pooling_ops import is_pooled_op
 from comity.dagster_bridge.introspection.purposes import PurposeResolver
 from comity.dagster_bridge.introspection.reversibility import NO_STORES, ReversibilityByAsset
 from comity.dagster_bridge.introspection.run_previews import resolve_preview
 from comity.dagster_bridge.introspection.step_facts import (
     StepFacts,
-    assets_concerned,
     check_step_mappings,
-    name_in,
-    step_facts,
+    collect_step_facts,
+    get_step_asset_id,
+    get_step_outputs_and_ancestors,
 )
-from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
+from comity.dagster_bridge.ungoverned_tests import is_in_test_mode, log_ungoverned_step
 from comity.node.client import (
     CodedReason,
     NodeClient,
@@ -77,21 +82,26 @@ from comity.node.client import (
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
-from comity.steps.evidence.sources import with_sources
-from comity.steps.lifecycle.errors import DENIED, StepRefused, unavailable
+from comity.steps.evidence.sources import attach_sources
+from comity.steps.lifecycle.errors import DENIED, StepRefused, build_node_unavailable_error
 from comity.steps.lifecycle.permit_requests import (
     GOES_AHEAD,
     INTENT_SHOWN,
     WAIT_SLICE_S,
-    decided,
-    not_asked,
-    not_permitted,
-    require_wait,
-    say_refused,
+    build_not_permitted_error,
+    build_submission_error,
+    report_refusal,
+    request_decision,
+    validate_wait_max,
 )
-from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
-from comity.steps.node_access.launch_tickets import Requester, TicketFacts, authority, encoded_ticket
-from comity.steps.node_access.node_location import NO_NODE, NodeLocation, client_of
+from comity.steps.node_access.governed_assets import may_be_governed, read_governed_assets
+from comity.steps.node_access.launch_tickets import (
+    Requester,
+    TicketFacts,
+    encode_ticket,
+    select_credential_or_ticket,
+)
+from comity.steps.node_access.node_location import NO_NODE, NodeLocation, create_node_client
 from comity.steps.node_access.preview_selection import PREVIEW, PREVIEW_VARIABLE
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.stored_content import DataLocation
@@ -167,7 +177,7 @@ class Gate:
         pause: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        require_wait(options.wait_max_s)
+        validate_wait_max(options.wait_max_s)
         self.options = options
         self._pause = pause
         self._clock = clock
@@ -176,7 +186,7 @@ class Gate:
         self._answers: OrderedDict[_StepAttempt, _CachedDecision] = OrderedDict()
         self._lock = threading.Lock()
 
-    @as_failures()
+    @raise_as_dagster_failures()
     def enter(self) -> ResultInspector | None:
         """Let the current step's function run if it is permitted or ungoverned. Returns the inspector of its results.
 
@@ -184,23 +194,23 @@ class Gate:
             GovernanceFailure: as `step`, or an input fails verification, or an output cannot be held to its permit.
                 A developer's trial is also refused if it may write an engine's table, even without a policy.
         """
-        context = current_step()
+        context = get_current_step()
         if context is None:
             return None
-        tables = self.tables(context)
+        tables = self.get_engine_tables(context)
         if tables.is_trial:
-            tables.require_no_trial(context, tables.makings(context))
-        step = self.step(context)
+            tables.require_no_trial(context, tables.infer_write_kinds(context))
+        step = self.get_governed_step(context)
         if step is not None:
             step.begin(context)
             if step.has_permit:
-                note_inputs_of_graph(step, context)
-                warn_of_own_writes(step, context, self.options.weak_signs)
-        elif in_test():
-            say_ungoverned(context)
-        return StepResultInspector(context, step, self.names)
+                reload_graph_inputs(step, context)
+                warn_about_direct_writes(step, context, self.options.weak_signs)
+        elif is_in_test_mode():
+            log_ungoverned_step(context)
+        return StepResultInspector(context, step, self.is_any_governed)
 
-    @as_failures()
+    @raise_as_dagster_failures()
     def check_mappings(self, context: StepExecutionContext) -> None:
         """Refuse an unsafe read of a partner's partitions before Dagster fails on it with an obscure error."""
         try:
@@ -208,53 +218,55 @@ class Gate:
         except ConfigError as exc:
             raise StepRefused(str(exc), [CodedReason("facts_invalid", message=str(exc))]) from exc
 
-    def reported(self, context: StepExecutionContext, event: object) -> object:
+    def filter_event(self, context: StepExecutionContext, event: object) -> object:
         """Inspect an event that a function reports through its context, as `WatchedResults.look` does a result."""
-        return StepResultInspector(context, self.step(context), self.names).look(event)
+        return StepResultInspector(
+            context, self.get_governed_step(context), self.is_any_governed
+        ).inspect_result(event)
 
-    def looked_at(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
+    def inspect_output(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
         """Search an output for copies of classed columns, and return the output to store.
 
         Under a permit, a copy may narrow that permit. In audit mode, the values only serve for advice.
         """
-        step = self.step(context)
+        step = self.get_governed_step(context)
         key = context.step.step_output_named(output.output_name).properties.asset_key
         if key is None:
             return output
-        if observed := self._cached_answer(context).observed:
-            observed.look_at(name_in(context, key), output.value)
+        if observed := self._get_cached_decision(context).observed:
+            observed.inspect_output(get_step_asset_id(context, key), output.value)
         if step is None or not step.has_permit:
             return output
-        send_if_unseen(step, context, key, output.value)
+        check_non_tabular_export(step, context, key, output.value)
         outcome_before = step.answer.outcome
-        output = compared(step, context, key, output)
+        output = check_output_for_copies(step, context, key, output)
         if step.answer.outcome != outcome_before:
-            _lower_outcome(context, step.answer.outcome)
+            _downgrade_run_outcome(context, step.answer.outcome)
         return output
 
-    def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+    def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
-        step = self.step(context)
-        if observed := self._cached_answer(context).observed:
-            return observed.dbt_command(context, command)
+        step = self.get_governed_step(context)
+        if observed := self._get_cached_decision(context).observed:
+            return observed.build_dbt_command(context, command)
         if step is None or not step.has_permit or step.dbt is None:
             return command
-        return step.dbt.governed_command(
+        return step.dbt.build_governed_command(
             command, next((output.values for output in step.answer.outputs), None)
         )
 
-    def observed(self, context: StepExecutionContext) -> AuditModeStep | None:
+    def get_audit_mode_step(self, context: StepExecutionContext) -> AuditModeStep | None:
         """The step, if it runs in audit mode."""
-        return self._cached_answer(context).observed
+        return self._get_cached_decision(context).observed
 
-    def failed(self, context: StepExecutionContext, error: BaseException) -> None:
+    def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
         # A fault here must not hide the error of the step.
         with contextlib.suppress(Exception):
-            _lower_outcome(context, _outcome_of(error))
-        step = self._cached_answer(context).step
+            _downgrade_run_outcome(context, _get_error_outcome(error))
+        step = self._get_cached_decision(context).step
         if isinstance(error, GovernanceFailure):
-            shorten_trace(error)
+            shorten_traceback(error)
         with contextlib.suppress(Exception):
             self._report_failure(context, step, error)
 
@@ -262,32 +274,36 @@ class Gate:
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
     ) -> None:
         """Tell the node that a step has failed, and of the refusals that only this process or dbt knows."""
-        causes = causes_of(error) if isinstance(error, GovernanceFailure) else []
+        causes = get_failure_causes(error) if isinstance(error, GovernanceFailure) else []
         codes = [cause.code for cause in causes]
         run, key = context.run_id, context.step.key
         if step is not None:
-            step.say_failed(codes)
-            step.exports.note_stop(causes)
+            step.report_failure(codes)
+            step.exports.report_blocking_personal_columns(causes)
             if "export_unlisted" in codes or "export_unplaced" in codes:
-                step.exports.warn_of_unreached(step.answer.outputs)
+                step.exports.warn_about_unreached_exports(step.answer.outputs)
         if isinstance(error, GovernanceFailure):
             if error.local:
-                outputs = sorted(assets_concerned(context)[0])
-                say_refused(self.client(), RefusalRequest(run, key, outputs, error.description or "", codes))
+                outputs = sorted(get_step_outputs_and_ancestors(context)[0])
+                report_refusal(
+                    self.get_client(), RefusalRequest(run, key, outputs, error.description or "", codes)
+                )
         elif step is not None:
-            problems = step.dbt.problems() if step.dbt is not None else {}
+            problems = step.dbt.get_refusals() if step.dbt is not None else {}
             for model, problem in problems.items():
-                note_model(step, model)
-                step.exports.note_stop([problem])
-                say_refused(self.client(), RefusalRequest(run, key, [model], problem.message, [problem.code]))
-            step.explain(error, key, partial(columns_withheld, context))
+                report_model_columns(step, model)
+                step.exports.report_blocking_personal_columns([problem])
+                report_refusal(
+                    self.get_client(), RefusalRequest(run, key, [model], problem.message, [problem.code])
+                )
+            step.annotate_error(error, key, partial(find_withheld_columns, context))
 
-    def stated(self, context: StepExecutionContext) -> frozenset[str]:
+    def get_declared_inputs(self, context: StepExecutionContext) -> frozenset[str]:
         """The inputs that the step's form named. The node has said nothing about other inputs."""
-        return self._cached_answer(context).stated
+        return self._get_cached_decision(context).stated
 
-    @as_failures()
-    def step(self, context: StepExecutionContext) -> GovernedStep | None:
+    @raise_as_dagster_failures()
+    def get_governed_step(self, context: StepExecutionContext) -> GovernedStep | None:
         """The step with the node's answer, cached for each attempt. It has no permit if only its inputs are governed.
 
         Returns None for an ungoverned step, in `ungoverned_tests`, and for a pooled query, which asks by itself.
@@ -296,24 +312,24 @@ class Gate:
             GovernanceFailure: the step is refused, still deferred, or needs a decision and gets none. Or it could
                 replace production's data, under a local node's rules or from a preview without a permit.
         """
-        if in_test(context):
+        if is_in_test_mode(context):
             return None
-        if pools(context.op_def):
+        if is_pooled_op(context.op_def):
             return None
-        cached = self._cached_answer(context)
+        cached = self._get_cached_decision(context)
         with cached.lock:
             if not cached.asked:
                 options = self.resolve_options(context)
                 if options.unbound != self.options.unbound:
                     context.log.warning(_ALLOW_IGNORED, options.preview.removeprefix(PREVIEW))
                 if isinstance(options.home, LocalNode):
-                    begin_locally(context, options.home, options.unbound.previews)
-                facts = self._facts(context)
+                    check_step_on_local_node(context, options.home, options.unbound.previews)
+                facts = self._collect_step_facts(context)
                 if facts is not None:
-                    cached.stated = facts.read
-                    cached.step = self._ask(context, facts)
+                    cached.stated = facts.input_assets
+                    cached.step = self._request_decision(context, facts)
                 if cached.step is None or not cached.step.has_permit:
-                    self._require_no_preview(context, cached.step)
+                    self._require_safe_preview_writes(context, cached.step)
                 cached.asked = True
             return cached.step
 
@@ -339,20 +355,20 @@ class Gate:
             unbound=replace(options.unbound, previews="refuse"),
         )
 
-    def tables(self, context: StepExecutionContext) -> EngineTables:
+    def get_engine_tables(self, context: StepExecutionContext) -> EngineTables:
         """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
         home, refuses = self.options.home, self.resolve_options(context).unbound.previews == "refuse"
-        is_local = isinstance(home, LocalNode) and home.ruled and refuses and not in_test()
+        is_local = isinstance(home, LocalNode) and home.ruled and refuses and not is_in_test_mode()
         return EngineTables(self.options.data, is_local or TRIAL in context.job_def.resource_defs)
 
-    def client(self) -> NodeClient:
+    def get_client(self) -> NodeClient:
         """The client of the gate's node. Raises `ConfigError` if no node is named, or its token cannot be read."""
         if self._client is None:
             options = self.options
             if options.socket is not None:
                 self._client = NodeClient(options.socket, options.token)
             elif options.home is not None:
-                self._client = client_of(options.home)
+                self._client = create_node_client(options.home)
             else:
                 raise ConfigError(
                     f"{NO_NODE} You can also pass the node directory with govern(defs, home=...). To run a"
@@ -360,7 +376,7 @@ class Gate:
                 )
         return self._client
 
-    def names(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
+    def is_any_governed(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
         """Whether the node's list of governed assets names any of these; None if there is no list.
 
         Args:
@@ -370,9 +386,9 @@ class Gate:
             ConfigError: the list cannot be read.
         """
         governed = read_governed_assets(self.options.home)
-        return None if governed is None else governed.concerns(outputs, assets)
+        return None if governed is None else governed.is_enforced_for_step(outputs, assets)
 
-    def _cached_answer(self, context: StepExecutionContext) -> _CachedDecision:
+    def _get_cached_decision(self, context: StepExecutionContext) -> _CachedDecision:
         attempt = _StepAttempt(context.run_id, context.step.key, context.previous_attempt_count)
         with self._lock:
             cached = self._answers.setdefault(attempt, _CachedDecision())
@@ -381,7 +397,7 @@ class Gate:
                 self._answers.popitem(last=False)
             return cached
 
-    def _require_no_preview(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
+    def _require_safe_preview_writes(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
         """Raise `StepRefused` if a preview's step without a permit makes an asset, or stores where production does.
 
         The step may run with `preview_writes="allow"`, or under a local node's rules, which `begin_locally` enforces.
@@ -392,9 +408,9 @@ class Gate:
             return
         if isinstance(options.home, LocalNode) and options.home.ruled:
             return
-        if outputs := sorted(assets_concerned(context)[0]):
+        if outputs := sorted(get_step_outputs_and_ancestors(context)[0]):
             why = f"no policy is enforced for {', '.join(outputs)}"
-        elif in_place := list(written_in_place(context)):
+        elif in_place := list(iter_unisolated_outputs(context)):
             name, writer = in_place[-1]
             why = f"{writer} stores {name} in the production location"
         else:
@@ -406,18 +422,18 @@ class Gate:
             [CodedReason("preview_not_apart", {"realm": preview})],
         )
 
-    def _facts(self, context: StepExecutionContext) -> StepFacts | None:
+    def _collect_step_facts(self, context: StepExecutionContext) -> StepFacts | None:
         """The facts for a step's intent. Invalid facts raise `StepRefused`, or give None if no policy can cover it."""
         try:
-            return step_facts(context, self.options.stores, self.options.unseen)
+            return collect_step_facts(context, self.options.stores, self.options.unseen)
         except ConfigError as exc:
             with contextlib.suppress(ConfigError):
-                if not may_govern(self.options.home, *assets_concerned(context)):
+                if not may_be_governed(self.options.home, *get_step_outputs_and_ancestors(context)):
                     return None
             cause = CodedReason("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause]) from exc
 
-    def _ask(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
+    def _request_decision(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
         """Ask the node, and wait for its decision. Returns None if the step runs ungoverned.
 
         A step runs without a decision in two cases. The node is unreachable or a setting is wrong, and no policy can
@@ -438,30 +454,32 @@ class Gate:
 
         try:
             client = RetryingClient(
-                self.client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
+                self.get_client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
             )
-            form, code = with_sources(
-                self._form(facts, options), options.code, listed(options.sources, facts.made)
+            form, code = attach_sources(
+                self._build_step_request(facts, options),
+                options.code,
+                load_asset_sources(options.sources, facts.output_assets),
             )
-            answer = decided(client, form, self.options.wait_max_s, log_wait, code.root)
+            answer = request_decision(client, form, self.options.wait_max_s, log_wait, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
-            if not waited and not may_govern(self.options.home, facts.made, facts.origins):
+            if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.origins):
                 return None
             what = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
-            raise unavailable(what, exc) from exc
+            raise build_node_unavailable_error(what, exc) from exc
         except NodeError as exc:
             if not isinstance(exc, DENIED) and self._is_in_audit_mode(facts):
                 return None
-            raise not_asked(step_key, exc) from exc
+            raise build_submission_error(step_key, exc) from exc
         if answer.in_audit_mode:
-            self._cached_answer(context).observed = AuditModeStep(client, form, answer)
+            self._get_cached_decision(context).observed = AuditModeStep(client, form, answer)
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
         if answer.outcome in GOES_AHEAD:
             if answer.outcome == "restrict":
-                _lower_outcome(context, answer.outcome)
+                _downgrade_run_outcome(context, answer.outcome)
             # If no output is judged, only the governed inputs are verified.
             return GovernedStep(
                 client,
@@ -471,30 +489,30 @@ class Gate:
                 wait_max_s=options.wait_max_s,
                 origins=facts.origins,
                 unbound=options.unbound,
-                may_govern=partial(may_govern, options.home, ()),
-                tables=self.tables(context),
+                may_govern=partial(may_be_governed, options.home, ()),
+                tables=self.get_engine_tables(context),
             )
         if answer.outcome == "refuse":
             # The step's retry policy sees the failure. The run's retry policy reads the tags.
-            tags = no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
+            tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
-        raise not_permitted(step_key, answer, self._clock() - began, _RUN_AGAIN)
+        raise build_not_permitted_error(step_key, answer, self._clock() - began, _RUN_AGAIN)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
         """Whether everything that a step makes is in audit mode, so that a fault of the node must not stop it."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)
-            return governed is not None and governed.observes(facts.made)
+            return governed is not None and governed.are_all_in_audit_mode(facts.output_assets)
         return False
 
-    def _form(self, facts: StepFacts, options: GateOptions) -> StepRequest:
+    def _build_step_request(self, facts: StepFacts, options: GateOptions) -> StepRequest:
         """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
         form, requester = facts.form, options.requester
-        purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)
+        purpose = options.purpose.resolve((output.asset for output in form.outputs), form.purpose)
         if requester is not None:
-            credential, ticket = requester.credential, self._ticket(requester, facts, purpose)
+            credential, ticket = requester.credential, self._get_or_sign_ticket(requester, facts, purpose)
         else:
-            credential, ticket = authority(options.credential, form.ticket)
+            credential, ticket = select_credential_or_ticket(options.credential, form.ticket)
         return replace(
             form,
             outputs=[
@@ -510,7 +528,7 @@ class Gate:
             wait_s=min(options.wait_max_s, WAIT_SLICE_S),
         )
 
-    def _ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
+    def _get_or_sign_ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
         """The launch ticket of the run for a purpose. It covers all assets of the run, and the step's partitions."""
         partitions = sorted({output.partition for output in facts.form.outputs} - {""})
         run_and_purpose = facts.form.run, purpose, *partitions
@@ -525,26 +543,26 @@ class Gate:
                         purpose=purpose,
                     )
                 )
-                self._tickets[run_and_purpose] = encoded_ticket(ticket)
+                self._tickets[run_and_purpose] = encode_ticket(ticket)
                 while len(self._tickets) > STEPS_MAX:
                     self._tickets.popitem(last=False)
             return self._tickets[run_and_purpose]
 
 
-def options_of(definitions: dg.Definitions) -> GateOptions | None:
+def find_gate_options(definitions: dg.Definitions) -> GateOptions | None:
     """The options with which a project is governed; None if it is not."""
-    gates = (gate_of(op) for op in ops_of(definitions))
+    gates = (get_op_gate(op) for op in iter_ops(definitions))
     return next((gate.options for gate in gates if isinstance(gate, Gate)), None)
 
 
-def _outcome_of(error: BaseException) -> str:
+def _get_error_outcome(error: BaseException) -> str:
     if not isinstance(error, GovernanceFailure):
         return _FAILED
     outcome: Any = error.metadata[OUTCOME].value
     return str(outcome)
 
 
-def _lower_outcome(context: StepExecutionContext, outcome: str) -> None:
+def _downgrade_run_outcome(context: StepExecutionContext, outcome: str) -> None:
     """Write the outcome of a step to the tag of its run, if it is lower than that of the run.
 
     Only the launch gate makes the tag. Without it nothing happens. Steps that read results of the same run are decided

@@ -12,7 +12,7 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.enforceability import engine_assets, unseen_assets
+from comity.dagster_bridge.gate.enforceability import iter_engine_assets, iter_uncheckable_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.output_stores import (
     PreviewWrites,
@@ -24,49 +24,49 @@ from comity.dagster_bridge.gate.partner_inputs import complete_partner_assets
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import (
     IO_MANAGER,
-    for_trial,
+    adapt_for_trial_run,
     rebuild_definitions,
-    with_samples,
+    with_partner_samples,
 )
-from comity.dagster_bridge.introspection.asset_sources import listed, sources_of
-from comity.dagster_bridge.introspection.export_detection import weak_signs
-from comity.dagster_bridge.introspection.gate_facts import GateFacts, announce
+from comity.dagster_bridge.introspection.asset_sources import build_source_loaders, load_asset_sources
+from comity.dagster_bridge.introspection.export_detection import collect_export_hints
+from comity.dagster_bridge.introspection.gate_facts import GateFacts, write_gate_facts
 from comity.dagster_bridge.introspection.internals import (
-    assets_defs_of,
-    gate_of,
+    get_op_gate,
+    install_dbt_hook,
+    install_gate,
+    install_mapping_hook,
+    install_observation_gate,
+    install_step_hooks,
     is_step_process,
-    observed_sources,
-    ops_of,
-    place_dbt_gate,
-    place_gate,
-    place_mapping_gate,
-    place_observation_gate,
-    place_step_gates,
+    iter_executable_assets,
+    iter_observable_sources,
+    iter_ops,
     remove_gate,
 )
-from comity.dagster_bridge.introspection.pooling_ops import pooled_assets
-from comity.dagster_bridge.introspection.purposes import purposes_of
-from comity.dagster_bridge.introspection.reversibility import VersionedIOManager, stores_of
-from comity.dagster_bridge.introspection.run_previews import install_preview_hooks, tag_ops
-from comity.dagster_bridge.introspection.version_check import check_dagster
-from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.dagster_bridge.introspection.pooling_ops import iter_pooled_asset_ids
+from comity.dagster_bridge.introspection.purposes import collect_purposes
+from comity.dagster_bridge.introspection.reversibility import VersionedIOManager, collect_reversibility
+from comity.dagster_bridge.introspection.run_previews import install_preview_hooks, tag_ops_with_preview
+from comity.dagster_bridge.introspection.version_check import check_dagster_compatibility
+from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.caller import calling_files, measure_caller
+from comity.steps.evidence.caller import list_calling_files, measure_caller
 from comity.steps.evidence.measurement import (
     CodeMeasurement,
+    export_distributions_to_env,
+    inherit_distributions_from_env,
     measure_context,
-    pass_on_distributions,
-    take_over_distributions,
 )
-from comity.steps.evidence.sources import sources_form
-from comity.steps.node_access.attesting_client import own_device, with_device
-from comity.steps.node_access.launch_tickets import Requester, who_asks
-from comity.steps.node_access.node_location import NodeLocation, chosen_place
-from comity.steps.node_access.preview_selection import PREVIEW, preview_of
+from comity.steps.evidence.sources import build_sources_spec
+from comity.steps.node_access.attesting_client import get_configured_device, with_device_kind
+from comity.steps.node_access.launch_tickets import Requester, resolve_requester
+from comity.steps.node_access.node_location import NodeLocation, resolve_project_node
+from comity.steps.node_access.preview_selection import PREVIEW, detect_preview
 from comity.steps.project_stores.stored_content import DataLocation
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.disk.local_paths import parse_local_path
 
 log = logging.getLogger(__name__)
 
@@ -116,42 +116,42 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         ConfigError: An argument is invalid, the code or environment can't be measured, or an op can't be governed.
     """
     _check_definitions(definitions)
-    _check_options(socket, token, credential, requester, ticket)
+    _validate_govern_options(socket, token, credential, requester, ticket)
     code, entry = _measure_code(code_root)
-    place = _node_place(home, socket, code)
-    definitions = _add_partner_inputs(_for_local_node(definitions, place))
-    credential, requester = who_asks(credential, requester, ticket, place)
+    place = _resolve_node_location(home, socket, code)
+    definitions = _add_partner_inputs(_adapt_for_local_node(definitions, place))
+    credential, requester = resolve_requester(credential, requester, ticket, place)
     options = GateOptions(
         code=code,
         home=place,
         socket=Path(socket) if socket is not None else None,
         token=token,
-        purpose=purposes_of(definitions, purpose),
+        purpose=collect_purposes(definitions, purpose),
         credential=credential,
-        preview=credential if credential.startswith(PREVIEW) else preview_of(os.environ),
+        preview=credential if credential.startswith(PREVIEW) else detect_preview(os.environ),
         requester=requester,
         location=location,
         revision=revision,
         wait_max_s=wait_max_s,
         unbound=UnhashedDataOptions(unbound_reads, unbound_writes, preview_writes),
         data=dict(data or {}),
-        stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
-        unseen=frozenset(unseen_assets(definitions, data or {})),
-        sources=sources_of(definitions, entry) if entry is not None else {},
-        weak_signs=weak_signs(definitions),
+        stores=collect_reversibility(definitions, set(iter_engine_assets(definitions, data or {}))),
+        unseen=frozenset(iter_uncheckable_assets(definitions, data or {})),
+        sources=build_source_loaders(definitions, entry) if entry is not None else {},
+        weak_signs=collect_export_hints(definitions),
     )
     return _install_gate(definitions, Gate(options))
 
 
 def _install_gate(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
-    _place_gates(definitions, gate)
-    return _with_sensors(definitions, gate)
+    _install_step_hooks(definitions, gate)
+    return _add_copy_sensors(definitions, gate)
 
 
-def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
+def _add_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
     """The definitions with the sensors that copy approved versions, unless nothing is copied from here."""
     is_apart = isinstance(gate.options.home, LocalNode) or bool(gate.options.preview)
-    if is_apart or is_step_process() or in_test():
+    if is_apart or is_step_process() or is_in_test_mode():
         return definitions
     from comity.dagster_bridge.gate.copy_sensor import with_copy_sensors
 
@@ -159,7 +159,7 @@ def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
 
 
 def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
-    assets = None if in_test() else complete_partner_assets(definitions)
+    assets = None if is_in_test_mode() else complete_partner_assets(definitions)
     return (
         definitions
         if assets is None
@@ -167,26 +167,28 @@ def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
     )
 
 
-def _for_local_node(definitions: dg.Definitions, place: NodeLocation | None) -> dg.Definitions:
+def _adapt_for_local_node(definitions: dg.Definitions, place: NodeLocation | None) -> dg.Definitions:
     """Under a local node, let samples replace partners' assets. If it has rules, keep results in its folder."""
-    if not isinstance(place, LocalNode) or in_test():
+    if not isinstance(place, LocalNode) or is_in_test_mode():
         return definitions
-    definitions = with_samples(definitions, place, apart=place.ruled)
+    definitions = with_partner_samples(definitions, place, apart=place.ruled)
     if not place.ruled:
         return definitions
-    keys = {output.io_manager_key for op in ops_of(definitions) for output in op.output_defs} | {IO_MANAGER}
+    keys = {output.io_manager_key for op in iter_ops(definitions) for output in op.output_defs} | {IO_MANAGER}
     # Dagster cannot replace an IO manager that an asset brings itself. The gate refuses the steps that write with it.
-    keys -= {key for assets in assets_defs_of(definitions) for key in assets.resource_defs}
-    return for_trial(definitions, dg.FilesystemIOManager(base_dir=str(place.data)), OUTSIDE, keys)
+    keys -= {key for assets in iter_executable_assets(definitions) for key in assets.resource_defs}
+    return adapt_for_trial_run(
+        definitions, dg.FilesystemIOManager(base_dir=str(place.data_dir)), OUTSIDE, keys
+    )
 
 
-def _facts_for_launcher(definitions: dg.Definitions, gate: Gate) -> GateFacts:
+def _build_launcher_facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
     options = gate.options
     # No launcher reads the facts of a step's process.
-    sources = listed(options.sources, () if is_step_process() else options.sources)
+    sources = load_asset_sources(options.sources, () if is_step_process() else options.sources)
     return GateFacts(
         code=options.code.digest,
-        context=with_device(measure_context(options.code)),
+        context=with_device_kind(measure_context(options.code)),
         purpose=options.purpose.otherwise,
         credential=options.credential,
         location=options.location,
@@ -195,12 +197,12 @@ def _facts_for_launcher(definitions: dg.Definitions, gate: Gate) -> GateFacts:
         stores=dict(sorted(options.stores.items())),
         unseen=tuple(sorted(options.unseen)),
         purposes=dict(sorted(options.purpose.of_assets.items())),
-        sources=sources_form({name: source.lists for name, source in sources.items()}),
-        pooled=tuple(sorted(pooled_assets(definitions))),
+        sources=build_sources_spec({name: source.lists for name, source in sources.items()}),
+        pooled=tuple(sorted(iter_pooled_asset_ids(definitions))),
     )
 
 
-def _check_options(
+def _validate_govern_options(
     socket: Path | str | None,
     token: str,
     credential: str,
@@ -218,31 +220,31 @@ def _check_options(
 
 
 def _check_definitions(definitions: object) -> None:
-    check_dagster()
+    check_dagster_compatibility()
     if not isinstance(definitions, dg.Definitions):
         advice = " With @definitions, call govern() inside the decorated function: return govern(defs)"
         raise ConfigError(
             f"govern() expects dg.Definitions, got {type(definitions).__name__}."
             + (advice if callable(definitions) else "")
         )
-    warn_of_misspelled(definitions)
+    warn_about_misspelled_publish(definitions)
 
 
-def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
+def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
     """Gate every op, and tell the launcher. Outside notebooks, an op gated with other options raises `ConfigError`."""
-    place_step_gates(ProjectStores())
-    place_mapping_gate()
-    place_dbt_gate()
+    install_step_hooks(ProjectStores())
+    install_mapping_hook()
+    install_dbt_hook()
     install_preview_hooks()
-    for source in observed_sources(definitions):
-        place_observation_gate(source, gate)
-    for op in ops_of(definitions):
+    for source in iter_observable_sources(definitions):
+        install_observation_gate(source, gate)
+    for op in iter_ops(definitions):
         if gate.options.code.cells:
             # People run a cell of a notebook again after they have changed an option or another cell.
             remove_gate(op)
-        earlier_gate = gate_of(op)
+        earlier_gate = get_op_gate(op)
         if earlier_gate is None:
-            place_gate(op, gate)
+            install_gate(op, gate)
         elif not isinstance(earlier_gate, Gate) or earlier_gate.options != gate.options:
             raise ConfigError(
                 f"Op {op.name} is already governed with different options. Pass all definitions to a single"
@@ -251,19 +253,19 @@ def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
         elif earlier_gate is not gate:
             # The last call knows all resources.
             earlier_gate.options.sources.update(gate.options.sources)
-    tag_ops(definitions, gate.options.preview)
-    announce(definitions, _facts_for_launcher(definitions, gate))
+    tag_ops_with_preview(definitions, gate.options.preview)
+    write_gate_facts(definitions, _build_launcher_facts(definitions, gate))
 
 
-def _node_place(
+def _resolve_node_location(
     home: Path | str | None, socket: Path | str | None, code: CodeMeasurement
 ) -> NodeLocation | None:
     """The node that is asked. If there is none, definitions still load, and the first step fails."""
     if socket is not None and home is None:
         # The environment may name a home for the list of governed assets.
         home = os.environ.get(HOME_VARIABLE, "") or None
-        return Path(local_path("home", home)) if home else None
-    return chosen_place(home, code.root, notebook=bool(code.cells))
+        return Path(parse_local_path("home", home)) if home else None
+    return resolve_project_node(home, code.root, notebook=bool(code.cells))
 
 
 def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
@@ -277,23 +279,23 @@ def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path |
         )
     # Not at the first step: packages may be installed or removed before it, after they were imported.
     if not is_step_process():
-        pass_on_distributions()
-    elif own_device() is None:
-        take_over_distributions()
+        export_distributions_to_env()
+    elif get_configured_device() is None:
+        inherit_distributions_from_env()
     measure_context(code)
-    entry = calling_files(caller)[-1]
+    entry = list_calling_files(caller)[-1]
     # A trial of `comity dev` is governed by Comity's own program, whose files are no project's source.
     if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]):
         return code, None
     return code, entry
 
 
-def warn_of_misspelled(definitions: dg.Definitions) -> None:
+def warn_about_misspelled_publish(definitions: dg.Definitions) -> None:
     """Warn if an IO manager publishes an asset that does not exist, and an asset has nearly the same name.
 
     Other names may belong to other code locations that share the IO manager.
     """
-    names = {"/".join(key.path) for assets in assets_defs_of(definitions) for key in assets.keys}
+    names = {"/".join(key.path) for assets in iter_executable_assets(definitions) for key in assets.keys}
     shared: Mapping[str, Any] = definitions.resources or {}
     for manager in shared.values():
         published: list[str] = (

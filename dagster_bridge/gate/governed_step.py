@@ -15,41 +15,62 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.gate.check_reports import CheckReporter
-from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
+from comity.dagster_bridge.gate.dbt_models import DbtModels, find_dbt_models, log_skipped_models
 from comity.dagster_bridge.gate.enforceability import require_enforceable
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
-from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
-from comity.dagster_bridge.gate.lake_tables import lake_outputs
+from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, serialize_reasons
+from comity.dagster_bridge.gate.lake_tables import prepare_lake_outputs
 from comity.dagster_bridge.gate.output_stores import (
     UnhashedDataOptions,
     VerifyingIOManager,
-    manager_of,
-    place_of,
+    describe_output_writer,
+    find_declared_location,
+    get_output_manager,
     require_sealed_between_ops,
-    writer_of,
 )
-from comity.dagster_bridge.gate.preview_writes import written_in_place
-from comity.dagster_bridge.gate.subject_columns import require_indexable
-from comity.dagster_bridge.gate.withheld_metadata import without_metadata
+from comity.dagster_bridge.gate.preview_writes import iter_unisolated_outputs
+from comity.dagster_bridge.gate.subject_columns import require_indexable_subjects
+from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_virtual
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, reports_values
-from comity.dagster_bridge.introspection.partitionings import describe_partitions
-from comity.dagster_bridge.introspection.project_io_managers import copied_from, newest_value, place_of_output
-from comity.dagster_bridge.introspection.return_types import origins_of
-from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, named_inputs, partitions_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
+from comity.dagster_bridge.introspection.partitionings import to_partitioning
+from comity.dagster_bridge.introspection.project_io_managers import (
+    find_latest_metadata_value,
+    hash_output_location,
+    iter_publishable_assets,
+)
+from comity.dagster_bridge.introspection.return_types import iter_step_producers
+from comity.dagster_bridge.introspection.step_facts import (
+    get_asset_metadata,
+    get_step_asset_id,
+    iter_op_input_keys,
+    list_output_partitions,
+)
 from comity.node.client import CodedReason, PermittedOutput
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, asset_spelled
-from comity.steps.enforcement.obligations import withholds
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
+from comity.steps.enforcement.obligations import is_withholding_data
 from comity.steps.engines.table import Query, Table
-from comity.steps.lifecycle.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
+from comity.steps.lifecycle.errors import (
+    ReadRefused,
+    StepError,
+    StepRefused,
+    WriteRefused,
+    build_input_missing_error,
+    translate_store_errors,
+)
 from comity.steps.lifecycle.permit_requests import PERMITTED
-from comity.steps.lifecycle.starts import slot_of
+from comity.steps.lifecycle.starts import get_output_slot
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, no_table
-from comity.steps.project_stores.stored_content import DATA, DataLocation, ProjectStoreInput, declared_content
+from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, describe_non_table_return
+from comity.steps.project_stores.stored_content import (
+    DATA,
+    DataLocation,
+    ProjectStoreInput,
+    measure_declared_location,
+)
 from comity.steps.storage.interfaces import AssetPartition
 
 if TYPE_CHECKING:
@@ -119,7 +140,7 @@ class GovernedStep(StepLifecycle):
         )
 
     @property
-    def withholds(self) -> bool:
+    def withholds_data(self) -> bool:
         """Whether the step's functions see values that its outputs may not have."""
         return (
             self._has_seen_withheld
@@ -138,43 +159,45 @@ class GovernedStep(StepLifecycle):
             return
         # A step without outputs under a permit, such as a check, has governed inputs too.
         self._verify_unloaded_inputs(context)
-        self._verify_observed(context)
+        self._verify_observed_assets(context)
         if self.has_permit:
             self._require_current_views(context)
             require_sealed_between_ops(context, self.answer)
-            if self.withholds or self.answer.sealed:
-                self._require_no_reporting_types(context)
-            self._begin_outputs(context)
-            self._describe_shared_outputs(context)
-        self.client.work_begins(context.log.warning)
+            if self.withholds_data or self.answer.sealed:
+                self._require_no_custom_type_checks(context)
+            self._start_outputs(context)
+            self._describe_shared_partitionings(context)
+        self.client.enable_retries(context.log.warning)
 
-    def _describe_shared_outputs(self, context: StepExecutionContext) -> None:
-        shared = {AssetName.of_id(asset).path: asset for asset in self.answer.shared}
-        for _, key in self.outputs_of(context):
-            if asset := shared.get(name_in(context, key)):
+    def _describe_shared_partitionings(self, context: StepExecutionContext) -> None:
+        shared = {AssetName.from_id(asset).path: asset for asset in self.answer.shared}
+        for _, key in self.get_op_outputs(context):
+            if asset := shared.get(get_step_asset_id(context, key)):
                 definition = context.job_def.asset_layer.get(key).partitions_def
-                self.partitionings[asset] = describe_partitions(definition, context.instance)
+                self.partitionings[asset] = to_partitioning(definition, context.instance)
 
-    def begin_again(self, context: StepExecutionContext) -> None:
+    def recheck_narrowed_permit(self, context: StepExecutionContext) -> None:
         """Repeat the checks that depend on the permit, after a second decision has narrowed it."""
-        if self.withholds:
-            self._require_no_reporting_types(context)
+        if self.withholds_data:
+            self._require_no_custom_type_checks(context)
         recorded = {asset for asset, _ in self.done}
-        for name, key in self.outputs_of(context):
+        for name, key in self.get_op_outputs(context):
             if not self.lakes.get(key):
                 continue
-            under_permit = self.under_permit(context, key)
+            under_permit = self.get_output_permit(context, key)
             if under_permit is not None and under_permit.permitted.asset not in recorded:
-                self.lakes[key] = lake_outputs(self, context, name, under_permit)
+                self.lakes[key] = prepare_lake_outputs(self, context, name, under_permit)
 
-    def require_promotable(self, slot: AssetPartition) -> None:
+    def require_committable(self, slot: AssetPartition) -> None:
         """Raises: UnwritableError: a blocking check has failed for the new version."""
-        self.checks.require_none_bars(asset_spelled(slot.name))
+        self.checks.require_no_blocking_failure(escape_asset_name(slot.name))
 
-    def recorded(self, version: NewVersion) -> None:
+    def on_version_recorded(self, version: NewVersion) -> None:
         """Note a recorded version, and report the results of checks that waited for it."""
-        StepLifecycle.recorded(self, version)
-        self.checks.promoted(asset_spelled(version.slot.name), version.slot.partition, version.actuation)
+        StepLifecycle.on_version_recorded(self, version)
+        self.checks.report_pending_results(
+            escape_asset_name(version.slot.name), version.slot.partition, version.actuation
+        )
 
     def require_storable(
         self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, *, has_value: bool
@@ -184,25 +207,31 @@ class GovernedStep(StepLifecycle):
         Raises:
             WriteRefused: the store cannot keep it apart, or the definitions do not allow data that no digest binds.
         """
-        asset = name_in(context, key)
-        self.require_in_place(asset, writer_of(context, output_name))
-        outputs = [self.permitted(asset, partition) for partition in partitions_of(context, key)]
-        if not has_value and self.data_place(context, key) is None:
-            self.require_recordable(outputs[0], context, output_name)
+        asset = get_step_asset_id(context, key)
+        self.require_in_place_write_allowed(asset, describe_output_writer(context, output_name))
+        outputs = [
+            self.require_permitted_output(asset, partition)
+            for partition in list_output_partitions(context, key)
+        ]
+        if not has_value and self.get_declared_location(context, key) is None:
+            self.require_unhashed_write_allowed(outputs[0], context, output_name)
         return outputs
 
-    def under_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
+    def get_output_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
         """An output under the permit of one partition, a restricted one if there is any; None if none is permitted."""
-        outputs, name = self._permitted_partitions(context, key), name_in(context, key)
+        outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
         if not outputs:
             return None
         declared = next((output.columns for output in self.form.outputs if output.asset == name), None) or ()
-        place = self.data_place(context, key)
+        place = self.get_declared_location(context, key)
         return OutputUnderPermit(
-            self.answer, max(outputs, key=withholds), declared, None if isinstance(place, Table) else place
+            self.answer,
+            max(outputs, key=is_withholding_data),
+            declared,
+            None if isinstance(place, Table) else place,
         )
 
-    def require_in_place(self, asset: str, writer: str) -> None:
+    def require_in_place_write_allowed(self, asset: str, writer: str) -> None:
         """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_apart`: `writer` would overwrite."""
         if self.answer.way != "staged":
             raise WriteRefused(
@@ -211,9 +240,9 @@ class GovernedStep(StepLifecycle):
                 [CodedReason("not_kept_apart", {"way": self.answer.way})],
                 self.answer,
             )
-        self.require_apart(asset, writer)
+        self.require_preview_isolation(asset, writer)
 
-    def require_apart(self, asset: str, writer: str) -> None:
+    def require_preview_isolation(self, asset: str, writer: str) -> None:
         """Raise `WriteRefused` in a preview, unless `preview_writes="allow"` says that previews have their own stores.
 
         `writer` names a store that does not know previews, and so would replace production's data.
@@ -227,7 +256,7 @@ class GovernedStep(StepLifecycle):
                 self.answer,
             )
 
-    def require_recordable(
+    def require_unhashed_write_allowed(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
         """Raise `WriteRefused` for an output without a digest, if a policy may cover it or an asset before its step.
@@ -235,13 +264,13 @@ class GovernedStep(StepLifecycle):
         Nobody could verify such data. They still pass with `unbound_writes="allow"`, and with `"recorded"` if the
         node's record can say that it has no digest. A virtual asset never passes.
         """
-        self.require_no_view(output, context, output_name)
+        self.require_not_virtual(output, context, output_name)
         writes = self.unbound.writes
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
             return
-        if self.may_govern(self.origins | {AssetName.of_id(output.asset).path}):
+        if self.may_govern(self.origins | {AssetName.from_id(output.asset).path}):
             raise WriteRefused(
-                f"{output.asset} is governed, but {writer_of(context, output_name)} does not report where"
+                f"{output.asset} is governed, but {describe_output_writer(context, output_name)} does not report where"
                 " the data is stored, so the data could never be verified. Specify the location in the"
                 f" asset's `{DATA}` metadata, or allow unverifiable outputs with govern(defs,"
                 " unbound_writes='allow').",
@@ -249,7 +278,7 @@ class GovernedStep(StepLifecycle):
                 self.answer,
             )
 
-    def require_no_view(
+    def require_not_virtual(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
         """Raise `WriteRefused` if an output without a digest is a virtual asset."""
@@ -264,30 +293,32 @@ class GovernedStep(StepLifecycle):
                 self.answer,
             )
 
-    def data_place(self, context: StepExecutionContext, key: dg.AssetKey) -> DataLocation | None:
+    def get_declared_location(self, context: StepExecutionContext, key: dg.AssetKey) -> DataLocation | None:
         """The declared place of an asset's data, or None. An invalid declaration raises `StepRefused`."""
         try:
-            return place_of("/".join(key.path), metadata_in(context, key), self.tables.data)
+            return find_declared_location(
+                "/".join(key.path), get_asset_metadata(context, key), self.tables.data
+            )
         except ConfigError as exc:
             cause = CodedReason("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause], self.answer) from exc
 
-    def passed_on(self, result: object) -> object:
+    def redact_result(self, result: object) -> object:
         """The part of a result that Dagster may see.
 
         If data are withheld or sealed, metadata could show them, and are removed. Outputs keep their metadata for
         the IO manager; `ProjectStores.for_log` removes these.
         """
-        self._has_seen_withheld = self.withholds or self._has_unlisted_columns(result)
-        if not (self._has_seen_withheld or self.has_sealed):
+        self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
+        if not (self._has_seen_withheld or self.has_sealed_data):
             return result
-        result, removed = without_metadata(result)
+        result, removed = strip_result_metadata(result)
         self.metadata_withheld += removed
         return result
 
-    def output_metadata(self, output: PermittedOutput) -> Metadata:
+    def build_decision_metadata(self, output: PermittedOutput) -> Metadata:
         """The metadata of a materialization that describe the decision behind it."""
-        answer = self._begun.get(slot_of(output), self).answer
+        answer = self._begun.get(get_output_slot(output), self).answer
         metadata: Metadata = {
             OUTCOME: dg.MetadataValue.text(output.mode),
             INTENT: dg.MetadataValue.text(self.answer.intent),
@@ -295,7 +326,7 @@ class GovernedStep(StepLifecycle):
         }
         if self.answer.apart:
             metadata[REALM] = dg.MetadataValue.text(self.answer.apart)
-        name = AssetName.of_id(output.asset)
+        name = AssetName.from_id(output.asset)
         place = self._places.get(name.path)
         if place:
             metadata[PLACE] = dg.MetadataValue.text(place)
@@ -315,7 +346,7 @@ class GovernedStep(StepLifecycle):
                 ]
             )
         if output.obligations:
-            metadata[OBLIGATIONS] = dg.MetadataValue.json(term_values(output.obligations))
+            metadata[OBLIGATIONS] = dg.MetadataValue.json(serialize_reasons(output.obligations))
         if self.metadata_withheld:
             metadata[METADATA_WITHHELD] = dg.MetadataValue.int(self.metadata_withheld)
         inputs = self._inputs_by_output.get(name.path)
@@ -335,18 +366,18 @@ class GovernedStep(StepLifecycle):
             )
         return metadata
 
-    def outputs_of(self, context: StepExecutionContext) -> Iterable[tuple[str, dg.AssetKey]]:
+    def get_op_outputs(self, context: StepExecutionContext) -> Iterable[tuple[str, dg.AssetKey]]:
         """The outputs of this op that belong to the step's intent: output name and key."""
         if self._output_keys is None:
             keys = {output.name: output.properties.asset_key for output in context.step.step_outputs}
             self._output_keys = {
                 name: key
                 for name, key in keys.items()
-                if key and name_in(context, key) in self._inputs_by_output
+                if key and get_step_asset_id(context, key) in self._inputs_by_output
             }
         return self._output_keys.items()
 
-    def partitions_read(self, asset: str) -> list[str]:
+    def list_input_partitions(self, asset: str) -> list[str]:
         return [step_input.partition for step_input in self.form.inputs if step_input.asset == asset]
 
     def _has_unlisted_columns(self, result: object) -> bool:
@@ -356,18 +387,18 @@ class GovernedStep(StepLifecycle):
         value = untyped.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else untyped
         if not declared or isinstance(value, Query):
             return False
-        from comity.steps.tables.table_inspection import columns_in
+        from comity.steps.tables.table_inspection import find_column_names
 
-        return not declared.issuperset(columns_in(value) or ())
+        return not declared.issuperset(find_column_names(value) or ())
 
-    def _require_no_reporting_types(self, context: StepExecutionContext) -> None:
+    def _require_no_custom_type_checks(self, context: StepExecutionContext) -> None:
         """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed.
 
         Any custom type check counts, also that of an inner type, whatever it reports.
         """
-        why = "is restricted by its permit" if self.withholds else "is sealed"
+        why = "is restricted by its permit" if self.withholds_data else "is sealed"
         for output in context.op_def.output_defs:
-            if reports_values(output.dagster_type):
+            if has_custom_type_check(output.dagster_type):
                 raise WriteRefused(
                     f"The output of step {self.name} {why}, but the type check for"
                     f" {output.dagster_type.display_name} would report on all of its data. A custom Dagster"
@@ -377,49 +408,56 @@ class GovernedStep(StepLifecycle):
                     self.answer,
                 )
 
-    def _begin_outputs(self, context: StepExecutionContext) -> None:
+    def _start_outputs(self, context: StepExecutionContext) -> None:
         """Check that this op's outputs can be held to their permit, and have the node record their start.
 
         With dbt or Comity's IO managers, only the permitted outputs start. Any other unpermitted output, or none to
         start, raises `StepRefused`. An op that makes no asset starts all permitted outputs of its graph.
         """
-        op_outputs = list(self.outputs_of(context))
+        op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
-        self.dbt = dbt_models(context, keys, self.tables)
+        self.dbt = find_dbt_models(context, keys, self.tables)
         in_engines = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
         outside_engines = [(name, key) for name, key in op_outputs if key not in in_engines]
         # An asset that names a column of data subjects is refused if Comity will not see its rows.
-        require_indexable(context, outside_engines, self.answer)
+        require_indexable_subjects(context, outside_engines, self.answer)
         if self.dbt is not None:
-            starting = self._permitted_models(context, keys)
+            starting = self._select_permitted_models(context, keys)
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.form.sources if self.answer.holds_sources else None
-            self.dbt.plan(starting, sources, self.answer.left_out)
+            self.dbt.set_plan(starting, sources, self.answer.left_out)
         else:
             starting = self._prepare_stores(context, in_engines)
         if not op_outputs:
             starting = self._prepare_inner_op(context)
         elif not starting:
             # Nothing may start. This raises the refusal of the first partition, if the permit does not allow it.
-            self.permitted(name_in(context, keys[0]), partitions_of(context, keys[0])[0])
+            self.require_permitted_output(
+                get_step_asset_id(context, keys[0]), list_output_partitions(context, keys[0])[0]
+            )
         if self.answer.sealed:
             # Some outputs must be encrypted. A store cannot do that if the function may write the data elsewhere.
-            elsewhere = self._perhaps_in_declared_place(context)
-            self.sealable = {asset for asset in self.sealable if AssetName.of_id(asset).path not in elsewhere}
+            elsewhere = self._find_possible_direct_writes(context)
+            self.sealable = {
+                asset for asset in self.sealable if AssetName.from_id(asset).path not in elsewhere
+            }
         if self.tables.is_trial:
             # In a trial, a folder of the node replaces every store. So only Comity could copy an output to partners.
             self.copied_from |= {output.asset for output in starting}
         # The ops of a graph share one intent, so an earlier op may have recorded the start, in another process.
         may_reuse_start = context.node_handle.parent is not None and context.previous_attempt_count == 0
-        has_verified_inputs = any(self.verifies(step_input.asset) for step_input in self.form.inputs)
+        has_verified_inputs = any(
+            self.should_verify_input(step_input.asset) for step_input in self.form.inputs
+        )
         self.start(starting, has_read=has_verified_inputs, goes_on=may_reuse_start)
-        if not op_outputs and self.has_sealed:
+        if not op_outputs and self.has_sealed_data:
             # Fetch the key now: the permit may end before the op does.
-            self.own_key()
+            self.get_intermediate_key()
         # Checking a lake table's old rows needs the pseudonym keys and filter lists, which the node gives at the start.
         in_stores = outside_engines if self.dbt is None else []
         self.lakes = {
-            key: lake_outputs(self, context, name, self.under_permit(context, key)) for name, key in in_stores
+            key: prepare_lake_outputs(self, context, name, self.get_output_permit(context, key))
+            for name, key in in_stores
         }
 
     def _prepare_stores(
@@ -432,42 +470,51 @@ class GovernedStep(StepLifecycle):
         An output with neither a value nor a declared place gets no digest, so it may be refused under `unbound_writes`.
         """
         if self.answer.apart and self.unbound.previews == "refuse":
-            for name, writer in written_in_place(context):
-                self.require_apart(name, writer)
-        unseen = self._require_sendable(context, in_engines)
+            for name, writer in iter_unisolated_outputs(context):
+                self.require_preview_isolation(name, writer)
+        unseen = self._check_non_tabular_exports(context, in_engines)
         require_enforceable(
-            context, lambda key: None if key in in_engines | unseen else self.under_permit(context, key)
+            context, lambda key: None if key in in_engines | unseen else self.get_output_permit(context, key)
         )
         starting: list[PermittedOutput] = []
-        for output_name, key in self.outputs_of(context):
-            manager = manager_of(context, output_name)
+        for output_name, key in self.get_op_outputs(context):
+            manager = get_output_manager(context, output_name)
             if key in in_engines:
-                partitions = partitions_of(context, key)
-                outputs = [self.permitted(name_in(context, key), partition) for partition in partitions]
+                partitions = list_output_partitions(context, key)
+                outputs = [
+                    self.require_permitted_output(get_step_asset_id(context, key), partition)
+                    for partition in partitions
+                ]
             elif isinstance(manager, VerifyingIOManager):
-                outputs = self._permitted_partitions(context, key)
+                outputs = self._list_permitted_partitions(context, key)
                 manager.prepare_step(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
-                place = place_of_output(context, output_name, manager)
-                self.note_place(context, key, place, writer_of(context, output_name))
+                place = hash_output_location(context, output_name, manager)
+                self.register_output_location(
+                    context, key, place, describe_output_writer(context, output_name)
+                )
             starting += outputs
         return starting
 
-    def _require_sendable(
+    def _check_non_tabular_exports(
         self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
     ) -> set[dg.AssetKey]:
         """The exports whose functions return no table. Raises `WriteRefused` unless they read only closed exports."""
         unseen: set[dg.AssetKey] = set()
-        for origin in origins_of(context):
-            under_permit = None if origin.key in in_engines else self.under_permit(context, origin.key)
-            if under_permit is None or not under_permit.permitted.has_list:
+        for origin in iter_step_producers(context):
+            under_permit = None if origin.key in in_engines else self.get_output_permit(context, origin.key)
+            if under_permit is None or not under_permit.permitted.has_allowlist:
                 continue
-            if issubclass(kind := origin.kind(), NO_ROWS):
-                with refusing(
-                    WriteRefused, f"Cannot start materializing {name_in(context, origin.key)}", self.answer
+            if issubclass(kind := origin.infer_value_type(), NO_ROWS):
+                with translate_store_errors(
+                    WriteRefused,
+                    f"Cannot start materializing {get_step_asset_id(context, origin.key)}",
+                    self.answer,
                 ):
-                    self.exports.require_sendable(under_permit.permitted, self.answer, no_table(kind))
+                    self.exports.require_uninspected_export_allowed(
+                        under_permit.permitted, self.answer, describe_non_table_return(kind)
+                    )
                 unseen.add(origin.key)
         return unseen
 
@@ -478,19 +525,21 @@ class GovernedStep(StepLifecycle):
         """
         starting = [output for output in self.answer.outputs if output.mode in PERMITTED]
         names = {
-            asset_spelled(name_in(context, key)) for key in copied_from(context.job_def, context.assets_def)
+            escape_asset_name(get_step_asset_id(context, key))
+            for key in iter_publishable_assets(context.job_def, context.assets_def)
         }
-        in_files = {output.asset for output in starting if AssetName.of_id(output.asset).path in names}
+        in_files = {output.asset for output in starting if AssetName.from_id(output.asset).path in names}
         self.copied_from |= in_files
         self.sealable |= in_files
         return starting
 
-    def _perhaps_in_declared_place(self, context: StepExecutionContext) -> set[str]:
+    def _find_possible_direct_writes(self, context: StepExecutionContext) -> set[str]:
         """The outputs that declare a place, and whose functions may write there or return a query."""
         return {
-            asset_spelled(name_in(context, origin.key))
-            for origin in origins_of(context)
-            if origin.kind() in (object, NoneType) and self.data_place(context, origin.key) is not None
+            escape_asset_name(get_step_asset_id(context, origin.key))
+            for origin in iter_step_producers(context)
+            if origin.infer_value_type() in (object, NoneType)
+            and self.get_declared_location(context, origin.key) is not None
         }
 
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
@@ -499,32 +548,40 @@ class GovernedStep(StepLifecycle):
         These raise `WriteRefused` if they cannot be held to their permit, or must be kept apart from production's table
         and are not. An output whose function may return a data frame (`unknown`) can be refused only in a preview.
         """
-        makings = self.tables.makings(context)
+        makings = self.tables.infer_write_kinds(context)
         for key, making in makings.items():
-            under_permit = self.under_permit(context, key)
+            under_permit = self.get_output_permit(context, key)
             if under_permit is None:
                 continue
             stays_in_engine = making != "unknown"
             if stays_in_engine or self.answer.apart:
-                self.require_own_table(context, key)
+                self.require_table_isolation(context, key)
             if stays_in_engine:
-                self.tables.before_work(context, key, under_permit, has_query=making == "query")
+                self.tables.check_before_execution(context, key, under_permit, has_query=making == "query")
             else:
                 # The function may return a data frame, so this call refuses nothing. It finds the table's old rows.
                 with suppress(StepError):
-                    self.tables.before_work(context, key, under_permit, has_query=False)
+                    self.tables.check_before_execution(context, key, under_permit, has_query=False)
         return {key for key, making in makings.items() if making != "unknown"}
 
-    def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
+    def require_table_isolation(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
         """Raise `WriteRefused` if an output in an engine has to be kept apart, and its table is production's."""
-        self.require_in_place(name_in(context, key), "its database")
+        self.require_in_place_write_allowed(get_step_asset_id(context, key), "its database")
         if self.answer.apart:
-            self.note_place(context, key, self.tables.place(context, key), "its database")
+            self.register_output_location(
+                context, key, self.tables.hash_table_location(context, key), "its database"
+            )
 
-    def note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
+    def register_output_location(
+        self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str
+    ) -> None:
         """Note the digest of an output's location. Raises `WriteRefused` if a preview has production's last one."""
-        asset = name_in(context, key)
-        if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
+        asset = get_step_asset_id(context, key)
+        if (
+            place
+            and self.answer.apart
+            and find_latest_metadata_value(context, key, PLACE, without=REALM) == place
+        ):
             raise WriteRefused(
                 f"{asset} is being materialized in {self.answer.apart}, but {writer} stores it in the same"
                 " location as the production version. Configure a different directory or database for this"
@@ -534,25 +591,30 @@ class GovernedStep(StepLifecycle):
             )
         self._places[asset] = place
 
-    def _permitted_models(
+    def _select_permitted_models(
         self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
     ) -> list[PermittedOutput]:
         """The outputs of the dbt models whose selected partitions are all permitted. Raises as `require_in_place`."""
         permitted: list[PermittedOutput] = []
         left_out: list[str] = []
         for key in keys:
-            partitions = self._permitted_partitions(context, key)
-            if len(partitions) == len(partitions_of(context, key)):
-                self.require_in_place(name_in(context, key), "dbt")
+            partitions = self._list_permitted_partitions(context, key)
+            if len(partitions) == len(list_output_partitions(context, key)):
+                self.require_in_place_write_allowed(get_step_asset_id(context, key), "dbt")
                 permitted += partitions
             else:
-                left_out.append(name_in(context, key))
-        say_left_out(context.log, self.answer, left_out)
+                left_out.append(get_step_asset_id(context, key))
+        log_skipped_models(context.log, self.answer, left_out)
         return permitted
 
-    def _permitted_partitions(self, context: StepExecutionContext, key: dg.AssetKey) -> list[PermittedOutput]:
+    def _list_permitted_partitions(
+        self, context: StepExecutionContext, key: dg.AssetKey
+    ) -> list[PermittedOutput]:
         """The permitted partitions of an asset. If the function writes others, they are refused."""
-        listed = (self.listed(name_in(context, key), partition) for partition in partitions_of(context, key))
+        listed = (
+            self.find_output(get_step_asset_id(context, key), partition)
+            for partition in list_output_partitions(context, key)
+        )
         return [output for output in listed if output is not None and output.mode in PERMITTED]
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
@@ -567,11 +629,11 @@ class GovernedStep(StepLifecycle):
         """
         read = {asset for asset, _ in self.reads}
         unread = {step_input.asset for step_input in self.form.inputs} - read
-        keys = {name_in(context, key): key for key in named_inputs(context)}
-        to_verify = (name for name in keys if name in unread and self.verifies(name))
-        places = {name: self.data_place(context, keys[name]) for name in to_verify}
+        keys = {get_step_asset_id(context, key): key for key in iter_op_input_keys(context)}
+        to_verify = (name for name in keys if name in unread and self.should_verify_input(name))
+        places = {name: self.get_declared_location(context, keys[name]) for name in to_verify}
         for name, place in places.items():
-            self._verify_in_place(context, keys[name], place)
+            self._verify_at_location(context, keys[name], place)
         self.not_verified = frozenset(places) - {asset for asset, _ in self.reads}
         if self.not_verified and self.unbound.reads == "refuse":
             names = sorted(self.not_verified)
@@ -586,11 +648,13 @@ class GovernedStep(StepLifecycle):
         """Raise `ReadRefused` for a view of dbt whose sources have changed, unless `unbound_reads="allow"`."""
         if self.unbound.reads == "allow":
             return
-        for key in named_inputs(context):
-            if self.verifies(name := name_in(context, key)):
-                EngineInput(self, self.tables, context, key).require_current_view(self.partitions_read(name))
+        for key in iter_op_input_keys(context):
+            if self.should_verify_input(name := get_step_asset_id(context, key)):
+                EngineInput(self, self.tables, context, key).require_current_view(
+                    self.list_input_partitions(name)
+                )
 
-    def _verify_observed(self, context: StepExecutionContext) -> None:
+    def _verify_observed_assets(self, context: StepExecutionContext) -> None:
         """Verify the governed assets that this step observes and checks, so that the checks count for their versions.
 
         Data that no record vouches for may still be observed. Their checks then do not count.
@@ -599,22 +663,24 @@ class GovernedStep(StepLifecycle):
         if assets_def is None or not assets_def.is_observable:
             return
         for key in {check.asset_key for check in assets_def.check_keys} & assets_def.keys:
-            if self.verifies(name_in(context, key)):
+            if self.should_verify_input(get_step_asset_id(context, key)):
                 with suppress(StepError):
-                    self._verify_in_place(context, key, self.data_place(context, key))
+                    self._verify_at_location(context, key, self.get_declared_location(context, key))
 
-    def _verify_in_place(
+    def _verify_at_location(
         self, context: StepExecutionContext, key: dg.AssetKey, place: DataLocation | None
     ) -> None:
         if place is None or self.unbound.reads == "allow":
             return
-        name = name_in(context, key)
-        partitions = sorted(self.partitions_read(name))
+        name = get_step_asset_id(context, key)
+        partitions = sorted(self.list_input_partitions(name))
         if isinstance(place, Table):
             EngineInput(self, self.tables, context, key).verify(partitions)
             return
         try:
             for partition in partitions:
-                self.read(ProjectStoreInput(name, partial(declared_content, place)), partition)
+                self.read_input(ProjectStoreInput(name, partial(measure_declared_location, place)), partition)
         except FileNotFoundError as exc:
-            raise missing(f"{name} was not found at its declared location: {exc}", name) from exc
+            raise build_input_missing_error(
+                f"{name} was not found at its declared location: {exc}", name
+            ) from exc

@@ -9,19 +9,24 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.output_stores import kept_by, manager_of
+from comity.dagster_bridge.gate.output_stores import get_output_manager, measure_with_manager
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.lake_managers import lake_kind, lake_of, mode_of, partition_of
+from comity.dagster_bridge.introspection.lake_managers import (
+    get_lake_manager_kind,
+    get_lake_write_mode,
+    get_output_partition_filter,
+    open_lake_snapshot,
+)
 from comity.dagster_bridge.introspection.project_io_managers import (
-    is_database,
-    partitions_in,
-    storing_context,
+    build_output_context,
+    is_database_manager,
+    list_context_partitions,
 )
 from comity.node.client import CodedReason
-from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, translate_store_errors
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.project_stores.stored_content import loaded_content
+from comity.steps.project_stores.stored_content import measure_loaded_value
 from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
 
 if TYPE_CHECKING:
@@ -29,7 +34,7 @@ if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
 
 
-def lake_outputs(
+def prepare_lake_outputs(
     course: StepLifecycle,
     context: StepExecutionContext,
     output_name: str,
@@ -42,23 +47,26 @@ def lake_outputs(
     """
     if under_permit is None:
         return {}
-    manager = manager_of(context, output_name)
-    if not lake_kind(manager):
+    manager = get_output_manager(context, output_name)
+    if not get_lake_manager_kind(manager):
         return {}
     from comity.steps.lakes.writing import LakeOutput
 
-    storing, outputs = storing_context(context, output_name, None), dict[str, LakeOutput]()
-    with refusing(WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", course.answer):
-        for partition in partitions_in(storing):
+    storing, outputs = build_output_context(context, output_name, None), dict[str, LakeOutput]()
+    with translate_store_errors(
+        WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", course.answer
+    ):
+        for partition in list_context_partitions(storing):
             of_partition = replace(
-                under_permit, permitted=course.permitted(under_permit.permitted.asset, partition)
+                under_permit,
+                permitted=course.require_permitted_output(under_permit.permitted.asset, partition),
             )
             opened, where = (
-                partial(lake_of, manager, storing, partition),
-                partition_of(manager, storing, partition),
+                partial(open_lake_snapshot, manager, storing, partition),
+                get_output_partition_filter(manager, storing, partition),
             )
             outputs[partition] = LakeOutput(course, of_partition, opened, outputs.values(), where)
-            outputs[partition].require_room(mode_of(manager, storing))
+            outputs[partition].validate_before_write(get_lake_write_mode(manager, storing))
     return outputs
 
 
@@ -69,32 +77,35 @@ class LakeInput:
         self._course, self._name, self._manager, self._context = course, name, manager, context
         self._hashed: dict[str, LakeSnapshot] = {}
 
-    def content(self, partition: str) -> MeasuredVersion | None:
+    def measure_partition(self, partition: str) -> MeasuredVersion | None:
         """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
-        if not lake_kind(self._manager):
+        if not get_lake_manager_kind(self._manager):
             return None
-        recorded = self._course.recorded_as(self._name, partition)
+        recorded = self._course.fetch_recorded_media_type(self._name, partition)
         if recorded and not recorded.startswith(LAKE_TABLE):
             return None
-        from comity.steps.lakes.writing import readable
+        from comity.steps.lakes.writing import translate_lake_errors
 
-        with refusing(ReadRefused, f"Cannot verify {self._name}", self._course.answer), readable():
-            if (lake := lake_of(self._manager, self._context, partition)) is None:
+        with (
+            translate_store_errors(ReadRefused, f"Cannot verify {self._name}", self._course.answer),
+            translate_lake_errors(),
+        ):
+            if (lake := open_lake_snapshot(self._manager, self._context, partition)) is None:
                 return None
             self._hashed[partition] = lake
-            return lake.content()
+            return lake.measure_content()
 
-    def loaded(self) -> object:
+    def load(self) -> object:
         """The value that the IO manager loads. Raises: ReadRefused: the table has changed since it was verified."""
         value = self._manager.load_input(self._context)
-        if self._hashed and is_database(self._manager):
-            from comity.steps.tables.arrow import is_query, is_reader
+        if self._hashed and is_database_manager(self._manager):
+            from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
 
             # As with other databases, the step gets the rows that were verified.
-            if is_query(value) or is_reader(value):
-                value = value.collect().lazy() if is_query(value) else value.read_all().to_reader()
+            if is_lazy_frame(value) or is_batch_reader(value):
+                value = value.collect().lazy() if is_lazy_frame(value) else value.read_all().to_reader()
         for partition, lake in self._hashed.items():
-            if not lake.is_same(lake_of(self._manager, self._context, partition)):
+            if not lake.has_same_content(open_lake_snapshot(self._manager, self._context, partition)):
                 text = (
                     f"Comity detected a change to {lake.name} while loading {self._name}. Run the step again."
                 )
@@ -111,24 +122,34 @@ class LakePartition:
     kept: Callable[[], tuple[MeasuredVersion, object]]
 
     @staticmethod
-    def of(manager: object, context: dg.InputContext) -> LakePartition | None:
-        lake = lake_of(manager, context, partitions_in(context)[0]) if lake_kind(manager) else None
+    def from_io_manager(manager: object, context: dg.InputContext) -> LakePartition | None:
+        lake = (
+            open_lake_snapshot(manager, context, list_context_partitions(context)[0])
+            if get_lake_manager_kind(manager)
+            else None
+        )
         return (
-            None if lake is None else LakePartition(lake, lake.content(), partial(kept_by, manager, context))
+            None
+            if lake is None
+            else LakePartition(lake, lake.measure_content(), partial(measure_with_manager, manager, context))
         )
 
-    def as_recorded(self, media_type: str) -> MeasuredVersion | None:
+    def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
         """The content for a record with another kind of digest; None for any other record."""
         if not media_type or media_type.startswith(LAKE_TABLE):
             return None
         try:
             return self.kept()[0]
         except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
-            return loaded_content(self.lake.table())[0]
+            return measure_loaded_value(self.lake.read_table())[0]
 
-    def adopted(self, course: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
+    def check_for_adoption(self, course: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
         from comity.steps.lakes.writing import LakeOutput
 
-        under_permit = OutputUnderPermit(course.answer, course.permitted(asset, partition), (), None)
-        return LakeOutput(course, under_permit, lambda: self.lake).adopted(self.lake, self.content)
+        under_permit = OutputUnderPermit(
+            course.answer, course.require_permitted_output(asset, partition), (), None
+        )
+        return LakeOutput(course, under_permit, lambda: self.lake).verify_existing_table(
+            self.lake, self.content
+        )

@@ -8,37 +8,42 @@ from typing import Any, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.dbt_models import content_of
+from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
-from comity.dagster_bridge.gate.subject_columns import subjects_of
+from comity.dagster_bridge.gate.stored_table import measure_stored_partition, restrict_value_for_store
+from comity.dagster_bridge.gate.subject_columns import collect_output_subjects
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.lake_managers import mode_of
-from comity.dagster_bridge.introspection.project_io_managers import replaces_whole, storing_context
-from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
-from comity.protocol.serialization.name_escaping import with_article
+from comity.dagster_bridge.introspection.lake_managers import get_lake_write_mode
+from comity.dagster_bridge.introspection.project_io_managers import (
+    build_output_context,
+    is_overwriting_manager,
+)
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.dbt.plan import ModelResult
-from comity.steps.engines.restricting import withheld_report
+from comity.steps.engines.restricting import build_withheld_report
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_content import declared_content
-from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, with_older_rows
+from comity.steps.project_stores.stored_content import measure_declared_location
+from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 
-def slots_of(context: StepExecutionContext, key: dg.AssetKey) -> list[AssetPartition]:
-    return [AssetPartition(tuple(key.path), partition) for partition in partitions_of(context, key)]
+def list_asset_partitions(context: StepExecutionContext, key: dg.AssetKey) -> list[AssetPartition]:
+    return [AssetPartition(tuple(key.path), partition) for partition in list_output_partitions(context, key)]
 
 
 class DbtModelOutput(InPlaceOutputWriter):
     """A model that dbt's process has held to its permit, checked and hashed. The value is its report."""
 
-    def stored(self) -> Mapping[str, MeasuredVersion]:
+    def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
         built = cast("ModelResult", self.value)
-        self.restricted = withheld_report(built.columns_withheld, built.rows_withheld, self.permitted[0])
+        self.restricted = build_withheld_report(
+            built.columns_withheld, built.rows_withheld, self.permitted[0]
+        )
         return {
-            slot.partition: with_older_rows(content_of(built, slot.partition), kept=built.keeps_rows)
+            slot.partition: mark_older_rows(get_model_content(built, slot.partition), kept=built.keeps_rows)
             for slot in self.slots
         }
 
@@ -59,40 +64,40 @@ class ManagedOutput(SavedOutput):
         manager: Any,
         output: dg.Output[Any],
     ) -> None:
-        super().__init__(step, slots_of(context, key), output.value)
+        super().__init__(step, list_asset_partitions(context, key), output.value)
         self._step, self._context, self._key = step, context, key
         self._manager, self._output = manager, output
 
-    def apply(self) -> None:
+    def apply_permit(self) -> None:
         """Restrict the value to its permit, and find its subjects, if an IO manager is to get it."""
         step, context, key = self._step, self._context, self._key
-        self.held = cast("OutputUnderPermit", step.under_permit(context, key))
+        self.held = cast("OutputUnderPermit", step.get_output_permit(context, key))
         if self._manager is None:
             return
-        lakes, table = list(step.lakes.get(key, {}).values()), step.tables.table(context, key)
-        value, handed_over = value_to_store(
+        lakes, table = list(step.lakes.get(key, {}).values()), step.tables.get_table(context, key)
+        value, handed_over = restrict_value_for_store(
             context, self._manager, self._output, self.permitted, self.held, lakes
         )
         if lakes:
-            mode = mode_of(
-                self._manager, storing_context(context, self._output.output_name, self._output.metadata)
+            mode = get_lake_write_mode(
+                self._manager, build_output_context(context, self._output.output_name, self._output.metadata)
             )
             self.appends = mode.keeps_rows and not mode.merge_on
         self.given = replace(
             handed_over, hashes=table is None or table.digest or not self.held.permitted.unbound
         )
-        self.value, self.subjects = subjects_of(
+        self.value, self.subjects = collect_output_subjects(
             context, key, value, keeps_class=handed_over.restricted is not None
         )
         if any(version.output.is_shared for version in self.versions):
-            from comity.dagster_bridge.gate.shared_tables import shared_tables
+            from comity.dagster_bridge.gate.shared_tables import split_for_sharing
 
-            self.value, tables = shared_tables(
+            self.value, tables = split_for_sharing(
                 context, key, self.value, [slot.partition for slot in self.slots]
             )
-            self.send_shared(tables.get)
+            self.upload_shared_files(tables.get)
 
-    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
+    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of a stored partition; outside lakes, `UNBOUND` (no digest) if it cannot be read back or hashed.
 
         Raises `UnwritableError` if the data exceed the permit, or if Comity has to see them and cannot.
@@ -100,9 +105,9 @@ class ManagedOutput(SavedOutput):
         if self.given is not None:
             lakes = self._step.lakes.get(self._key)
             if lakes:
-                return lakes[held.permitted.partition].stored(self.given)
+                return lakes[held.permitted.partition].verify_after_write(self.given)
         try:
-            return self._checked_content(held)
+            return self._check_and_measure(held)
         except UnwritableError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -112,10 +117,10 @@ class ManagedOutput(SavedOutput):
                 else f"reading it back failed: {type(exc).__name__}: {exc}"
             )
             text = "Comity: %s was stored, but its record has no content hash: %s"
-            self.storing.log.warning(text, name_in(self._context, self._key), why)
+            self.storing.log.warning(text, get_step_asset_id(self._context, self._key), why)
             return UNBOUND
 
-    def _checked_content(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
+    def _check_and_measure(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """The content as the IO manager keeps it, or else in the declared place. Both have to keep to the permit."""
         place, handed_over, kind = under_permit.place, self.given, type(self.value)
         if handed_over is None:
@@ -123,23 +128,27 @@ class ManagedOutput(SavedOutput):
             if place is None:
                 return UNBOUND
             if not under_permit.permitted.columns:
-                return declared_content(place, under_permit.permitted.partition)[0]
-            from comity.steps.project_stores.stored_table import placed_content
+                return measure_declared_location(place, under_permit.permitted.partition)[0]
+            from comity.steps.project_stores.stored_table import verify_declared_location
 
-            return placed_content(place, under_permit, ValueSummary(), must_see=under_permit.must_see)
-        if place is not None and under_permit.must_see:
-            from comity.steps.project_stores.stored_table import require_placed
+            return verify_declared_location(
+                place, under_permit, ValueSummary(), must_see=under_permit.requires_inspection
+            )
+        if place is not None and under_permit.requires_inspection:
+            from comity.steps.project_stores.stored_table import check_declared_location_if_written
 
-            require_placed(under_permit, handed_over, must_see=under_permit.needs_place(kind))
-        content = stored_content(self._manager, self.storing, self.value, under_permit, handed_over)
+            check_declared_location_if_written(
+                under_permit, handed_over, must_see=under_permit.needs_declared_location(kind)
+            )
+        content = measure_stored_partition(self._manager, self.storing, self.value, under_permit, handed_over)
         if content is UNBOUND:
             raise UnhashableError(
-                f"cannot hash the output, because {with_article(kind.__name__)} is only a reference to data,"
+                f"cannot hash the output, because {add_indefinite_article(kind.__name__)} is only a reference to data,"
                 " or has no stable representation"
             )
         return content
 
-    def may_add(self) -> bool:
+    def may_have_older_rows(self) -> bool:
         """Whether the store may keep rows of earlier runs beside the new rows. False for a step without inputs."""
         if not self._step.form.inputs:
             return False
@@ -147,4 +156,4 @@ class ManagedOutput(SavedOutput):
             # Nobody knows whether a function that writes by itself replaces its table.
             return True
         has_rows = self.given.names is not None or isinstance(self.value, list | dict)
-        return has_rows and not replaces_whole(self._manager)
+        return has_rows and not is_overwriting_manager(self._manager)

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import Metadata, term_values
+from comity.dagster_bridge.gate.failures import Metadata, serialize_reasons
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.step_facts import name_in, named_inputs
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, iter_op_input_keys
 from comity.node.client import RefusalRequest
-from comity.protocol.bodies.engine_media_types import enforcement_of
+from comity.protocol.bodies.engine_media_types import get_enforcement_mode
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.lifecycle.withheld_messages import withheld_sentences
+from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 
 RECORD: Final = "comity/record"
 """Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
@@ -34,21 +34,25 @@ NOT_COPIED: Final = "comity/not_copied"
 """Materialization metadata. The reasons why some or all partners didn't receive a copy."""
 
 
-def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
+def log_withheld_data(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
     """Name the columns and count the rows that are not written, in the log of the run."""
-    for level, sentence in withheld_sentences(name, written):
+    for level, sentence in iter_withheld_log_messages(name, written):
         log.log(level, "Comity: %s", sentence)
 
 
-def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
+def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
     """The metadata of the materialization. It never contains withheld values, which stay with the node."""
     first = written[0]
     metadata: Metadata = {
-        **step.output_metadata(first.permitted),
+        **step.build_decision_metadata(first.permitted),
         CONTENT: dg.MetadataValue.text(BOUND),
-        **({RECORD: dg.MetadataValue.text(first.actuation)} if len(written) == 1 else records_of(written)),
+        **(
+            {RECORD: dg.MetadataValue.text(first.actuation)}
+            if len(written) == 1
+            else build_record_id_metadata(written)
+        ),
     }
-    enforcement = enforcement_of(first.measured.media_type) if first.measured is not None else None
+    enforcement = get_enforcement_mode(first.measured.media_type) if first.measured is not None else None
     if enforcement:
         metadata[ENFORCEMENT] = dg.MetadataValue.text(enforcement)
     restrictions = [version.restricted for version in written if version.restricted is not None]
@@ -57,41 +61,43 @@ def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[
     if columns:
         metadata[COLUMNS_WITHHELD] = dg.MetadataValue.json(columns)
     if first.not_shared:
-        metadata[NOT_COPIED] = dg.MetadataValue.json(term_values(first.not_shared))
+        metadata[NOT_COPIED] = dg.MetadataValue.json(serialize_reasons(first.not_shared))
     if rows:
         metadata[ROWS_WITHHELD] = dg.MetadataValue.int(rows)
     return dict(metadata)
 
 
-def records_of(written: Sequence[NewVersion]) -> Metadata:
+def build_record_id_metadata(written: Sequence[NewVersion]) -> Metadata:
     """The metadata that name the records of some partitions."""
     return {RECORD: dg.MetadataValue.json({version.slot.partition: version.actuation for version in written})}
 
 
-def copies_metadata(
+def report_partner_copies(
     step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
 ) -> Metadata:
     """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
-    from comity.steps.storage.exchange.partner_copies import tell_not_copied
+    from comity.steps.storage.exchange.partner_copies import report_refused_copies
 
     metadata: Metadata = {}
     copies = [version.copied for version in written if version.copied is not None]
     wildcard = next((copied.given for copied in copies if copied.given is not None), None)
     if wildcard is not None:
-        context.log.warning("Comity: %s", wildcard.in_words())
+        context.log.warning("Comity: %s", wildcard.format_warning())
         metadata[WILDCARD] = dg.MetadataValue.text(wildcard.pattern)
         metadata[DATA_CLASSES] = dg.MetadataValue.json(list(wildcard.data_classes))
     form = RefusalRequest(context.run_id, context.step_context.step.key, [name], "")
-    message, causes = tell_not_copied(step.client, form, copies)
+    message, causes = report_refused_copies(step.client, form, copies)
     if causes:
         context.log.warning("Comity: %s", message)
-        metadata[NOT_COPIED] = dg.MetadataValue.json(term_values(causes))
+        metadata[NOT_COPIED] = dg.MetadataValue.json(serialize_reasons(causes))
     return metadata
 
 
-def columns_withheld(context: StepExecutionContext, asset: str, partition: str, version: str) -> list[str]:
+def find_withheld_columns(
+    context: StepExecutionContext, asset: str, partition: str, version: str
+) -> list[str]:
     """The columns that Dagster's log names as withheld from a version of an input; none if it has another version."""
-    key = next((key for key in named_inputs(context) if name_in(context, key) == asset), None)
+    key = next((key for key in iter_op_input_keys(context) if get_step_asset_id(context, key) == asset), None)
     if key is None:
         return []
     wanted = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)

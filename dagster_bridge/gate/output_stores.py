@@ -15,7 +15,10 @@ from typing import Any, Literal, Protocol, TypeAlias, get_args, runtime_checkabl
 import dagster as dg
 
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.project_io_managers import files_of, partitions_in
+from comity.dagster_bridge.introspection.project_io_managers import (
+    get_partition_paths,
+    list_context_partitions,
+)
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
@@ -25,8 +28,8 @@ from comity.steps.project_stores.stored_content import (
     DATA,
     UNREAD,
     DataLocation,
-    file_content,
-    loaded_content,
+    measure_loaded_value,
+    measure_path,
 )
 from comity.steps.storage.interfaces import MeasuredVersion
 
@@ -92,7 +95,7 @@ class VerifyingIOManager(Protocol):
     def kept(self, context: dg.InputContext) -> MeasuredVersion: ...
 
 
-def manager_of(context: StepExecutionContext, output_name: str) -> object:
+def get_output_manager(context: StepExecutionContext, output_name: str) -> object:
     """The IO manager that receives an output's value; None if there is none."""
     output = context.op_def.output_def_named(output_name)
     if output.dagster_type.is_nothing:
@@ -100,9 +103,9 @@ def manager_of(context: StepExecutionContext, output_name: str) -> object:
     return getattr(context.resources, output.io_manager_key)
 
 
-def writer_of(context: StepExecutionContext, output_name: str) -> str:
+def describe_output_writer(context: StepExecutionContext, output_name: str) -> str:
     """The writer of an output, in words."""
-    manager = manager_of(context, output_name)
+    manager = get_output_manager(context, output_name)
     if manager is None or isinstance(manager, VerifyingIOManager):
         return "its function (which returns no value)"
     return f"its IO manager ({type(manager).__name__})"
@@ -118,17 +121,17 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepRespon
     for output in context.step.step_outputs:
         if output.properties.asset_key or output.properties.asset_check_key:
             continue
-        manager = manager_of(context, output.name)
+        manager = get_output_manager(context, output.name)
         if manager is not None and not isinstance(manager, VerifyingIOManager | dg.InMemoryIOManager):
             text = (
-                f"Step {context.step.key} handles sealed data, but {writer_of(context, output.name)} would"
+                f"Step {context.step.key} handles sealed data, but {describe_output_writer(context, output.name)} would"
                 f" store output {output.name} unencrypted. Use GovernedFilesIOManager or dg.mem_io_manager"
                 " for that output."
             )
             raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], answer)
 
 
-def kept_by(
+def measure_with_manager(
     manager: Any, context: dg.InputContext, hashes: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
     """The content of one partition as an IO manager keeps it, and its value, or `UNREAD`.
@@ -138,20 +141,20 @@ def kept_by(
     Raises:
         Exception: whatever the IO manager raises if it cannot load the value.
     """
-    files = files_of(manager, context)
+    files = get_partition_paths(manager, context)
     if files is not None:
-        (path,) = (files[partition] for partition in partitions_in(context))
+        (path,) = (files[partition] for partition in list_context_partitions(context))
         try:
-            return file_content(path), UNREAD
+            return measure_path(path), UNREAD
         except FileNotFoundError:
             raise
         except OSError:
             # Some managers of object stores have credentials that their paths do not have.
             pass
-    return loaded_content(manager.load_input(context), hashes)
+    return measure_loaded_value(manager.load_input(context), hashes)
 
 
-def place_of(
+def find_declared_location(
     name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]
 ) -> DataLocation | None:
     """The declared place of an asset's data: by its metadata, or else by the first pattern that matches.
@@ -171,9 +174,11 @@ def place_of(
     return place
 
 
-def table_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]) -> Table | None:
+def find_declared_table(
+    name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]
+) -> Table | None:
     """The table that is declared for an asset; None if it has another place, or a wrong one, which its step reports."""
     with contextlib.suppress(ConfigError):
-        place = place_of(name, metadata, by_pattern)
+        place = find_declared_location(name, metadata, by_pattern)
         return place if isinstance(place, Table) else None
     return None

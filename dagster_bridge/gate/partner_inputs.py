@@ -13,7 +13,7 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
-from comity.dagster_bridge.introspection.internals import assets_defs_of, place_asset_filter
+from comity.dagster_bridge.introspection.internals import install_asset_filter, iter_executable_assets
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING
 
 UNAVAILABLE: Final = "comity/unavailable"
@@ -31,24 +31,24 @@ log = logging.getLogger("comity.dagster_bridge")
 def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
     """Return the project's assets with duplicates merged and stand-ins added, or None if nothing has to change."""
     assets: list[Any] = [*(definitions.assets or ())]
-    listed = {asset.key: asset for asset in assets if _is_listed(asset)}
+    listed = {asset.key: asset for asset in assets if _is_listed_partner_asset(asset)}
     merged = {
         asset.key: _merge_specs(asset, listed[asset.key])
         for asset in assets
-        if isinstance(asset, dg.AssetSpec) and asset.key in listed and not _is_listed(asset)
+        if isinstance(asset, dg.AssetSpec) and asset.key in listed and not _is_listed_partner_asset(asset)
     }
-    stand_ins = [_build_stand_in(key) for key in sorted(set(find_undefined_inputs(definitions)))]
+    stand_ins = [_build_placeholder(key) for key in sorted(set(find_undefined_inputs(definitions)))]
     if not merged and not stand_ins:
         return None
-    place_asset_filter(_drop_redundant_stand_ins)
+    install_asset_filter(_drop_redundant_placeholders)
     others = (asset for asset in assets if not (isinstance(asset, dg.AssetSpec) and asset.key in merged))
     return [*others, *merged.values(), *stand_ins]
 
 
 def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
     """Find the loaded inputs whose keys begin with a domain and that nothing defines."""
-    assets_defs = list(assets_defs_of(definitions))
-    defined = set(_list_keys((*(definitions.assets or ()), *assets_defs)))
+    assets_defs = list(iter_executable_assets(definitions))
+    defined = set(_iter_asset_keys((*(definitions.assets or ()), *assets_defs)))
     for assets in assets_defs:
         for name, key in assets.node_keys_by_input_name.items():
             if key in defined or len(key.path) == 1 or "." not in key.path[0]:
@@ -57,7 +57,7 @@ def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
                 yield key
 
 
-def _list_keys(assets: Iterable[object]) -> Iterator[dg.AssetKey]:
+def _iter_asset_keys(assets: Iterable[object]) -> Iterator[dg.AssetKey]:
     for asset in assets:
         if isinstance(asset, dg.AssetsDefinition):
             yield from asset.keys
@@ -65,21 +65,25 @@ def _list_keys(assets: Iterable[object]) -> Iterator[dg.AssetKey]:
             yield asset.key
 
 
-def _drop_redundant_stand_ins(assets: Sequence[Any]) -> list[Any]:
+def _drop_redundant_placeholders(assets: Sequence[Any]) -> list[Any]:
     """Remove the stand-ins for assets that were merged into the definitions after `govern`."""
-    others = [asset for asset in assets if not _is_stand_in(asset)]
-    defined = set(_list_keys(others))
-    needed = {asset.key: asset for asset in assets if _is_stand_in(asset) and asset.key not in defined}
+    others = [asset for asset in assets if not _is_placeholder(asset)]
+    defined = set(_iter_asset_keys(others))
+    needed = {asset.key: asset for asset in assets if _is_placeholder(asset) and asset.key not in defined}
     for key in needed:
         log.warning("Comity added a placeholder for %s, because %s.", key.to_user_string(), _NOT_LISTED)
     return [*others, *needed.values()]
 
 
-def _is_stand_in(asset: object) -> bool:
-    return isinstance(asset, dg.AssetSpec) and UNAVAILABLE in asset.metadata and not _is_listed(asset)
+def _is_placeholder(asset: object) -> bool:
+    return (
+        isinstance(asset, dg.AssetSpec)
+        and UNAVAILABLE in asset.metadata
+        and not _is_listed_partner_asset(asset)
+    )
 
 
-def _is_listed(asset: object) -> bool:
+def _is_listed_partner_asset(asset: object) -> bool:
     return isinstance(asset, dg.AssetSpec) and {ASSET_KEY, _LISTED_MARKER} <= asset.metadata.keys()
 
 
@@ -95,7 +99,7 @@ def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
     )
 
 
-def _build_stand_in(key: dg.AssetKey) -> dg.AssetSpec:
+def _build_placeholder(key: dg.AssetKey) -> dg.AssetSpec:
     # `SHARED` sends a read to the writer's node, which reports the actual reason, instead of to a local store.
     metadata = {ASSET_KEY: "/".join(key.path), SHARED: True, UNAVAILABLE: _NOT_LISTED}
     return dg.AssetSpec(key, group_name="partners", metadata=metadata)

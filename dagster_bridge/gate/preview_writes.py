@@ -10,11 +10,20 @@ import ast
 from collections.abc import Iterator
 from typing import Any, Final, get_origin
 
-from comity.dagster_bridge.gate.output_stores import PreviewWrites, VerifyingIOManager, manager_of, writer_of
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, function_of, keeps_by_run
-from comity.dagster_bridge.introspection.project_io_managers import folder_of_values
-from comity.dagster_bridge.introspection.return_types import SCOPES, syntax_of
-from comity.dagster_bridge.introspection.step_facts import name_in
+from comity.dagster_bridge.gate.output_stores import (
+    PreviewWrites,
+    VerifyingIOManager,
+    describe_output_writer,
+    get_output_manager,
+)
+from comity.dagster_bridge.introspection.internals import (
+    StepExecutionContext,
+    get_op_function,
+    is_run_scoped_manager,
+)
+from comity.dagster_bridge.introspection.project_io_managers import get_base_path
+from comity.dagster_bridge.introspection.return_types import SCOPES, parse_function
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
 from comity.node.client import CodedReason
 from comity.node.client.local_node import REALM, LocalNode, is_listening
 from comity.steps.lifecycle.errors import StepRefused
@@ -28,23 +37,25 @@ _NO_TABLES: Final = frozenset({bool, bytes, float, int, list, set, str})
 """Return types that are never tables. With any other type, Comity's IO managers decide when they see the value."""
 
 
-def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
+def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
     """Yield the results of a step that are not kept apart: the result and its writer, in words.
 
     They are: data that a function stores by itself, assets of a project's IO manager, values between ops outside files
     and memory, and assets of Comity's IO managers that are annotated as a type in `_NO_TABLES`.
     """
-    by_itself = _stores_by_itself(function_of(context.op_def))
+    by_itself = _writes_data_directly(get_op_function(context.op_def))
     for output in context.step.step_outputs:
         if output.properties.asset_check_key is not None:
             continue
-        key, manager = output.properties.asset_key, manager_of(context, output.name)
-        name = name_in(context, key) if key is not None else f"the output of step {context.step.key}"
+        key, manager = output.properties.asset_key, get_output_manager(context, output.name)
+        name = (
+            get_step_asset_id(context, key) if key is not None else f"the output of step {context.step.key}"
+        )
         if manager is None or by_itself:
             yield name, "its function (which returns no value)"
         elif not isinstance(manager, VerifyingIOManager):
-            if key is not None or not keeps_by_run(manager):
-                yield name, writer_of(context, output.name)
+            if key is not None or not is_run_scoped_manager(manager):
+                yield name, describe_output_writer(context, output.name)
         elif key is not None:
             kind: Any = context.op_def.output_def_named(output.name).dagster_type.typing_type
             if (get_origin(kind) or kind) in _NO_TABLES:
@@ -52,9 +63,9 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
                 yield name, f"the IO manager for non-tabular values ({beside})"
 
 
-def _stores_by_itself(function: object) -> bool:
+def _writes_data_directly(function: object) -> bool:
     """Whether the source of a function shows that it returns no value, so that it stores its data by itself."""
-    definition = syntax_of(function)
+    definition = parse_function(function)
     if definition is None:
         return False
     results: list[ast.expr | None] = []
@@ -63,12 +74,12 @@ def _stores_by_itself(function: object) -> bool:
         node = pending.pop()
         if isinstance(node, SCOPES):
             continue
-        if isinstance(node, ast.YieldFrom) or (_called_name(node) == _RESULT and _may_pass_value(node)):
+        if isinstance(node, ast.YieldFrom) or (_get_callee_name(node) == _RESULT and _may_pass_value(node)):
             return False
         if isinstance(node, (ast.Return, ast.Yield)):
             results.append(node.value)
         pending.extend(ast.iter_child_nodes(node))
-    is_annotated_as_report = _last_name(definition.returns) == _RESULT
+    is_annotated_as_report = _get_unqualified_name(definition.returns) == _RESULT
     return is_annotated_as_report or all(map(_is_none_or_report, results))
 
 
@@ -77,36 +88,38 @@ def _is_none_or_report(result: ast.expr | None) -> bool:
         return True
     if isinstance(result, ast.Constant):
         return result.value is None
-    return _called_name(result) in _REPORTS
+    return _get_callee_name(result) in _REPORTS
 
 
-def _called_name(node: ast.AST) -> str:
-    return _last_name(node.func) if isinstance(node, ast.Call) else ""
+def _get_callee_name(node: ast.AST) -> str:
+    return _get_unqualified_name(node.func) if isinstance(node, ast.Call) else ""
 
 
 def _may_pass_value(call: Any) -> bool:
     return any(keyword.arg in (None, "value") for keyword in call.keywords)
 
 
-def _last_name(node: ast.expr | None) -> str:
+def _get_unqualified_name(node: ast.expr | None) -> str:
     if isinstance(node, ast.Attribute):
         return node.attr
     return node.id if isinstance(node, ast.Name) else ""
 
 
-def begin_locally(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
+def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
     """If a developer's local node has rules, raise `StepRefused` for a step that could replace production's data.
 
     Such a step returns no value, or its IO manager may store outside the folders of the node and Dagster's instance.
     Checks, observations and values that ops pass on in files are allowed. So is any step if `writes` is `allow`.
     """
     if not is_listening(node.home):
-        context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
-    if review_warning := node.said_of_reviews():
+        context.log.info(
+            "Comity: %s%s", node.format_startup_message(), "" if node.ruled else f" --dagster {node.project}"
+        )
+    if review_warning := node.format_skipped_rules_notice():
         context.log.warning("Comity: %s", review_warning)
     if not node.ruled or writes == "allow":
         return
-    writer = _writer_elsewhere(context, node)
+    writer = _describe_unsafe_writer(context, node)
     if writer:
         raise StepRefused(
             f"Step {context.step.key} is running on a development machine, but {writer} could overwrite"
@@ -116,7 +129,7 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
         )
 
 
-def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
+def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> str:
     """The part of a step that may write where production does, in words; empty if there is none.
 
     Only IO managers for files or memory are safe, and an asset's files only in the node's or the instance's folder. A
@@ -128,13 +141,13 @@ def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
     if only_checks or only_observes:
         return ""
     # `dg.materialize` takes other IO managers than the definitions have. Its default keeps values in the instance.
-    folders_apart = {"", str(node.data), context.instance.storage_directory()}
+    folders_apart = {"", str(node.data_dir), context.instance.storage_directory()}
     for output in outputs:
-        manager = manager_of(context, output.name)
-        is_apart = output.properties.asset_key is None or folder_of_values(manager) in folders_apart
-        if manager is not None and not (keeps_by_run(manager) and is_apart):
+        manager = get_output_manager(context, output.name)
+        is_apart = output.properties.asset_key is None or get_base_path(manager) in folders_apart
+        if manager is not None and not (is_run_scoped_manager(manager) and is_apart):
             return f"its IO manager ({type(manager).__name__})"
-    by_itself = _stores_by_itself(function_of(context.op_def))
-    if by_itself or any(manager_of(context, output.name) is None for output in outputs):
+    by_itself = _writes_data_directly(get_op_function(context.op_def))
+    if by_itself or any(get_output_manager(context, output.name) is None for output in outputs):
         return "its function"
     return ""

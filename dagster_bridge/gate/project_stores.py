@@ -17,51 +17,60 @@ from typing import Any, Final, cast
 import dagster as dg
 
 from comity.dagster_bridge.gate import engine_outputs
-from comity.dagster_bridge.gate.copy_detection import with_value
-from comity.dagster_bridge.gate.dbt_models import say_set_aside
-from comity.dagster_bridge.gate.enforceability import refused_late
+from comity.dagster_bridge.gate.copy_detection import replace_output_value
+from comity.dagster_bridge.gate.dbt_models import log_model_warnings
+from comity.dagster_bridge.gate.enforceability import build_post_execution_refusal
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
-from comity.dagster_bridge.gate.exports import note_model
-from comity.dagster_bridge.gate.failures import Metadata, as_failures
+from comity.dagster_bridge.gate.exports import report_model_columns
+from comity.dagster_bridge.gate.failures import Metadata, raise_as_dagster_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
-from comity.dagster_bridge.gate.managed_output import DbtModelOutput, ManagedOutput, slots_of
-from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
-from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, kept_by, manager_of
+from comity.dagster_bridge.gate.managed_output import DbtModelOutput, ManagedOutput, list_asset_partitions
+from comity.dagster_bridge.gate.output_metadata import build_materialization_metadata, log_withheld_data
+from comity.dagster_bridge.gate.output_stores import (
+    VerifyingIOManager,
+    get_output_manager,
+    measure_with_manager,
+)
 from comity.dagster_bridge.gate.result_inspector import RESERVED
-from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
-from comity.dagster_bridge.gate.withheld_metadata import bare_output
-from comity.dagster_bridge.introspection.asset_facts import is_partners
+from comity.dagster_bridge.gate.subject_columns import require_no_subject_column, warn_subjects_not_indexed
+from comity.dagster_bridge.gate.withheld_metadata import strip_output_metadata
+from comity.dagster_bridge.introspection.asset_facts import is_partner_asset
 from comity.dagster_bridge.introspection.internals import (
     ComputeGate,
     ErrorRedactor,
     NoValueSentinel,
     StepExecutionContext,
     add_partition_metadata,
-    as_storing,
-    drop_attached,
+    drop_asset_metadata,
+    wrap_as_io_manager_errors,
 )
 from comity.dagster_bridge.introspection.project_io_managers import (
-    files_of,
-    keep_open,
-    of_partition,
-    partitions_in,
-    replace_at_once,
+    enable_transactional_writes,
+    get_partition_paths,
+    list_context_partitions,
+    narrow_context_to_partition,
+    open_duckdb_connection,
 )
-from comity.dagster_bridge.introspection.step_facts import input_key, metadata_in, name_in, partitions_of
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.dagster_bridge.introspection.step_facts import (
+    get_asset_metadata,
+    get_input_asset_key,
+    get_step_asset_id,
+    list_output_partitions,
+)
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.table import Query
-from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing, unusable
+from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, build_store_error, translate_store_errors
 from comity.steps.lifecycle.output import InPlaceOutputWriter
-from comity.steps.lifecycle.saved_output import noting_append
+from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, data_at
+from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput, resolve_declared_location
 from comity.steps.storage.interfaces import MeasuredVersion, WrittenFile
-from comity.steps.tables.formats import UnwritableError, as_sentence, is_batch_frame
+from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark_batch_frame
 
 _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
 
@@ -75,7 +84,7 @@ class ProjectStores:
         self._being_stored: dict[tuple[str, str], ManagedOutput] = {}
         """The values that an IO manager has got and not yet stored, by run and step."""
 
-    def left(self, context: StepExecutionContext) -> None:
+    def on_output_finished(self, context: StepExecutionContext) -> None:
         """Close the database that a step has kept open.
 
         If an IO manager has failed to store a restricted table, warn that the withheld columns may be the reason.
@@ -91,33 +100,33 @@ class ProjectStores:
                 " destination table requires these columns, change its schema.",
                 output.held.permitted.asset,
                 ", ".join(restricted.columns_withheld),
-                output.held.rules(),
+                output.held.describe_withholding_reasons(),
             )
 
-    @as_failures()
+    @raise_as_dagster_failures()
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
         """Load an input, and verify it if it is governed. `unbound_reads="allow"` exempts the project's own stores.
 
         Raises:
             GovernanceFailure: the step may not go on, or no record vouches for the input.
         """
-        step = cast("Gate", gate).step(context.step_context)
-        key = input_key(context.step_context, context.name)
+        step = cast("Gate", gate).get_governed_step(context.step_context)
+        key = get_input_asset_key(context.step_context, context.name)
         if key is None:
             return manager.load_input(context)
-        name = name_in(context.step_context, key)
-        if is_partners(metadata_in(context.step_context, key)):
-            from comity.dagster_bridge.gate.shared_tables import load_partners
+        name = get_step_asset_id(context.step_context, key)
+        if is_partner_asset(get_asset_metadata(context.step_context, key)):
+            from comity.dagster_bridge.gate.shared_tables import load_partner_asset
 
             located = partial(self._load_verified, step, manager, context, key)
-            value = load_partners(step, manager, context, key, located)
+            value = load_partner_asset(step, manager, context, key, located)
         else:
             value = self._load_verified(step, manager, context, key)
         if step is None:
             return value
-        if dict(step.outputs_of(context.step_context)):
-            with refusing(ReadRefused, f"Cannot read {name}", step.answer):
-                step.note_loaded(name, value, context.name)
+        if dict(step.get_op_outputs(context.step_context)):
+            with translate_store_errors(ReadRefused, f"Cannot read {name}", step.answer):
+                step.track_loaded_input(name, value, context.name)
         return value
 
     def _load_verified(
@@ -135,40 +144,45 @@ class ProjectStores:
         """
         if step is None:
             return manager.load_input(context)
-        name = name_in(context.step_context, key)
-        verifies = step.unbound.reads != "allow" and step.verifies(name)
+        name = get_step_asset_id(context.step_context, key)
+        verifies = step.unbound.reads != "allow" and step.should_verify_input(name)
         in_engine = EngineInput(step, step.tables, context.step_context, key)
-        if verifies and in_engine.is_likely() and in_engine.verify_for(manager, context):
+        if verifies and in_engine.is_likely_engine_table() and in_engine.verify_before_load(manager, context):
             return in_engine.load(manager, context)
         if isinstance(manager, VerifyingIOManager):
             beside = manager.beside(context.step_context.instance)
-            if not all(path.exists() for path in (files_of(beside, context) or {}).values()):
+            if not all(path.exists() for path in (get_partition_paths(beside, context) or {}).values()):
                 return manager.load_input(context)
-            manager, verifies = beside, step.verifies(name)
+            manager, verifies = beside, step.should_verify_input(name)
         if not verifies:
             return manager.load_input(context)
 
         empty_partitions, media_types = set[str](), set[str]()
         lake = LakeInput(step, name, manager, context)
 
-        def content(partition: str) -> tuple[MeasuredVersion, object]:
-            lake_content, loading = lake.content(partition), of_partition(context, partition)
-            with refusing(ReadRefused, f"Cannot verify {name}", step.answer):
-                has_digest = partial(step.recorded_as, name, partition)
+        def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
+            lake_content, loading = (
+                lake.measure_partition(partition),
+                narrow_context_to_partition(context, partition),
+            )
+            with translate_store_errors(ReadRefused, f"Cannot verify {name}", step.answer):
+                has_digest = partial(step.fetch_recorded_media_type, name, partition)
                 measured, value = (
-                    (lake_content, UNREAD) if lake_content else kept_by(manager, loading, has_digest)
+                    (lake_content, UNREAD)
+                    if lake_content
+                    else measure_with_manager(manager, loading, has_digest)
                 )
             media_types.add(measured.media_type)
             if partition and measured.bound_by == "table" and not measured.rows:
                 empty_partitions.add(partition)
             return measured, value
 
-        kept_input = ProjectStoreInput(name, content)
-        is_in_files = files_of(manager, context) is not None
+        kept_input = ProjectStoreInput(name, measure_partition)
+        is_in_files = get_partition_paths(manager, context) is not None
         values: list[object] = []
-        for partition in partitions_in(context):
+        for partition in list_context_partitions(context):
             try:
-                values.append(step.read(kept_input, partition).content)
+                values.append(step.read_input(kept_input, partition).content)
             except FileNotFoundError:
                 # The IO manager says what it does about a missing file: some inputs may lack partitions.
                 if not is_in_files:
@@ -176,9 +190,9 @@ class ProjectStores:
             except ReadRefused as exc:
                 # Only now the node is asked how the version was hashed, which costs a request.
                 may_have_engine_digest = exc.codes == ["content_changed"] and not any(
-                    map(is_in_engine, media_types)
+                    map(is_engine_table, media_types)
                 )
-                if may_have_engine_digest and in_engine.verify_for(manager, context):
+                if may_have_engine_digest and in_engine.verify_before_load(manager, context):
                     return in_engine.load(manager, context)
                 # A database has no rows of a partition that was never made.
                 was_never_made = partition in empty_partitions and exc.codes == ["lineage_missing"]
@@ -187,30 +201,30 @@ class ProjectStores:
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
         # The IO manager puts partitions together, and chooses columns.
-        return lake.loaded()
+        return lake.load()
 
-    def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
+    def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """An output without its metadata and tags, if the step has seen values that are sealed, or withheld."""
-        step = cast("Gate", gate).step(context)
-        with as_storing(context, output.output_name), as_failures():
-            output = cast("Gate", gate).looked_at(context, output)
+        step = cast("Gate", gate).get_governed_step(context)
+        with wrap_as_io_manager_errors(context, output.output_name), raise_as_dagster_failures():
+            output = cast("Gate", gate).inspect_output(context, output)
         if step is None or not step.has_permit:
             return output
-        if not step.withholds and not step.has_sealed:
+        if not step.withholds_data and not step.has_sealed_data:
             return output
-        bare, removed = bare_output(output)
+        bare, removed = strip_output_metadata(output)
         step.metadata_withheld += removed + sum(
-            not key.startswith(RESERVED) for key in drop_attached(context)
+            not key.startswith(RESERVED) for key in drop_asset_metadata(context)
         )
         return bare
 
-    def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+    def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
         """Whether an output is a query, whose table `stored` writes."""
         step_output = context.step.step_output_named(output.output_name)
         return isinstance(output.value, Query) and step_output.properties.asset_key is not None
 
-    @as_failures()
-    def before_storing(
+    @raise_as_dagster_failures()
+    def prepare_output(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
         """Take out of a value what its permit withholds, before an IO manager of the project gets it.
@@ -221,92 +235,105 @@ class ProjectStores:
             WriteRefused: the output cannot be held to its permit, kept apart if it must be, or fitted to the existing
                 table. Or a required digest or subject index is impossible, code changed, or a blocking check failed.
         """
-        step, key = _step_and_asset(gate, context, output)
+        step, key = _get_step_and_asset_key(gate, context, output)
         if step is None or key is None:
-            say_not_indexed(context, output.output_name)
+            warn_subjects_not_indexed(context, output.output_name)
             return output
-        if engine_outputs.is_in_engine(step, context, key, output.value):
+        if engine_outputs.is_engine_output(step, context, key, output.value):
             return output
-        manager, under_permit = _storing_manager(context, key, output), step.under_permit(context, key)
+        manager, under_permit = (
+            _get_storing_manager(context, key, output),
+            step.get_output_permit(context, key),
+        )
         if step.dbt is None and under_permit is not None:
             kind: type[object] = NoneType if manager is None else output.value.__class__
             if not isinstance(manager, VerifyingIOManager):
-                _require_no_obstacle(under_permit, kind, output.value)
+                _require_enforceable_type(under_permit, kind, output.value)
         if manager is None:
-            require_no_subjects(context, key, step.answer)
+            require_no_subject_column(context, key, step.answer)
             if step.dbt is None:
                 step.require_storable(context, output.output_name, key, has_value=False)
             return output
         if isinstance(manager, VerifyingIOManager):
-            if under_permit is not None and under_permit.must_see:
-                _require_placed_beside(under_permit, output.value)
-                step.tables.beside_value(context, key, under_permit)
+            if under_permit is not None and under_permit.requires_inspection:
+                _check_declared_path(under_permit, output.value)
+                step.tables.check_table_of_returned_value(context, key, under_permit)
             return output
 
-        name, run_and_step = name_in(context, key), (context.run_id, context.step.key)
-        step.require_apart(name, f"its IO manager ({type(manager).__name__})")
+        name, run_and_step = get_step_asset_id(context, key), (context.run_id, context.step.key)
+        step.require_preview_isolation(name, f"its IO manager ({type(manager).__name__})")
         step.require_storable(context, output.output_name, key, has_value=True)
         under_permit = cast("OutputUnderPermit", under_permit)
         managed = ManagedOutput(step, context, key, manager, output)
         try:
-            step.require_same_code()
-            step.checks.require_none_bars(name)
-            self._opened[run_and_step] = keep_open(manager, context, output)
-            managed.hand_over()
+            step.require_code_unchanged()
+            step.checks.require_no_blocking_failure(name)
+            self._opened[run_and_step] = open_duckdb_connection(manager, context, output)
+            managed.prepare_result()
         except UnwritableError as exc:
             text = f"{name} was not written: {exc}"
             if exc.cause.code == NOT_ENFORCEABLE:
-                raise refused_late(under_permit, text, output.value, exc.cause) from exc
+                raise build_post_execution_refusal(under_permit, text, output.value, exc.cause) from exc
             raise WriteRefused(
                 f"{as_sentence(text)} The previous version is unchanged.", [exc.cause], step.answer
             ) from exc
         except EngineFailedError as exc:
-            raise unusable(
+            raise build_store_error(
                 WriteRefused, f"{name} was not written, and the previous version is unchanged", exc
             ) from exc
-        replace_at_once(manager)
+        enable_transactional_writes(manager)
         self._being_stored[run_and_step] = managed
-        return with_value(output, managed.value)
+        return replace_output_value(output, managed.value)
 
-    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> ErrorRedactor | None:
+    def get_error_redactor(
+        self, context: StepExecutionContext, output: dg.Output[Any]
+    ) -> ErrorRedactor | None:
         """A context that keeps values out of errors while a restricted frame of Spark is stored; otherwise None.
 
         Spark computes a frame only while its IO manager writes it.
         """
         managed = self._being_stored.get((context.run_id, context.step.key))
         handed_over = managed.given if managed is not None else None
-        if handed_over is None or handed_over.restricted is None or not is_batch_frame(output.value):
+        if handed_over is None or handed_over.restricted is None or not is_spark_batch_frame(output.value):
             return None
-        from comity.steps.project_stores.spark_frames import without_values
+        from comity.steps.project_stores.spark_frames import redact_spark_errors
 
-        return without_values()
+        return redact_spark_errors()
 
-    @as_failures()
-    def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
+    @raise_as_dagster_failures()
+    def on_output_stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
         """Write a query's table, even without a permit. Under a permit, record any output before Dagster reports it.
 
         Raises:
             GovernanceFailure: the table cannot be written, stored data fail their check, or the node records nothing.
         """
         step_context = context.step_context
-        step, key = _step_and_asset(gate, step_context, output)
+        step, key = _get_step_and_asset_key(gate, step_context, output)
         if step is None or key is None:
-            if self.keeps(step_context, output):
-                with as_storing(step_context, output.output_name), as_failures():
-                    tables = cast("Gate", gate).tables(step_context)
-                    observed = cast("Gate", gate).observed(step_context)
-                    name = name_in(step_context, context.asset_key)
-                    with observed.noting(name) if observed is not None else nullcontext() as note:
-                        tables.publish(step_context, context.asset_key, output.value, (), None, note)
+            if self.should_bypass_io_manager(step_context, output):
+                with wrap_as_io_manager_errors(step_context, output.output_name), raise_as_dagster_failures():
+                    tables = cast("Gate", gate).get_engine_tables(step_context)
+                    observed = cast("Gate", gate).get_audit_mode_step(step_context)
+                    name = get_step_asset_id(step_context, context.asset_key)
+                    with (
+                        observed.report_query_columns(name) if observed is not None else nullcontext() as note
+                    ):
+                        tables.write_query_result(
+                            step_context, context.asset_key, output.value, (), None, note
+                        )
             return
-        if engine_outputs.is_in_engine(step, step_context, key, output.value):
-            with as_storing(step_context, output.output_name), as_failures(), noting_append(step):
+        if engine_outputs.is_engine_output(step, step_context, key, output.value):
+            with (
+                wrap_as_io_manager_errors(step_context, output.output_name),
+                raise_as_dagster_failures(),
+                mark_errors_after_append(step),
+            ):
                 versions = engine_outputs.TableOutput(step, step_context, key, output).write()
                 add_partition_metadata(step_context, key, _report_versions(step, context, versions))
         else:
-            self._record_kept(step, context, key, output)
+            self._record_stored_output(step, context, key, output)
 
-    def _record_kept(
+    def _record_stored_output(
         self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
         """Check and record what dbt, the function or a project's IO manager has stored. Refused data stay stored.
@@ -315,13 +342,13 @@ class ProjectStores:
         output without a digest gets no record if the node cannot record such outputs.
         """
         step_context = context.step_context
-        manager = _storing_manager(step_context, key, output)
+        manager = _get_storing_manager(step_context, key, output)
         if isinstance(manager, VerifyingIOManager):
             return
-        name = name_in(step_context, key)
-        under_permit = cast("OutputUnderPermit", step.under_permit(step_context, key))
+        name = get_step_asset_id(step_context, key)
+        under_permit = cast("OutputUnderPermit", step.get_output_permit(step_context, key))
         managed = self._being_stored.pop((step_context.run_id, step_context.step.key), None)
-        kept_output = managed or _hand_over_stored(step, step_context, key, output)
+        kept_output = managed or _prepare_directly_written_output(step, step_context, key, output)
         if isinstance(kept_output, ManagedOutput):
             kept_output.storing = context
         try:
@@ -329,23 +356,23 @@ class ProjectStores:
         except UnwritableError as exc:
             text = f"{name} was stored but not recorded: {exc}"
             if manager is None or under_permit.place is not None:
-                raise refused_late(under_permit, text, cause=exc.cause) from exc
+                raise build_post_execution_refusal(under_permit, text, cause=exc.cause) from exc
             text = (
                 as_sentence(text)
                 + f" {type(manager).__name__} has already written the data, and Comity did not remove it."
             )
             raise WriteRefused(text, [exc.cause], step.answer) from exc
         if managed is not None:
-            step.tables.beside_value(step_context, key, under_permit)
+            step.tables.check_table_of_returned_value(step_context, key, under_permit)
         # Other processes must not wait for the database while the node is asked.
-        self.left(step_context)
-        unbound = any(map(_is_unbound, kept_output.versions))
+        self.on_output_finished(step_context)
+        unbound = any(map(_lacks_content_hash, kept_output.versions))
         if unbound:
-            step.require_recordable(kept_output.permitted[0], step_context, output.output_name)
+            step.require_unhashed_write_allowed(kept_output.permitted[0], step_context, output.output_name)
         if unbound and not step.answer.records_unbound:
-            require_no_subjects(step_context, key, step.answer)
+            require_no_subject_column(step_context, key, step.answer)
             metadata = {
-                permitted.partition: step.output_metadata(permitted) | _NOT_BOUND
+                permitted.partition: step.build_decision_metadata(permitted) | _NOT_BOUND
                 for permitted in kept_output.permitted
             }
         else:
@@ -354,33 +381,33 @@ class ProjectStores:
         add_partition_metadata(step_context, key, metadata)
 
 
-def _hand_over_stored(
+def _prepare_directly_written_output(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> InPlaceOutputWriter:
     """Prepare the check of data that dbt or the function stored. Refuse a restricted model from another program."""
-    name = name_in(context, key)
+    name = get_step_asset_id(context, key)
     kept_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
-    built = step.dbt.built(name) if step.dbt is not None else None
+    built = step.dbt.get_build_result(name) if step.dbt is not None else None
     if built is not None:
-        say_set_aside(context.log, name, built)
-        note_model(step, name)
-        kept_output = DbtModelOutput(step, slots_of(context, key), built)
+        log_model_warnings(context.log, name, built)
+        report_model_columns(step, name)
+        kept_output = DbtModelOutput(step, list_asset_partitions(context, key), built)
     elif step.dbt is not None:
         # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
-        under_permit = step.under_permit(context, key)
+        under_permit = step.get_output_permit(context, key)
         if under_permit is not None:
-            _require_no_obstacle(under_permit, NoneType)
+            _require_enforceable_type(under_permit, NoneType)
         step.require_storable(context, output.output_name, key, has_value=False)
-    kept_output.hand_over()
+    kept_output.prepare_result()
     return kept_output
 
 
-def _require_no_obstacle(under_permit: OutputUnderPermit, kind: type, value: object = None) -> None:
-    if obstacle := under_permit.obstacle(kind):
-        raise refused_late(under_permit, obstacle, value)
+def _require_enforceable_type(under_permit: OutputUnderPermit, kind: type, value: object = None) -> None:
+    if obstacle := under_permit.explain_unenforceable(kind):
+        raise build_post_execution_refusal(under_permit, obstacle, value)
 
 
-def _is_unbound(version: NewVersion) -> bool:
+def _lacks_content_hash(version: NewVersion) -> bool:
     return version.measured is None or version.measured.bound_by == "nothing"
 
 
@@ -388,49 +415,49 @@ def _report_versions(
     step: GovernedStep, context: dg.OutputContext, versions: Sequence[NewVersion]
 ) -> dict[str, dict[str, Any]]:
     """Log what was left out of recorded versions. Returns the metadata of each partition's materialization."""
-    say_left_out(context.log, context.asset_key.to_user_string(), versions[:1])
+    log_withheld_data(context.log, context.asset_key.to_user_string(), versions[:1])
     return {
-        version.slot.partition: written_metadata(step, [version])
-        | (_NOT_BOUND if _is_unbound(version) else {})
+        version.slot.partition: build_materialization_metadata(step, [version])
+        | (_NOT_BOUND if _lacks_content_hash(version) else {})
         for version in versions
     }
 
 
-def _require_placed_beside(under_permit: OutputUnderPermit, value: object) -> None:
+def _check_declared_path(under_permit: OutputUnderPermit, value: object) -> None:
     """Refuse an output for Comity's IO manager if its declared path also holds a table that exceeds the permit."""
     if under_permit.place is None or callable(under_permit.place) or isinstance(value, WrittenFile):
         return
-    path = data_at(under_permit.place, under_permit.permitted.partition)
+    path = resolve_declared_location(under_permit.place, under_permit.permitted.partition)
     if Path(f"{path}.comity").exists():
         # The place is the IO manager's own file, which still has the version before.
         return
-    from comity.steps.project_stores.stored_table import require_placed
+    from comity.steps.project_stores.stored_table import check_declared_location_if_written
 
     try:
-        require_placed(under_permit, ValueSummary(), must_see=False)
+        check_declared_location_if_written(under_permit, ValueSummary(), must_see=False)
     except UnwritableError as exc:
-        raise refused_late(
+        raise build_post_execution_refusal(
             under_permit, f"{under_permit.permitted.asset} was not written: {exc}", cause=exc.cause
         ) from exc
 
 
-def _storing_manager(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:
+def _get_storing_manager(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:
     """The IO manager that keeps an output; None if its function has stored the data by itself."""
-    manager = manager_of(context, output.output_name)
+    manager = get_output_manager(context, output.output_name)
     if manager is None or output.value is None or output.value is NoValueSentinel:
         return None
     if isinstance(manager, VerifyingIOManager) and not manager.are_tables(
-        output.value, partitions_of(context, key)
+        output.value, list_output_partitions(context, key)
     ):
         return manager.beside(context.instance)
     return manager
 
 
-def _step_and_asset(
+def _get_step_and_asset_key(
     gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
 ) -> tuple[GovernedStep | None, dg.AssetKey | None]:
     """The step and the asset of an output that is made under a permit; None for any other output."""
-    step = cast("Gate", gate).step(context)
+    step = cast("Gate", gate).get_governed_step(context)
     if step is None or not step.has_permit:
         return None, None
-    return step, dict(step.outputs_of(context)).get(output.output_name)
+    return step, dict(step.get_op_outputs(context)).get(output.output_name)

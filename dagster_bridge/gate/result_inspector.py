@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.check_reports import evaluations_in, say_not_counted
-from comity.dagster_bridge.gate.failures import as_failures
+from comity.dagster_bridge.gate.check_reports import iter_check_evaluations, log_unrecorded_check
+from comity.dagster_bridge.gate.failures import raise_as_dagster_failures
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.introspection.asset_facts import names_concerned
+from comity.dagster_bridge.introspection.asset_facts import collect_output_and_upstream_ids
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.step_facts import name_in
-from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
+from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import WriteRefused
@@ -37,8 +37,8 @@ class StepResultInspector:
     step: GovernedStep | None
     names: Callable[[frozenset[str]], bool | None]
 
-    @as_failures()
-    def look(self, result: object) -> object:
+    @raise_as_dagster_failures()
+    def inspect_result(self, result: object) -> object:
         """Report a result's checks, and return it. If data are withheld or sealed, only outputs keep their metadata.
 
         Raises:
@@ -47,25 +47,29 @@ class StepResultInspector:
         """
         self._require_no_reserved_metadata(result)
         step = self.step
-        for evaluation in evaluations_in(self.context, result):
-            self._take(evaluation)
+        for evaluation in iter_check_evaluations(self.context, result):
+            self._report_check_result(evaluation)
         if isinstance(result, dg.AssetMaterialization):
-            self._require_ungoverned(result.asset_key)
-        return step.passed_on(result) if step is not None and (step.has_permit or step.has_sealed) else result
+            self._check_self_reported_materialization(result.asset_key)
+        return (
+            step.redact_result(result)
+            if step is not None and (step.has_permit or step.has_sealed_data)
+            else result
+        )
 
-    def _take(self, evaluation: dg.AssetCheckEvaluation) -> None:
+    def _report_check_result(self, evaluation: dg.AssetCheckEvaluation) -> None:
         """Report the result of a check. If it cannot count for an asset that may be governed, say so in the log."""
-        if self.step is not None and self.step.checks.take(self.context, evaluation):
+        if self.step is not None and self.step.checks.submit_result(self.context, evaluation):
             return
-        if in_test() or (self.step is None and evaluation.passed):
+        if is_in_test_mode() or (self.step is None and evaluation.passed):
             return
         graph, key = self.context.job_def.asset_layer.asset_graph, evaluation.asset_key
         # An unreadable list rules nothing out.
         with contextlib.suppress(ConfigError):
-            _, concerned = names_concerned(graph, [key] if graph.has(key) else [], [key])
+            _, concerned = collect_output_and_upstream_ids(graph, [key] if graph.has(key) else [], [key])
             if self.names(concerned) is False:
                 return
-        say_not_counted(self.context, evaluation)
+        log_unrecorded_check(self.context, evaluation)
 
     def _require_no_reserved_metadata(self, result: object) -> None:
         untyped: Any = result
@@ -79,16 +83,16 @@ class StepResultInspector:
                 f"Step {self.context.step.key} sets the metadata key {claimed[0]}, but keys that start with"
                 f" {RESERVED} are reserved for Comity. Use a different key."
             )
-            raise self._refusal(text, CodedReason("metadata_reserved", {"key": claimed[0]}))
+            raise self._build_refusal(text, CodedReason("metadata_reserved", {"key": claimed[0]}))
 
-    def _require_ungoverned(self, key: dg.AssetKey) -> None:
+    def _check_self_reported_materialization(self, key: dg.AssetKey) -> None:
         """Refuse a materialization that a function reports by itself under a permit, or of a governed asset.
 
         Without a permit, the report passes if the node has no list, or the asset is in audit mode.
         """
-        step, name = self.step, name_in(self.context, key)
+        step, name = self.step, get_step_asset_id(self.context, key)
         if step is not None and step.has_permit:
-            is_output = key in dict(step.outputs_of(self.context)).values()
+            is_output = key in dict(step.get_op_outputs(self.context)).values()
             advice = (
                 "Return the asset's value or a MaterializeResult instead."
                 if is_output
@@ -107,7 +111,7 @@ class StepResultInspector:
                 f"Step {self.context.step.key} reports a materialization of {name}, which is not one of its"
                 " outputs. A governed asset can be materialized only by its own step, under a permit."
             )
-        raise self._refusal(text, CodedReason("materialization_not_an_output", {"asset": name}))
+        raise self._build_refusal(text, CodedReason("materialization_not_an_output", {"asset": name}))
 
-    def _refusal(self, text: str, cause: CodedReason) -> WriteRefused:
+    def _build_refusal(self, text: str, cause: CodedReason) -> WriteRefused:
         return WriteRefused(text, [cause], self.step.answer if self.step is not None else None)

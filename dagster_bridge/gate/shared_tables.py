@@ -9,15 +9,18 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.failures import InputMissing
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.introspection.asset_facts import SHARED, declared_of
+from comity.dagster_bridge.introspection.asset_facts import SHARED, read_column_declarations
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
-from comity.dagster_bridge.introspection.project_io_managers import is_default_manager, partitions_in
-from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
+from comity.dagster_bridge.introspection.project_io_managers import (
+    is_default_manager,
+    list_context_partitions,
+)
+from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import CodedReason
-from comity.steps.lifecycle.errors import ReadRefused, missing, refusing
+from comity.steps.lifecycle.errors import ReadRefused, build_input_missing_error, translate_store_errors
 from comity.steps.project_stores.stored_content import DATA
-from comity.steps.storage.interfaces import FileMissingError, words_of
-from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark
+from comity.steps.storage.interfaces import FileMissingError, describe_asset_partition
+from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark_class
 
 COLUMNS: Final = "columns"
 """Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
@@ -25,7 +28,7 @@ MISSING_ALLOWED: Final = "allow_missing_partitions"
 """Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
 
 
-def load_partners(
+def load_partner_asset(
     step: GovernedStep | None,
     manager: Any,
     context: dg.InputContext,
@@ -36,14 +39,17 @@ def load_partners(
 
     So does a shared asset that has no copy in the project's exchange.
     """
-    name, metadata = name_in(context.step_context, key), metadata_in(context.step_context, key)
+    name, metadata = (
+        get_step_asset_id(context.step_context, key),
+        get_asset_metadata(context.step_context, key),
+    )
     if _has_location(manager, context, name, metadata):
         try:
             return from_location()
         except InputMissing:
             if SHARED not in metadata:
                 raise
-    return _load_shared(step, manager, context, name)
+    return _load_shared_asset(step, manager, context, name)
 
 
 def _has_location(manager: Any, context: dg.InputContext, name: str, metadata: Mapping[str, Any]) -> bool:
@@ -56,7 +62,9 @@ def _has_location(manager: Any, context: dg.InputContext, name: str, metadata: M
     return not is_default_manager(manager, context.step_context.instance)
 
 
-def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputContext, name: str) -> object:
+def _load_shared_asset(
+    step: GovernedStep | None, manager: Any, context: dg.InputContext, name: str
+) -> object:
     """Fetch, verify and parse the partitions of an input. Raises: StepError: the step does not get them."""
     from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 
@@ -66,29 +74,30 @@ def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputConte
             " policy."
         )
         raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)])
-    partitions = list(partitions_in(context))
+    partitions = list(list_context_partitions(context))
     files = Files(".", partner_bytes_max=getattr(manager, "partner_bytes_max", PARTNER_BYTES_MAX))
 
-    def tables() -> Iterable[tuple[str, object]]:
-        shared = step.shared_input(name, partitions, files.partner_bytes_max)
+    def fetch_tables() -> Iterable[tuple[str, object]]:
+        shared = step.open_shared_input(name, partitions, files.partner_bytes_max)
         for partition in partitions:
             try:
-                yield partition, files.parsed(step.read(shared, partition), partners=True)
+                yield partition, files.parse_version(step.read_input(shared, partition), partners=True)
             except FileMissingError as exc:
                 if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
                     hint = f" To skip missing partitions, set {MISSING_ALLOWED} in the input's metadata."
-                    raise missing(
+                    raise build_input_missing_error(
                         f"Cannot read {name}: {as_sentence(exc)}{hint if partition else ''}", name
                     ) from exc
                 context.log.warning(
-                    "Comity: Skipping %s, which is not available yet.", words_of(name, partition)
+                    "Comity: Skipping %s, which is not available yet.",
+                    describe_asset_partition(name, partition),
                 )
 
-    with refusing(ReadRefused, f"Cannot read {name}", step.answer):
-        return input_value(context, partitions, tables(), step) if partitions else None
+    with translate_store_errors(ReadRefused, f"Cannot read {name}", step.answer):
+        return assemble_input_value(context, partitions, fetch_tables(), step) if partitions else None
 
 
-def input_value(
+def assemble_input_value(
     context: dg.InputContext,
     partitions: Sequence[str],
     tables: Iterable[tuple[str, object]],
@@ -96,45 +105,52 @@ def input_value(
     others: Mapping[str, object] | None = None,
 ) -> object:
     """The tables of an input in the type that its function wants. `others` are the partitions that are no tables."""
-    from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, kept_in_memory
+    from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, disable_disk_spill
 
     options = context.definition_metadata or {}
-    wanted = RequestedTableType.of(context.dagster_type.typing_type, options.get(COLUMNS))
+    wanted = RequestedTableType.from_annotation(context.dagster_type.typing_type, options.get(COLUMNS))
     if options.get(AS_STORED):
         wanted = RequestedTableType(AS_STORED, by_partition=False, columns=None)
 
-    def loaded(table: object) -> object:
-        return kept_in_memory(table) if step is not None and step.has_sealed else table
+    def prevent_spill_if_sealed(table: object) -> object:
+        return disable_disk_spill(table) if step is not None and step.has_sealed_data else table
 
-    if len(partitions) > 1 and wanted.is_one:
+    if len(partitions) > 1 and wanted.is_single_table:
         by_key = {**(others or {}), **dict(tables)}
-        return loaded(wanted.joined([by_key[key] for key in partitions if key in by_key]))
-    values = {**(others or {}), **{key: loaded(wanted.table(table)) for key, table in tables}}
+        return prevent_spill_if_sealed(
+            wanted.combine_partitions([by_key[key] for key in partitions if key in by_key])
+        )
+    values = {
+        **(others or {}),
+        **{key: prevent_spill_if_sealed(wanted.convert_table(table)) for key, table in tables},
+    }
     if len(partitions) > 1 or (wanted.by_partition and context.has_asset_partitions):
         return {key: values[key] for key in partitions if key in values}
     return values.get(partitions[0])
 
 
-def shared_tables(
+def split_for_sharing(
     context: StepExecutionContext, key: dg.AssetKey, value: object, partitions: Sequence[str]
 ) -> tuple[object, Mapping[str, object]]:
     """The value for a project's IO manager, and its table in each partition. A value without tables has none."""
-    from comity.steps.tables.arrow import gives_table
-    from comity.steps.tables.column_checks import split
-    from comity.steps.tables.column_values import read_twice
+    from comity.steps.tables.arrow import is_table_source
+    from comity.steps.tables.column_checks import split_into_partitions
+    from comity.steps.tables.column_values import tee_table
 
-    if is_spark(type(value)):
+    if is_spark_class(type(value)):
         return value, {}
-    table, value = read_twice(value)
+    table, value = tee_table(value)
     if issubclass(type(table), Mapping) and any(partitions):
         parts = cast("Mapping[object, object]", table)
-        return value, {str(partition): part for partition, part in parts.items() if gives_table(part)}
-    if not gives_table(table):
+        return value, {str(partition): part for partition, part in parts.items() if is_table_source(part)}
+    if not is_table_source(table):
         return value, {}
     if len(partitions) == 1:
         return value, {partitions[0]: table}
-    belongs = {partition: declared_of(context, key, partition).belongs for partition in partitions}
+    belongs = {
+        partition: read_column_declarations(context, key, partition).belongs for partition in partitions
+    }
     try:
-        return value, split(table, belongs) if all(belongs.values()) else {}
+        return value, split_into_partitions(table, belongs) if all(belongs.values()) else {}
     except UnwritableError:
         return value, {}

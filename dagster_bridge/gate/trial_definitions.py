@@ -13,9 +13,14 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import as_failures
+from comity.dagster_bridge.gate.failures import raise_as_dagster_failures
 from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
-from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
+from comity.dagster_bridge.introspection.asset_facts import (
+    ASSET_KEY,
+    SET_APART,
+    get_asset_id,
+    is_partner_asset,
+)
 from comity.dagster_bridge.introspection.gate_facts import GATE_PREFIX
 from comity.node.client import CodedReason
 from comity.node.client.local_node import OUTSIDE, LocalNode
@@ -36,7 +41,7 @@ _SAMPLE_OF: Final = "comity/sample_of"
 """Metadata of a stand-in: the id of the partner's asset."""
 
 
-def for_trial(
+def adapt_for_trial_run(
     definitions: dg.Definitions, manager: object, outside: str, keys: Collection[str] = (IO_MANAGER,)
 ) -> dg.Definitions:
     """The definitions with another IO manager, and with the assets that the project only reads set apart.
@@ -49,7 +54,7 @@ def for_trial(
     moved_keys = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
     return rebuild_definitions(
         definitions,
-        list(_set_apart(definitions, outside, moved_keys)) if outside else definitions.assets,
+        list(_rename_external_assets(definitions, outside, moved_keys)) if outside else definitions.assets,
         {
             **{name: resources[key] for key, name in moved_keys.items()},
             # A cell of a notebook may pass the same definitions again. They have the project's own managers already.
@@ -59,16 +64,20 @@ def for_trial(
     )
 
 
-def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool = True) -> dg.Definitions:
+def with_partner_samples(
+    definitions: dg.Definitions, project: LocalNode, *, apart: bool = True
+) -> dg.Definitions:
     """The definitions with stand-ins for partners' assets; the same definitions if they have none.
 
     Samples are read only if results are kept `apart`. Otherwise made-up rows could replace real data.
     """
-    assets = _with_stand_ins(definitions)
+    assets = _substitute_sample_assets(definitions)
     if assets is None:
         return definitions
-    lacking = "" if apart else f"create a policy (`comity policy template {project.rules} --dagster .`) and "
-    samples = SampleIOManager(project.samples, lacking)
+    lacking = (
+        "" if apart else f"create a policy (`comity policy template {project.rules_dir} --dagster .`) and "
+    )
+    samples = SampleIOManager(project.samples_dir, lacking)
     return rebuild_definitions(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
 
 
@@ -91,27 +100,29 @@ def rebuild_definitions(
     )
 
 
-def _set_apart(definitions: dg.Definitions, outside: str, moved_keys: Mapping[str, str]) -> Iterator[Any]:
+def _rename_external_assets(
+    definitions: dg.Definitions, outside: str, moved_keys: Mapping[str, str]
+) -> Iterator[Any]:
     """The assets of a project. Those that it does not make are named in `outside`, a domain that no policy covers.
 
     Only the project's own IO managers can load these assets. `moved_keys` has their new keys, by their former keys.
     """
 
-    def apart(spec: dg.AssetSpec) -> dg.AssetSpec:
+    def rename_external_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
         manager = str(spec.metadata.get(_MANAGER_OF, IO_MANAGER))
-        named = spec.merge_attributes(metadata=_outside_metadata(outside, spec.key))
+        named = spec.merge_attributes(metadata=_build_external_metadata(outside, spec.key))
         return named.with_io_manager_key(moved_keys.get(manager, manager))
 
     # Before anything is changed: Dagster looks at all definitions to tell which assets are only named.
     graph = definitions.resolve_asset_graph()
     only_named = [key for key in graph.external_asset_keys if _STUB in graph.get(key).metadata]
-    yield from (apart(dg.AssetSpec(key)) for key in sorted(only_named))
+    yield from (rename_external_spec(dg.AssetSpec(key)) for key in sorted(only_named))
     for asset in definitions.assets or ():
         if isinstance(asset, dg.SourceAsset):
             # Dagster cannot copy it with its function. This process has no other use for it.
             asset.metadata = asset.raw_metadata = {
                 **asset.raw_metadata,
-                **_outside_metadata(outside, asset.key),
+                **_build_external_metadata(outside, asset.key),
             }
             manager = asset.io_manager_key or IO_MANAGER
             asset.io_manager_key = moved_keys.get(manager, manager)
@@ -119,12 +130,12 @@ def _set_apart(definitions: dg.Definitions, outside: str, moved_keys: Mapping[st
         elif isinstance(asset, dg.AssetSpec) or (
             isinstance(asset, dg.AssetsDefinition) and asset.is_external
         ):
-            yield from dg.map_asset_specs(apart, [asset])
+            yield from dg.map_asset_specs(rename_external_spec, [asset])
         else:
             yield asset
 
 
-def _outside_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
+def _build_external_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
     return {ASSET_KEY: "/".join((outside, *key.path)), SET_APART: True}
 
 
@@ -140,7 +151,7 @@ class SampleIOManager(dg.IOManager):
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError
 
-    @as_failures()
+    @raise_as_dagster_failures()
     def load_input(self, context: dg.InputContext) -> object:
         """Read the sample, as the kind of table that the input asks for.
 
@@ -171,13 +182,13 @@ class SampleIOManager(dg.IOManager):
             name,
             files[form],
         )
-        wanted = RequestedTableType.of(
+        wanted = RequestedTableType.from_annotation(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")
         )
-        return {"sample": wanted.table(table)} if wanted.by_partition else wanted.table(table)
+        return {"sample": wanted.convert_table(table)} if wanted.by_partition else wanted.convert_table(table)
 
 
-def _with_stand_ins(definitions: dg.Definitions) -> list[Any] | None:
+def _substitute_sample_assets(definitions: dg.Definitions) -> list[Any] | None:
     """The assets of a project, with a stand-in for each asset of a partner. None if it has no such asset.
 
     These are the assets that name a partner's in their metadata, and the inputs `<member>/<path>` that
@@ -185,17 +196,17 @@ def _with_stand_ins(definitions: dg.Definitions) -> list[Any] | None:
     """
     assets: list[Any] = [*(definitions.assets or ())]
     partner_specs = [
-        asset for asset in assets if isinstance(asset, dg.AssetSpec) and is_partners(asset.metadata)
+        asset for asset in assets if isinstance(asset, dg.AssetSpec) and is_partner_asset(asset.metadata)
     ]
     undefined = sorted(set(find_undefined_inputs(definitions)))
     if not partner_specs and not undefined:
         return None
     replaced = set(map(id, partner_specs))
     specs = [*partner_specs, *(dg.AssetSpec(key, group_name="partners") for key in undefined)]
-    return [*(asset for asset in assets if id(asset) not in replaced), *map(_stand_in, specs)]
+    return [*(asset for asset in assets if id(asset) not in replaced), *map(_build_sample_spec, specs)]
 
 
-def _stand_in(spec: dg.AssetSpec) -> dg.AssetSpec:
-    name = asset_name(spec.key, spec.metadata)
+def _build_sample_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
+    name = get_asset_id(spec.key, spec.metadata)
     metadata = {_SAMPLE_OF: name, ASSET_KEY: f"{OUTSIDE}/{name}", SET_APART: True}
     return spec.merge_attributes(metadata=metadata).with_io_manager_key(SAMPLES)

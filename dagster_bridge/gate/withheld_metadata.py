@@ -12,13 +12,13 @@ from typing import Any, TypeAlias, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.step_facts import partition_of
+from comity.dagster_bridge.introspection.step_facts import get_check_partition
 
 StrippedResult: TypeAlias = tuple[object, int]
 """A result with its value alone, and how many entries were taken out."""
 
 
-def without_metadata(result: object) -> StrippedResult:
+def strip_result_metadata(result: object) -> StrippedResult:
     """A result of a step's function with its value alone, and how many entries were taken out.
 
     A data version stays, because Dagster needs it to tell what is stale. So does a check's verdict. The metadata
@@ -26,7 +26,7 @@ def without_metadata(result: object) -> StrippedResult:
     """
     original: Any = result
     if isinstance(result, dg.MaterializeResult):
-        checks, removed = _bare_checks(original.check_results)
+        checks, removed = _strip_metadata_from_checks(original.check_results)
         bare: object = dg.MaterializeResult(
             original.asset_key,
             original.metadata,
@@ -37,17 +37,17 @@ def without_metadata(result: object) -> StrippedResult:
         )
         return bare, removed
     if isinstance(result, dg.ObserveResult):
-        checks, removed = _bare_checks(original.check_results)
+        checks, removed = _strip_metadata_from_checks(original.check_results)
         bare = dg.ObserveResult(original.asset_key, check_results=checks, data_version=original.data_version)
-        return bare, removed + _count_entries(original.metadata, original.tags)
+        return bare, removed + _count_metadata_entries(original.metadata, original.tags)
     if isinstance(result, dg.AssetObservation):
         bare = dg.AssetObservation(original.asset_key, partition=original.partition)
-        return bare, _count_entries(original.metadata, original.tags, original.description)
+        return bare, _count_metadata_entries(original.metadata, original.tags, original.description)
     if isinstance(result, dg.AssetCheckResult):
-        return _bare_check(original)
+        return _strip_check_metadata(original)
     if isinstance(result, dg.AssetCheckEvaluation):
         # Earlier releases of Dagster take no partition.
-        partition: dict[str, Any] = {"partition": original.partition} if partition_of(original) else {}
+        partition: dict[str, Any] = {"partition": original.partition} if get_check_partition(original) else {}
         bare = dg.AssetCheckEvaluation(
             asset_key=original.asset_key,
             check_name=original.check_name,
@@ -58,37 +58,39 @@ def without_metadata(result: object) -> StrippedResult:
             blocking=original.blocking,
             **partition,
         )
-        return bare, _count_entries(original.metadata, original.description)
+        return bare, _count_metadata_entries(original.metadata, original.description)
     if isinstance(result, dg.ExpectationResult):
         bare = dg.ExpectationResult(original.success, original.label)
-        return bare, _count_entries(original.metadata, original.description)
+        return bare, _count_metadata_entries(original.metadata, original.description)
     return result, 0
 
 
-def bare_output(output: Any) -> StrippedResult:
+def strip_output_metadata(output: Any) -> StrippedResult:
     """An output with its value and its data version alone. Dagster has merged all its metadata into it."""
     kind = cast("Any", type(output))
     if isinstance(output, dg.DynamicOutput):
         dynamic = cast("Any", output)
-        return kind(dynamic.value, dynamic.mapping_key, dynamic.output_name), _count_entries(dynamic.metadata)
+        return kind(dynamic.value, dynamic.mapping_key, dynamic.output_name), _count_metadata_entries(
+            dynamic.metadata
+        )
     bare = kind(output.value, output.output_name, data_version=output.data_version)
-    return bare, _count_entries(output.metadata, output.tags)
+    return bare, _count_metadata_entries(output.metadata, output.tags)
 
 
-def _bare_check(result: Any) -> tuple[dg.AssetCheckResult, int]:
+def _strip_check_metadata(result: Any) -> tuple[dg.AssetCheckResult, int]:
     bare = dg.AssetCheckResult(
         passed=result.passed,
         asset_key=result.asset_key,
         check_name=result.check_name,
         severity=result.severity,
     )
-    return bare, _count_entries(result.metadata, result.description)
+    return bare, _count_metadata_entries(result.metadata, result.description)
 
 
-def _bare_checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
-    bare = [_bare_check(result) for result in results or ()]
+def _strip_metadata_from_checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
+    bare = [_strip_check_metadata(result) for result in results or ()]
     return [result for result, _ in bare], sum(removed for _, removed in bare)
 
 
-def _count_entries(*attached: Any) -> int:
+def _count_metadata_entries(*attached: Any) -> int:
     return sum(1 if isinstance(attachment, str) else len(attachment) for attachment in attached if attachment)

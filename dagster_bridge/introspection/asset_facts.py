@@ -15,16 +15,16 @@ import dagster as dg
 from comity.dagster_bridge.introspection.column_facts import (
     DBT_ID,
     DBT_MANIFEST,
-    column_notes,
-    keeps_rows,
-    schema_columns,
+    build_column_annotations,
+    get_schema_columns,
+    may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
 from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
 from comity.node.client import InputSpec, OutputSpec
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_spelled
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, escape_asset_name
 from comity.steps.storage.declared_columns import DeclaredColumns
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ INPUTS_MAX: Final = ITEMS_MAX
 """Most asset partitions that one step can read: as many as an intent can make."""
 
 
-def asset_name(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
+def get_asset_id(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
     """The id of an asset: for a partner's asset the id in its metadata, otherwise the path of its key.
 
     Raises:
@@ -61,27 +61,27 @@ def asset_name(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
     """
     named = metadata.get(ASSET_KEY)
     if named is None:
-        return asset_spelled("/".join(key.path))
+        return escape_asset_name("/".join(key.path))
     text = named.value if isinstance(named, dg.TextMetadataValue) else named
     if not isinstance(text, str) or "/" not in text:
         raise ConfigError(
             f"Invalid {ASSET_KEY} metadata on {key.to_user_string()}: expected `<member>/<path>`, got"
             f" {text!r}."
         )
-    return asset_spelled(text)
+    return escape_asset_name(text)
 
 
-def is_partners(metadata: Mapping[str, Any]) -> bool:
+def is_partner_asset(metadata: Mapping[str, Any]) -> bool:
     """Whether the metadata of an asset say that a partner makes it."""
     return ASSET_KEY in metadata and SET_APART not in metadata
 
 
-def name_of(graph: AssetGraph, key: dg.AssetKey) -> str:
+def get_asset_id_from_graph(graph: AssetGraph, key: dg.AssetKey) -> str:
     """The id of an asset that a graph has, or only names. Raises as `asset_name`."""
-    return asset_name(key, graph.get(key).metadata if graph.has(key) else {})
+    return get_asset_id(key, graph.get(key).metadata if graph.has(key) else {})
 
 
-def names_concerned(
+def collect_output_and_upstream_ids(
     graph: AssetGraph, outputs: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
     """The assets that some work makes, and all that they come from, however far up. No limit on size applies.
@@ -90,11 +90,11 @@ def names_concerned(
         ConfigError: a partner's asset has no name.
     """
     origins = {origin for key in outputs for origin in graph.get_ancestor_asset_keys(key)}
-    name = partial(name_of, graph)
+    name = partial(get_asset_id_from_graph, graph)
     return frozenset(map(name, outputs)), frozenset(map(name, origins.union(read)))
 
 
-def parents_read(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
+def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
     """The assets on which the assets of a unit of work depend. One that depends on itself reads earlier partitions."""
     return {
         parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
@@ -106,25 +106,25 @@ def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
     return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
 
 
-def behind_view(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
+def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
     """The views that an asset consists of, and all assets that these read. Both are empty if it is not a view."""
     whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
     views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
     while pending:
-        if _is_view(whole, view := pending.pop()):
+        if _is_dbt_view(whole, view := pending.pop()):
             views.add(view)
             pending |= whole.get(view).parent_keys - sources
             sources |= whole.get(view).parent_keys
     return views, sources
 
 
-def _is_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
+def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
     """Whether an asset is a view of dbt. Other virtual assets name their place, so readers can verify them."""
     kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
     return bool(getattr(kind, "value", kind) == "view")
 
 
-def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:
+def _require_view_sources_declared(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:
     """Raise `ConfigError` if some work reads a virtual asset that no step makes, and does not name its sources."""
     # The graph of a job has only the job's assets and their parents.
     whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
@@ -142,7 +142,7 @@ def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.As
             )
 
 
-def outputs_made(
+def iter_output_specs(
     where: str,
     graph: AssetGraph,
     keys: Collection[dg.AssetKey],
@@ -170,15 +170,17 @@ def outputs_made(
     outside = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
     for key in keys:
         node = graph.get(key)
-        name, metadata = name_of(graph, key), node.metadata
+        name, metadata = get_asset_id_from_graph(graph, key), node.metadata
         inside = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # None stands for all inputs of the unit.
         read = set(node.parent_keys) if DBT_ID in metadata else outside | inside if inside else None
-        reads = sorted(name_of(graph, source) for source in read) if read is not None else None
-        columns, notes = declared_columns(metadata), column_notes(metadata)
+        reads = (
+            sorted(get_asset_id_from_graph(graph, source) for source in read) if read is not None else None
+        )
+        columns, notes = get_declared_column_names(metadata), build_column_annotations(metadata)
         external_effect = _has_external_effect(name, metadata)
         # A wrong value stops the step before it asks.
-        subject_column(metadata)
+        get_subject_column(metadata)
         for partition in partitions if node.partitions_def is not None and partitions else ("",):
             yield OutputSpec(
                 name,
@@ -189,12 +191,12 @@ def outputs_made(
                 external_effect=external_effect,
                 reads=reads,
                 column_notes=notes,
-                keeps_rows=keeps_rows(metadata),
+                keeps_rows=may_retain_older_rows(metadata),
                 is_unseen=name in unseen,
             )
 
 
-def inputs_read(
+def build_input_specs(
     where: str,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
@@ -208,11 +210,11 @@ def inputs_read(
         ConfigError: the unit reads more slots than one intent can hold, or a view whose sources it does not name.
     """
     if outputs:
-        _require_sources_named(where, graph, read)
+        _require_view_sources_declared(where, graph, read)
     slots: set[AssetPartitionKey] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
         for key in read:
-            name = name_of(graph, key)
+            name = get_asset_id_from_graph(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
                 slots.add(AssetPartitionKey(name, ""))
                 continue
@@ -246,7 +248,7 @@ def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
     return declared
 
 
-def subject_column(metadata: Mapping[str, Any]) -> str:
+def get_subject_column(metadata: Mapping[str, Any]) -> str:
     """The column that names the subjects of an asset's decisions; empty if the asset has none.
 
     Raises:
@@ -255,9 +257,9 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
     entry = metadata.get(SUBJECT)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if entry is None and manifest is not None:
-        from comity.node.sql_tracing.dbt_manifest import dbt_subject
+        from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 
-        entry = dbt_subject(manifest, str(metadata.get(DBT_ID)))
+        entry = get_dbt_subject_column(manifest, str(metadata.get(DBT_ID)))
     if entry is None:
         return ""
     column = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
@@ -266,33 +268,39 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
     return column
 
 
-def declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:
+def get_declared_column_names(metadata: Mapping[str, Any]) -> list[str] | None:
     if DBT_ID in metadata:
         # A dbt project describes the columns that somebody wanted to explain, and not all that a model has.
         return None
     # A schema without columns declares nothing. It must not look like a table without columns to protect.
-    return [column.name for column in schema_columns(metadata)] or None
+    return [column.name for column in get_schema_columns(metadata)] or None
 
 
-def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str) -> DeclaredColumns:
+def read_column_declarations(
+    context: StepExecutionContext, key: dg.AssetKey, partition: str
+) -> DeclaredColumns:
     """Read the column types and the partition columns that are declared for one partition of an asset.
 
     Raises:
         ConfigError: `partition_expr` names no column for a dimension of the asset's partitions.
     """
     node = context.job_def.asset_layer.get(key)
-    types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
-    return DeclaredColumns(types, belongs_in(node, partition), subject_column(node.metadata))
+    types = {
+        column.name: column.type for column in get_schema_columns(node.metadata) if column.type != UNTYPED
+    }
+    return DeclaredColumns(
+        types, get_partition_conditions(node, partition), get_subject_column(node.metadata)
+    )
 
 
-def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
+def get_partition_conditions(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
     """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
-    return _partition_filter(
+    return _build_partition_filter(
         node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
     )
 
 
-def _partition_filter(
+def _build_partition_filter(
     partitions: dg.PartitionsDefinition[Any] | None, expr: Any, partition: str, key: dg.AssetKey
 ) -> dict[str, str | TimeWindow]:
     expr = expr.value if isinstance(expr, (dg.TextMetadataValue, dg.JsonMetadataValue)) else expr
@@ -308,7 +316,7 @@ def _partition_filter(
             )
         by_dimension = cast("Mapping[str, object]", expr)
         return {
-            str(by_dimension[name]): _key_or_window(part, keys[name])
+            str(by_dimension[name]): _get_key_or_time_window(part, keys[name])
             for name, part in sorted(dimensions.items())
         }
     if not isinstance(expr, str):
@@ -316,10 +324,10 @@ def _partition_filter(
             f"Invalid {PARTITION_EXPR} metadata on {key.to_user_string()}: expected a column name, got"
             f" {expr!r:.80}."
         )
-    return {expr: _key_or_window(partitions, partition)}
+    return {expr: _get_key_or_time_window(partitions, partition)}
 
 
-def _key_or_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | TimeWindow:
+def _get_key_or_time_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | TimeWindow:
     if isinstance(partitions, dg.TimeWindowPartitionsDefinition):
         window = partitions.time_window_for_partition_key(key)
         return window.start, window.end

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import asset_name
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id
 from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
-from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
+from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.sources import AssetSource, ProjectCode
 
@@ -28,24 +28,26 @@ SourceLoaders: TypeAlias = dict[str, Callable[[], AssetSource]]
 """By asset. A source is listed when it is first needed, because the process of a step needs only its own."""
 
 
-def sources_of(definitions: dg.Definitions, entry: Path) -> SourceLoaders:
+def build_source_loaders(definitions: dg.Definitions, entry: Path) -> SourceLoaders:
     """The sources of the assets. Code that cannot be read has none."""
     sources: SourceLoaders = {}
     with contextlib.suppress(ConfigError):
-        code, read = ProjectCode(entry), cache(_dbt_project)
+        code, read = ProjectCode(entry), cache(_load_dbt_project)
         resources = definitions.resources or {}
-        for assets in assets_defs_of(definitions):
-            source = cache(partial(_source, code, assets))
+        for assets in iter_executable_assets(definitions):
+            source = cache(partial(_list_definition_source, code, assets))
             for spec in assets.specs:
                 of_asset: Callable[[], AssetSource] = source
                 if DBT_ID in spec.metadata:
                     used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
-                    of_asset = partial(_of_model, source, spec.metadata, used, read)
-                sources[asset_name(spec.key, spec.metadata)] = of_asset
+                    of_asset = partial(_list_model_source, source, spec.metadata, used, read)
+                sources[get_asset_id(spec.key, spec.metadata)] = of_asset
     return sources
 
 
-def listed(sources: Mapping[str, Callable[[], AssetSource]], assets: Iterable[str]) -> dict[str, AssetSource]:
+def load_asset_sources(
+    sources: Mapping[str, Callable[[], AssetSource]], assets: Iterable[str]
+) -> dict[str, AssetSource]:
     """The sources of those assets that have one."""
     by_asset: dict[str, AssetSource] = {}
     for name in sorted(sources.keys() & assets):
@@ -54,13 +56,13 @@ def listed(sources: Mapping[str, Callable[[], AssetSource]], assets: Iterable[st
     return by_asset
 
 
-def _dbt_project(folder: str) -> DbtSources:
+def _load_dbt_project(folder: str) -> DbtSources:
     from comity.steps.evidence.dbt_sources import DbtSources
 
     return DbtSources(Path(folder))
 
 
-def _of_model(
+def _list_model_source(
     of_op: Callable[[], AssetSource],
     metadata: Mapping[str, Any],
     resources: list[Any],
@@ -77,14 +79,16 @@ def _of_model(
     if model in manifest.get("nodes", ()):
         for project in map(read, map(str, folders)):
             is_its = project.name == manifest["metadata"].get("project_name")
-            if is_its and (lists := project.of_node(manifest, model)):
+            if is_its and (lists := project.get_node_file_lists(manifest, model)):
                 return replace(of_op(), lists=[*of_op().lists, *lists])
     raise ConfigError(f"Cannot find the source files of {model}.")
 
 
-def _source(code: ProjectCode, assets: dg.AssetsDefinition) -> AssetSource:
-    functions = [inspect.unwrap(function_of(op)) for op in assets.node_def.iterate_op_defs()]
+def _list_definition_source(code: ProjectCode, assets: dg.AssetsDefinition) -> AssetSource:
+    functions = [inspect.unwrap(get_op_function(op)) for op in assets.node_def.iterate_op_defs()]
     known = [function.__code__ for function in functions if inspect.isfunction(function)]
     named = [(body.co_filename, body.co_qualname) for body in known]
     # A graph is more than its ops, even if it has only one.
-    return code.made_by(named if isinstance(assets.node_def, dg.OpDefinition) else [*named, ("", "")])
+    return code.get_source_for_functions(
+        named if isinstance(assets.node_def, dg.OpDefinition) else [*named, ("", "")]
+    )

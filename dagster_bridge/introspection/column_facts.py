@@ -19,31 +19,31 @@ DBT_ID: Final = "dagster_dbt/unique_id"
 DBT_MANIFEST: Final = "dagster_dbt/manifest"
 
 
-def schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
+def get_schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
     """The columns that the definition of an asset describes."""
     declared = metadata.get(COLUMN_SCHEMA)
     schema = declared.schema if isinstance(declared, dg.TableSchemaMetadataValue) else declared
     return schema.columns if isinstance(schema, dg.TableSchema) else ()
 
 
-def keeps_rows(metadata: Mapping[str, Any]) -> bool:
+def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
     """Whether an asset is a model of dbt whose table may keep the rows of earlier runs."""
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata:
         return False
-    from comity.node.sql_tracing.dbt_manifest import dbt_keeps_rows
+    from comity.node.sql_tracing.dbt_manifest import may_retain_older_rows
 
-    return dbt_keeps_rows(manifest, str(metadata[DBT_ID]))
+    return may_retain_older_rows(manifest, str(metadata[DBT_ID]))
 
 
-def column_notes(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
+def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
     """The notes on the columns of an asset, from the metadata of its definition.
 
     Raises:
         ConfigError: `meta.comity` of a column in dbt does not name a class.
     """
     classes, sources = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
-    for column in schema_columns(metadata):
+    for column in get_schema_columns(metadata):
         if CLASS_TAG in column.tags:
             classes[column.name].add(column.tags[CLASS_TAG])
     lineage = metadata.get(COLUMN_LINEAGE)
@@ -53,9 +53,9 @@ def column_notes(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
             sources[name].update(source.column_name for source in read)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
-        from comity.node.sql_tracing.dbt_manifest import dbt_columns
+        from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
 
-        traced = dbt_columns(manifest, str(metadata[DBT_ID]))
+        traced = read_dbt_columns(manifest, str(metadata[DBT_ID]))
         for name, data_class in traced.classes.items():
             classes[name].add(data_class)
         for name, names in traced.sources.items():

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
-from comity.node.client.export_detection import managers_elsewhere, sign_of_leaving, suggest_export
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
+from comity.node.client.export_detection import detect_export, find_remote_io_managers, suggest_export
+from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
 
 _DEFAULT_MANAGER: Final = "io_manager"
@@ -32,7 +32,7 @@ _COPIES_MODEL: Final = re.compile(
 _COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
 
 
-def store_words(key: str, manager: object) -> list[str]:
+def describe_io_manager(key: str, manager: object) -> list[str]:
     """The key and the class of an IO manager, and the settings that say where it writes; empty for the default one."""
     if key == _DEFAULT_MANAGER:
         return []
@@ -46,9 +46,9 @@ def is_published(manager: object, path: str) -> bool:
     publish = getattr(manager, "publish", None)
     if not publish:
         return False
-    from comity.steps.storage.exchange.partner_copies import published_by
+    from comity.steps.storage.exchange.partner_copies import find_publish_pattern
 
-    return published_by(publish, path) is not None
+    return find_publish_pattern(publish, path) is not None
 
 
 def get_dbt_manifest(metadata: Mapping[str, Any]) -> Any:
@@ -97,11 +97,11 @@ def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
 def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
     """Call `suggest_export` for one of a step's outputs."""
     node = context.job_def.asset_layer.asset_graph.get(key)
-    folder, schema = dbt_folder(node.metadata), get_dbt_schema(node.metadata)
+    folder, schema = get_dbt_folder(node.metadata), get_dbt_schema(node.metadata)
     return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
 
 
-def dbt_folder(metadata: Mapping[str, Any]) -> str:
+def get_dbt_folder(metadata: Mapping[str, Any]) -> str:
     """The folder of a dbt model within its project; empty for another asset."""
     return "/".join(PurePosixPath(get_dbt_node(metadata).get("original_file_path") or "").parts[:-1])
 
@@ -122,45 +122,45 @@ class ExportHints:
 
     def has_reader(self, name: str) -> bool:
         """Return whether another asset in the code location reads the asset."""
-        return asset_spelled(name) in self.read
+        return escape_asset_name(name) in self.read
 
 
-def weak_signs(definitions: dg.Definitions) -> ExportHints:
+def collect_export_hints(definitions: dg.Definitions) -> ExportHints:
     shared: Mapping[str, Any] = definitions.resources or {}
     stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
-    for assets in assets_defs_of(definitions):
+    for assets in iter_executable_assets(definitions):
         for spec in assets.specs:
             # An asset that reads its own earlier partitions is not its own downstream reader.
             read.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
         for key in assets.keys_by_output_name.values():
             name = assets.get_io_manager_key_for_asset_key(key)
-            stores[key] = store_words(name, assets.resource_defs.get(name, shared.get(name)))
-    elsewhere = managers_elsewhere(list(stores.values()))
+            stores[key] = describe_io_manager(name, assets.resource_defs.get(name, shared.get(name)))
+    elsewhere = find_remote_io_managers(list(stores.values()))
     managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
-    names = frozenset(asset_spelled("/".join(key.path)) for key in stores.keys() & read)
+    names = frozenset(escape_asset_name("/".join(key.path)) for key in stores.keys() & read)
     return ExportHints(frozenset(stores.keys() - read), managers, names)
 
 
-def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
+def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
     """The signs of a step's outputs, by their names. The node looks at the names by itself."""
     assets, graph, signs = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
     if assets is None:
         return signs
     for key in keys:
         node, manager_key = graph.get(key), assets.get_io_manager_key_for_asset_key(key)
-        manager = _configured(context, manager_key)
-        sign = sign_of_leaving(
+        manager = _get_configured_manager(context, manager_key)
+        sign = detect_export(
             "",
             group=node.group_name or "",
-            folder=dbt_folder(node.metadata),
-            store=store_words(manager_key, manager),
+            folder=get_dbt_folder(node.metadata),
+            store=describe_io_manager(manager_key, manager),
             published=is_published(manager, "/".join(key.path)),
         )
-        signs |= {name_of(graph, key): sign} if sign else {}
+        signs |= {get_asset_id_from_graph(graph, key): sign} if sign else {}
     return signs
 
 
-def _configured(context: StepExecutionContext, key: str) -> object:
+def _get_configured_manager(context: StepExecutionContext, key: str) -> object:
     """An IO manager as the definitions have it. Every op of a graph finds the same, whichever resources it has."""
     definition: Any = context.job_def.resource_defs.get(key)
     return getattr(definition, "configurable_resource", definition)

@@ -17,7 +17,7 @@ import msgspec
 from comity.node.client import SourceManifest, StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.sources import sources_form
+from comity.steps.evidence.sources import build_sources_spec
 from comity.steps.storage.interfaces import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
@@ -53,7 +53,7 @@ class ConflictingGatesError(ConfigError):
     """Merged definitions have gates with different options. From outside, nobody can tell which asset has which."""
 
 
-def announce(definitions: dg.Definitions, facts: GateFacts) -> None:
+def write_gate_facts(definitions: dg.Definitions, facts: GateFacts) -> None:
     """Write the facts about the gate into the metadata of definitions, in place.
 
     Raises:
@@ -71,7 +71,7 @@ def announce(definitions: dg.Definitions, facts: GateFacts) -> None:
     metadata[GATE_PREFIX + sha256(data).hex()[:16]] = dg.TextMetadataValue(data.decode())
 
 
-def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
+def read_gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     """Read the facts about the gate from a code location's metadata. Returns None if the definitions are not governed.
 
     Raises:
@@ -81,7 +81,7 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     entries = [value for key, value in sorted(metadata.items()) if key.startswith(GATE_PREFIX)]
     if not entries:
         return None
-    gates = [_read(value) for value in entries]
+    gates = [_parse_gate_facts(value) for value in entries]
     first, *others = gates
     bare = partial(
         msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourceManifest()
@@ -102,13 +102,13 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         purposes=purposes,
         unseen=unseen,
         pooled=tuple(sorted({name for facts in gates for name in facts.pooled})),
-        sources=sources_form(sources),
+        sources=build_sources_spec(sources),
         # If two files have governed an asset, only its step knows which was the last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),
     )
 
 
-def _read(value: object) -> GateFacts:
+def _parse_gate_facts(value: object) -> GateFacts:
     text = value.value if isinstance(value, dg.TextMetadataValue) else None
     if not isinstance(text, str) or len(text) > FACTS_BYTES_MAX:
         raise ConfigError("Cannot read the metadata that govern() added to this code location.")

@@ -35,7 +35,7 @@ from dagster._core.storage.tags import (
 from dagster._serdes import ConfigurableClass, ConfigurableClassData
 from dagster_shared.error import SerializableErrorInfo
 
-from comity.dagster_bridge.introspection.internals import location_of
+from comity.dagster_bridge.introspection.internals import get_code_location_name
 
 if TYPE_CHECKING:
     from dagster._core.workspace.context import BaseWorkspaceRequestContext
@@ -74,13 +74,13 @@ OPEN: Final = tuple(status for status in dg.DagsterRunStatus if status not in (*
 """All others, also in a status that a later version of Dagster has added: such a run may still write."""
 
 
-def project_instance() -> dg.DagsterInstance:
+def open_project_instance() -> dg.DagsterInstance:
     """The instance of the project, which knows its partitions, or an empty one."""
     kind: Any = dg.DagsterInstance
     return cast("dg.DagsterInstance", kind.get() if is_dagster_home_set() else kind.ephemeral())
 
 
-def graph_and_metadata(
+def load_graph_and_metadata(
     run: dg.DagsterRun, workspace: Workspace | None
 ) -> tuple[Any, Mapping[str, object]] | None:
     """The asset graph and the metadata of the definitions that a run was launched from; None without a code location.
@@ -91,12 +91,12 @@ def graph_and_metadata(
     origin = run.remote_job_origin
     if origin is None or workspace is None:
         return None
-    location = workspace.get_code_location(location_of(run))
+    location = workspace.get_code_location(get_code_location_name(run))
     repository = location.get_repository(origin.repository_origin.repository_name)
     return repository.asset_graph, repository.repository_snap.metadata or {}
 
 
-def planned_job(
+def plan_subset_job(
     instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, keys: frozenset[dg.AssetKey]
 ) -> tuple[Any, Any]:
     """Dagster's job for some of a run's assets, and its plan."""
@@ -106,15 +106,15 @@ def planned_job(
             f"Cannot relaunch run {run.run_id}, because it has no job origin. Dagster did not record which"
             " code location the run's job came from."
         )
-    location = workspace.get_code_location(location_of(run))
+    location = workspace.get_code_location(get_code_location_name(run))
     job = location.get_job(
         JobSubsetSelector(
-            location_name=location_of(run),
+            location_name=get_code_location_name(run),
             repository_name=origin.repository_origin.repository_name,
             job_name=run.job_name,
             op_selection=None,
             asset_selection=keys,
-            asset_check_selection=_checks(run, keys),
+            asset_check_selection=_select_asset_checks(run, keys),
         )
     )
     plan = location.get_execution_plan(
@@ -123,7 +123,7 @@ def planned_job(
     return job, plan
 
 
-def create_run(
+def create_replacement_run(
     instance: dg.DagsterInstance,
     run: dg.DagsterRun,
     run_id: str,
@@ -157,14 +157,16 @@ def create_run(
     )
 
 
-def _checks(run: dg.DagsterRun, keys: frozenset[dg.AssetKey]) -> frozenset[dg.AssetCheckKey] | None:
+def _select_asset_checks(
+    run: dg.DagsterRun, keys: frozenset[dg.AssetKey]
+) -> frozenset[dg.AssetCheckKey] | None:
     """The checks of a part: all checks of its assets (None), or the ones in the run's own selection."""
     if run.asset_check_selection is None:
         return None
     return frozenset(check for check in run.asset_check_selection if check.asset_key in keys)
 
 
-def tell(
+def log_run_event(
     instance: dg.DagsterInstance,
     run: dg.DagsterRun,
     message: str,
@@ -175,12 +177,12 @@ def tell(
     instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=teller)
 
 
-def enqueue_again(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
+def requeue_run(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
     """Put a run that was taken out of the queue back into it."""
     instance.report_dagster_event(dg.DagsterEvent.job_enqueue(run), run_id=run.run_id)
 
 
-def no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
+def build_no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
     """Tags that keep Dagster from starting a refused run again, and that keep the tag's previous value.
 
     Dagster copies all tags to a re-execution. The re-execution may be permitted, and then gets its retries back.
@@ -189,7 +191,7 @@ def no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
     return {tag: value, before: run.tags.get(before, run.tags.get(tag, ""))}
 
 
-def retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
+def build_restore_retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
     """Tags that give a permitted run its retries back if it re-executes a refused run. Empty for any other run."""
     usual = {
         MAX_RETRIES_TAG: str(instance.run_retries_max_retries),
@@ -198,23 +200,23 @@ def retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, st
     return {tag: run.tags[before] or usual[tag] for tag, before in _BEFORE.items() if before in run.tags}
 
 
-def fail(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
+def fail_run_without_retry(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
     """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
-    instance.add_run_tags(run.run_id, no_retry_tags(run, MAX_RETRIES_TAG, "0"))
+    instance.add_run_tags(run.run_id, build_no_retry_tags(run, MAX_RETRIES_TAG, "0"))
     current = instance.get_run_by_id(run.run_id)
     error = SerializableErrorInfo(message, [], _REFUSED)
     data = JobFailureData(error=error, failure_reason=RunFailureReason.RUN_EXCEPTION)
     instance.report_run_failed(current or run, message, data)
 
 
-def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
+def build_inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
     """Make the launcher that another one wraps. Dagster's own error names a wrong module, class or setting."""
     # Every JSON is YAML, which Dagster keeps configuration in.
     data = ConfigurableClassData(module, class_name, json.dumps(dict(config)))
     return data.rehydrate(as_type=cast("type[RunLauncher[Any]]", RunLauncher))
 
 
-def oldest_runs(
+def list_oldest_runs(
     instance: dg.DagsterInstance,
     statuses: Iterable[dg.DagsterRunStatus],
     tags: Mapping[str, str],
@@ -226,7 +228,9 @@ def oldest_runs(
     return instance.get_runs(filters, cursor=cursor, limit=limit, ascending=True)
 
 
-def going_runs(instance: dg.DagsterInstance, released: Mapping[str, str], limit: int) -> list[str]:
+def list_in_progress_run_ids(
+    instance: dg.DagsterInstance, released: Mapping[str, str], limit: int
+) -> list[str]:
     """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
     beyond = [status for status in OPEN if status != dg.DagsterRunStatus.QUEUED]
     started = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
@@ -234,7 +238,7 @@ def going_runs(instance: dg.DagsterInstance, released: Mapping[str, str], limit:
     return [*started, *instance.get_run_ids(leaving, limit=limit)]
 
 
-def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
+def find_finished_runs(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
     """The given runs that have ended. Runs that this instance does not know are left out."""
     wanted = list(run_ids)
     if not wanted:
@@ -243,7 +247,7 @@ def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg
     return list(instance.get_runs(filters))
 
 
-def last_event_at(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
+def get_last_event_time(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
     """When the newest event of a run was reported, in seconds since 1970; 0 if somebody has deleted its events.
 
     The run's record has a time as well, but PostgreSQL and MySQL keep it in the time zone of their server.
@@ -252,14 +256,14 @@ def last_event_at(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
     return newest[0].event_log_entry.timestamp if newest else 0.0
 
 
-def with_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:
+def with_queue_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:
     """A queue's configuration by which runs with a tag stay in the queue."""
     return config._replace(
-        tag_concurrency_limits=_limits_with_hold(config.tag_concurrency_limits, key, value)
+        tag_concurrency_limits=_add_zero_tag_limit(config.tag_concurrency_limits, key, value)
     )
 
 
-def hold_by_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
+def add_hold_to_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
     """Make the instance's settings keep runs with a tag in the queue, too.
 
     If `concurrency` in dagster.yaml limits tags, Dagster uses these limits instead of those of the queue. It reads them
@@ -267,17 +271,17 @@ def hold_by_settings(instance: dg.DagsterInstance, key: str, value: str) -> None
     """
     runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
     if _TAG_LIMITS in runs:
-        runs[_TAG_LIMITS] = _limits_with_hold(runs[_TAG_LIMITS], key, value)
+        runs[_TAG_LIMITS] = _add_zero_tag_limit(runs[_TAG_LIMITS], key, value)
 
 
-def _limits_with_hold(
+def _add_zero_tag_limit(
     limits: Iterable[Mapping[str, Any]] | None, key: str, value: str
 ) -> list[Mapping[str, Any]]:
     hold = {"key": key, "value": value, "limit": 0}
     return [*(limit for limit in limits or () if limit != hold), hold]
 
 
-def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
+def iter_plan_outputs(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
     """Yield each asset that a run's steps output: the step's outermost node, and the asset's key."""
     wanted = frozenset(plan.step_keys_to_execute)
     for step in plan.steps:

@@ -77,11 +77,11 @@ _GATE_MARK: Final = "__comity_gate__"
 class ComputeGate(Protocol):
     """Checks a step before its function runs, and looks at the function's results."""
 
-    def reported(self, context: StepExecutionContext, event: object) -> object:
+    def filter_event(self, context: StepExecutionContext, event: object) -> object:
         """Return what Dagster may see of an event that a function reports. Raises if Dagster may see nothing."""
         ...
 
-    def failed(self, context: StepExecutionContext, error: BaseException) -> None:
+    def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Called when a step has failed, with the error that Dagster shows."""
         ...
 
@@ -89,7 +89,7 @@ class ComputeGate(Protocol):
         """Raise if the step's partition mappings could select the wrong partitions of an input."""
         ...
 
-    def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+    def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """Return the command that the step's function runs instead of a command of dbt."""
         ...
 
@@ -105,29 +105,31 @@ class StorageHooks(Protocol):
         """Have an IO manager or input manager load an input. Raises if the step may not have the input."""
         ...
 
-    def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
+    def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """Return what Dagster's event log may see of an output. The IO manager still gets all its metadata."""
         ...
 
-    def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+    def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
         """Whether `stored` keeps an output by itself, so that no IO manager gets it."""
         ...
 
-    def before_storing(
+    def prepare_output(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
         """Return what Dagster may store of an output. Raises if it may store nothing."""
         ...
 
-    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> ErrorRedactor | None:
+    def get_error_redactor(
+        self, context: StepExecutionContext, output: dg.Output[Any]
+    ) -> ErrorRedactor | None:
         """The context in which the IO manager gets an output, if its errors could show withheld values."""
         ...
 
-    def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
+    def on_output_stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
         """Called when an output is stored, and before Dagster says so. Raises if Dagster may not say so."""
         ...
 
-    def left(self, context: StepExecutionContext) -> None:
+    def on_output_finished(self, context: StepExecutionContext) -> None:
         """Called when Dagster has done with an output, also if it could not be stored."""
         ...
 
@@ -135,12 +137,12 @@ class StorageHooks(Protocol):
 class ResultInspector(Protocol):
     """Looks at each result of a governed step before Dagster sees it."""
 
-    def look(self, result: object) -> object:
+    def inspect_result(self, result: object) -> object:
         """Return what Dagster may see of a result. Raises if it may see nothing."""
         ...
 
 
-def current_step() -> StepExecutionContext | None:
+def get_current_step() -> StepExecutionContext | None:
     """The step that this thread executes; None outside of a run, for example in a test of an asset's function."""
     try:
         context = dg.OpExecutionContext.get()
@@ -155,12 +157,12 @@ def is_step_process() -> bool:
     return IN_CHILD in functions
 
 
-def variables_in(folder: Path) -> dict[str, str]:
+def read_dotenv_variables(folder: Path) -> dict[str, str]:
     """The environment variables that `dagster dev` reads from the `.env` of a folder."""
     return get_env_var_dict(str(folder))
 
 
-def pickling_manager(folder: Path) -> dg.IOManager:
+def create_pickle_io_manager(folder: Path) -> dg.IOManager:
     """Dagster's own IO manager for values in files below a folder.
 
     The public way to make it, from `dg.FilesystemIOManager`, needs a context that brings a Dagster instance of its own.
@@ -168,19 +170,21 @@ def pickling_manager(folder: Path) -> dg.IOManager:
     return PickledObjectFilesystemIOManager(base_dir=str(folder))  # type: ignore[no-untyped-call]
 
 
-def location_of(run: dg.DagsterRun) -> str:
+def get_code_location_name(run: dg.DagsterRun) -> str:
     """The code location that a run was started from; empty if the run was started within a process."""
     origin = run.remote_job_origin
     return origin.repository_origin.code_location_origin.location_name if origin is not None else ""
 
 
-def evaluation_of(context: StepExecutionContext, result: dg.AssetCheckResult) -> dg.AssetCheckEvaluation:
+def build_check_evaluation(
+    context: StepExecutionContext, result: dg.AssetCheckResult
+) -> dg.AssetCheckEvaluation:
     """Return a result with the asset and the name of its check, whether the run selects that check or not.
 
     Raises:
         dagster.DagsterInvariantViolationError: the result belongs to no check of this step's definition.
     """
-    specs = _check_specs(context)
+    specs = _get_check_specs(context)
     named: dict[dg.AssetKey, set[str]] = {}
     for key in specs:
         named.setdefault(key.asset_key, set()).add(key.name)
@@ -188,19 +192,19 @@ def evaluation_of(context: StepExecutionContext, result: dg.AssetCheckResult) ->
     return dg.AssetCheckEvaluation(check.asset_key, check.name, result.passed, severity=result.severity)
 
 
-def is_blocking(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+def is_blocking_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
     """Whether an evaluation, or the definition of its check, says that the check blocks downstream assets."""
-    spec = _check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
+    spec = _get_check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
     return bool(evaluation.blocking) or (spec is not None and spec.blocking)
 
 
-def _check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg.AssetCheckSpec]:
+def _get_check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg.AssetCheckSpec]:
     assets_def = context.assets_def
     specs = assets_def.node_check_specs_by_output_name.values() if assets_def is not None else ()
     return {spec.key: spec for spec in specs}
 
 
-def drop_attached(context: StepExecutionContext) -> list[str]:
+def drop_asset_metadata(context: StepExecutionContext) -> list[str]:
     """Remove the metadata that were added to assets through a step's context. Returns their keys.
 
     Dagster merges the metadata that were added to outputs into each output.
@@ -213,7 +217,9 @@ def drop_attached(context: StepExecutionContext) -> list[str]:
 
 
 @contextlib.contextmanager
-def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> Generator[None]:
+def _expose_metadata_to_manager(
+    context: StepExecutionContext, metadata: Mapping[str, Any]
+) -> Generator[None]:
     """Give an IO manager the metadata of an output, and keep them out of the event log if it repeats them."""
     untyped: Any = context
     plain = untyped.get_output_context
@@ -225,7 +231,7 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
             metadata.get(key) == value or (not is_number and value in metadata.values())
         )
 
-    def with_metadata(handle: Any, _: object = None) -> Any:
+    def get_output_context(handle: Any, _: object = None) -> Any:
         storing = plain(handle, metadata)
         consume = storing.consume_logged_metadata
         storing.consume_logged_metadata = lambda: {
@@ -233,7 +239,7 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
         }
         return storing
 
-    untyped.get_output_context = with_metadata
+    untyped.get_output_context = get_output_context
     try:
         yield
     finally:
@@ -241,7 +247,7 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
 
 
 @contextlib.contextmanager
-def _shielded(context: StepExecutionContext, shield: ErrorRedactor | None) -> Generator[None]:
+def _redact_io_manager_errors(context: StepExecutionContext, shield: ErrorRedactor | None) -> Generator[None]:
     """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
     if shield is None:
         yield
@@ -254,17 +260,19 @@ def _shielded(context: StepExecutionContext, shield: ErrorRedactor | None) -> Ge
             events = plain(handle).handle_output(storing, value)
             yield from events if inspect.isgenerator(events) else filter(None, [events])
 
-    def shielded(handle: Any) -> object:
+    def get_redacting_manager(handle: Any) -> object:
         return SimpleNamespace(handle_output=functools.partial(handle_output, handle))
 
-    untyped.get_io_manager = shielded
+    untyped.get_io_manager = get_redacting_manager
     try:
         yield
     finally:
         del untyped.get_io_manager
 
 
-def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.AbstractContextManager[None]:
+def wrap_as_io_manager_errors(
+    context: StepExecutionContext, output_name: str
+) -> contextlib.AbstractContextManager[None]:
     """Treat errors as those of an IO manager, so that the step's retry policy sees them."""
     step, text = context.step.key, f"Error occurred while handling output {output_name!r}:"
     return op_execution_error_boundary(
@@ -285,35 +293,35 @@ def add_partition_metadata(
     setattr(context, ATTACHED, accumulator)
 
 
-def reports_values(kind: dg.DagsterType) -> bool:
+def has_custom_type_check(kind: dg.DagsterType) -> bool:
     """Whether a type has a custom check function. Such a function's text about a value goes to the event log."""
     is_custom = type(kind) is dg.DagsterType or not type(kind).__module__.startswith("dagster.")
-    return is_custom or any(reports_values(inner) for inner in kind.inner_types)
+    return is_custom or any(has_custom_type_check(inner) for inner in kind.inner_types)
 
 
-def function_of(op: dg.OpDefinition) -> Callable[..., Any]:
+def get_op_function(op: dg.OpDefinition) -> Callable[..., Any]:
     """The function that an op calls, with its gate if it has one."""
     function: Any = op.compute_fn
     return function.decorated_fn if isinstance(function, DecoratedOpFunction) else function
 
 
-def gate_of(op: dg.OpDefinition) -> ComputeGate | None:
-    return cast("ComputeGate | None", getattr(function_of(op), _GATE_MARK, None))
+def get_op_gate(op: dg.OpDefinition) -> ComputeGate | None:
+    return cast("ComputeGate | None", getattr(get_op_function(op), _GATE_MARK, None))
 
 
-def keeps_by_run(manager: object) -> bool:
+def is_run_scoped_manager(manager: object) -> bool:
     """Whether an IO manager keeps values that are no assets by run, so that no run replaces those of another one."""
     return isinstance(manager, (UPathIOManager, InMemoryIOManager))
 
 
-def ops_of(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
+def iter_ops(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
     """Every op that a run of these definitions can execute, each once.
 
     Raises:
         ConfigError: an asset is built only when the definitions are loaded, so it cannot get a gate.
     """
     seen: dict[int, object] = {}
-    pending: list[object] = [*_assets_of(definitions), *_jobs_of(definitions)]
+    pending: list[object] = [*_iter_assets(definitions), *_iter_jobs(definitions)]
     while pending:
         node = pending.pop()
         if id(node) in seen:
@@ -336,34 +344,34 @@ def ops_of(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
             )
 
 
-def assets_defs_of(definitions: dg.Definitions) -> Iterator[dg.AssetsDefinition]:
+def iter_executable_assets(definitions: dg.Definitions) -> Iterator[dg.AssetsDefinition]:
     """The assets that these definitions can make."""
-    for asset in _assets_of(definitions):
+    for asset in _iter_assets(definitions):
         if isinstance(asset, dg.AssetsDefinition) and asset.is_executable:
             yield asset
 
 
-def observed_sources(definitions: dg.Definitions) -> Iterator[dg.SourceAsset]:
+def iter_observable_sources(definitions: dg.Definitions) -> Iterator[dg.SourceAsset]:
     """Source assets with an observation function, which Dagster turns into an op later."""
-    for asset in _assets_of(definitions):
+    for asset in _iter_assets(definitions):
         if isinstance(asset, dg.SourceAsset) and asset.observe_fn is not None:
             yield asset
 
 
-def _assets_of(definitions: dg.Definitions) -> Iterator[object]:
+def _iter_assets(definitions: dg.Definitions) -> Iterator[object]:
     yield from definitions.assets or ()
     yield from definitions.asset_checks or ()
-    for target in _targets_of(definitions):
+    for target in _iter_automation_targets(definitions):
         yield from target.assets_defs
 
 
-def _jobs_of(definitions: dg.Definitions) -> Iterator[object]:
+def _iter_jobs(definitions: dg.Definitions) -> Iterator[object]:
     yield from definitions.jobs or ()
-    for target in _targets_of(definitions):
+    for target in _iter_automation_targets(definitions):
         yield target.resolvable_to_job
 
 
-def _targets_of(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
+def _iter_automation_targets(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
     """Yield the targets of schedules and sensors. A target may be a job that the definitions list nowhere else."""
     for schedule in definitions.schedules or ():
         if isinstance(schedule, dg.ScheduleDefinition):
@@ -374,7 +382,7 @@ def _targets_of(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
         yield from sensor.targets
 
 
-def place_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
+def install_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
     """Put a gate before an op's function, in place: every reference to the op is governed then.
 
     The replacement is of the same kind (function, generator, coroutine, asynchronous generator) and has the
@@ -383,68 +391,72 @@ def place_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
     function = op.compute_fn
     if isinstance(function, DecoratedOpFunction):
         # _replace keeps the subclass: it decides whether the function takes a context.
-        governed: Any = function._replace(decorated_fn=_gated(function.decorated_fn, gate))
+        governed: Any = function._replace(decorated_fn=_wrap_with_gate(function.decorated_fn, gate))
     else:
-        governed = _gated_compute(function, gate)
+        governed = _wrap_raw_compute_function(function, gate)
     op._compute_fn = governed  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def remove_gate(op: dg.OpDefinition) -> None:
     """Give an op the function back that it had before `place_gate`, if it has a gate."""
-    if gate_of(op) is None:
+    if get_op_gate(op) is None:
         return
     function: Any = op.compute_fn
     decorated = isinstance(function, DecoratedOpFunction)
-    gated: Any = function_of(op)
+    gated: Any = get_op_function(op)
     before: Any = function._replace(decorated_fn=gated.__wrapped__) if decorated else gated.__wrapped__
     op._compute_fn = before  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Put the decorated function around one of Dagster's, once per process. It gets Dagster's function first."""
 
-    def place(governed: Callable[..., Any]) -> None:
+    def apply_patch(governed: Callable[..., Any]) -> None:
         before: Any = getattr(owner, name)
         if hasattr(before, _GATE_MARK):
             return
 
         @functools.wraps(before)
-        def replaced(*args: Any, **others: Any) -> Any:
+        def call_wrapper(*args: Any, **others: Any) -> Any:
             return governed(before, *args, **others)
 
-        setattr(replaced, _GATE_MARK, True)
-        setattr(owner, name, replaced)
+        setattr(call_wrapper, _GATE_MARK, True)
+        setattr(owner, name, call_wrapper)
 
-    return place
+    return apply_patch
 
 
-def place_step_gates(stores: StorageHooks) -> None:
+def install_step_hooks(stores: StorageHooks) -> None:
     """Let the gate of a step look at what the step loads, stores and reports, and at how it fails.
 
     The managers are known only when a run resolves its resources, and each can be of any class. Dagster loads every
     input in one place, and stores every output in one place. Steps without a gate are not looked at.
     """
 
-    @around(plan_inputs, LOADING)
-    def load(load: Any, manager: Any, context: dg.InputContext) -> Any:
-        gate = gate_of(context.step_context.op_def)
+    @patch_function(plan_inputs, LOADING)
+    def load_input(load: Any, manager: Any, context: dg.InputContext) -> Any:
+        gate = get_op_gate(context.step_context.op_def)
         return load(manager if gate is None else _GatedManager(stores, gate, manager), context)
 
-    @around(execute_step, PASSING)
-    def pass_on(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
-        gate = gate_of(context.op_def)
-        bare = output if gate is None else stores.for_log(gate, context, output)
-        with contextlib.nullcontext() if bare is output else _for_manager(context, output.metadata):
+    @patch_function(execute_step, PASSING)
+    def forward_output(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
+        gate = get_op_gate(context.op_def)
+        bare = output if gate is None else stores.redact_for_log(gate, context, output)
+        with (
+            contextlib.nullcontext()
+            if bare is output
+            else _expose_metadata_to_manager(context, output.metadata)
+        ):
             yield from pass_on(context, bare)
 
-    @around(execute_step, STORING)
-    def store(
+    @patch_function(execute_step, STORING)
+    def store_output(
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
-        gate = gate_of(context.op_def)
+        gate = get_op_gate(context.op_def)
         untyped: Any = context
         try:
-            if gate is not None and stores.keeps(context, output):
+            if gate is not None and stores.should_bypass_io_manager(context, output):
                 yield from getattr(execute_step, SAYING)(
                     step_context=context,
                     output_context=untyped.get_output_context(handle, output.metadata),
@@ -453,57 +465,59 @@ def place_step_gates(stores: StorageHooks) -> None:
                     manager_metadata={},
                 )
             else:
-                output = output if gate is None else stores.before_storing(gate, context, output)
-                with _shielded(context, stores.shield(context, output)):
+                output = output if gate is None else stores.prepare_output(gate, context, output)
+                with _redact_io_manager_errors(context, stores.get_error_redactor(context, output)):
                     yield from store(context, handle, output)
         finally:
-            stores.left(context)
+            stores.on_output_finished(context)
 
-    @around(execute_step, SAYING)
-    def say(say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any) -> Iterator[Any]:
-        gate = gate_of(step_context.op_def)
+    @patch_function(execute_step, SAYING)
+    def log_materialization(
+        say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any
+    ) -> Iterator[Any]:
+        gate = get_op_gate(step_context.op_def)
         if gate is not None:
-            stores.stored(gate, output_context, output)
+            stores.on_output_stored(gate, output_context, output)
         yield from say(step_context=step_context, output_context=output_context, output=output, **others)
 
-    @around(dg.OpExecutionContext, REPORTING)
-    def report(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
+    @patch_function(dg.OpExecutionContext, REPORTING)
+    def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
         context = reporting.get_step_execution_context()
-        gate = gate_of(context.op_def)
+        gate = get_op_gate(context.op_def)
         if isinstance(event, dg.AssetCheckEvaluation):
-            gate = gate or _observation_gate_of(context.op_def)
-        report(reporting, event if gate is None else gate.reported(context, event))
+            gate = gate or _get_observation_gate(context.op_def)
+        report(reporting, event if gate is None else gate.filter_event(context, event))
 
-    @around(StepExecutionContext, FAILING)
-    def fail(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
-        gate = gate_of(context.op_def)
+    @patch_function(StepExecutionContext, FAILING)
+    def capture_failure(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
+        gate = get_op_gate(context.op_def)
         if gate is not None:
             # A retry policy wraps the error that it has repeated too often.
             wrapped = isinstance(exception, dg.RetryRequested)
-            gate.failed(context, (exception.__cause__ if wrapped else None) or exception)
+            gate.on_step_failure(context, (exception.__cause__ if wrapped else None) or exception)
         fail(context, exception)
 
 
-def place_mapping_gate() -> None:
+def install_mapping_hook() -> None:
     """Let a step's gate check the partition mappings before Dagster applies them."""
 
-    @around(StepExecutionContext, MAPPING)
+    @patch_function(StepExecutionContext, MAPPING)
     def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
-        if (gate := gate_of(context.op_def)) is not None:
+        if (gate := get_op_gate(context.op_def)) is not None:
             gate.check_mappings(context)
         map_inputs(context)
 
 
-def place_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
+def install_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
     """Filter the assets of a code location when Dagster resolves its definitions."""
     from dagster._core.definitions import definitions_class
 
-    @around(definitions_class, RESOLVING)
+    @patch_function(definitions_class, RESOLVING)
     def resolve(resolve: Any, *, assets: Any = None, **others: Any) -> Any:
         return resolve(assets=select(list(assets or ())), **others)
 
 
-def place_dbt_gate() -> None:
+def install_dbt_hook() -> None:
     """Let the gate of a step choose the command that runs dbt, once per process, if `dagster-dbt` is imported."""
     if "dagster_dbt" not in sys.modules:
         return
@@ -516,32 +530,32 @@ def place_dbt_gate() -> None:
         return
 
     @functools.wraps(run.__func__)
-    def governed(cls: Any, args: Sequence[str], **others: Any) -> Any:
-        return run.__func__(cls, _governed_command(args), **others)
+    def run_governed_command(cls: Any, args: Sequence[str], **others: Any) -> Any:
+        return run.__func__(cls, _rewrite_dbt_command(args), **others)
 
-    setattr(governed, _GATE_MARK, True)
+    setattr(run_governed_command, _GATE_MARK, True)
     invocation: Any = DbtCliInvocation
-    replaced: Any = governed
+    replaced: Any = run_governed_command
     invocation.run = classmethod(replaced)
 
     resource: Any = DbtCliResource
     original = inspect.getattr_static(resource, DBT_VERSION)
 
-    def version(self: Any) -> Any:
+    def get_dbt_version(self: Any) -> Any:
         """The gate runs the dbt of this environment. Starting it to ask for its version takes seconds."""
-        if _governed_command(["dbt"]) != ["dbt"]:
+        if _rewrite_dbt_command(["dbt"]) != ["dbt"]:
             with contextlib.suppress(PackageNotFoundError):
                 return Version(installed_version("dbt-core"))
         return original.__get__(self, type(self))
 
-    setattr(resource, DBT_VERSION, property(version))
+    setattr(resource, DBT_VERSION, property(get_dbt_version))
 
 
-def _governed_command(command: Sequence[str]) -> Sequence[str]:
+def _rewrite_dbt_command(command: Sequence[str]) -> Sequence[str]:
     """The command that the current step runs instead of a command of dbt. Without a gate, it is the same command."""
-    context = current_step()
-    gate = gate_of(context.op_def) if context is not None else None
-    return command if context is None or gate is None else gate.runs_dbt(context, command)
+    context = get_current_step()
+    gate = get_op_gate(context.op_def) if context is not None else None
+    return command if context is None or gate is None else gate.rewrite_dbt_command(context, command)
 
 
 @dataclass(frozen=True, slots=True)
@@ -556,96 +570,100 @@ class _GatedManager:
         return self.stores.load(self.gate, self.manager, context)
 
 
-def place_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
+def install_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
     """Put a gate before the function that observes a source asset."""
     if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_MARK):
-        source.observe_fn = _gated(source.observe_fn, gate)
+        source.observe_fn = _wrap_with_gate(source.observe_fn, gate)
 
 
-def _observation_gate_of(op: dg.OpDefinition) -> ComputeGate | None:
+def _get_observation_gate(op: dg.OpDefinition) -> ComputeGate | None:
     """The gate of a source asset, if Dagster has made this op around the function that observes it."""
-    function = function_of(op)
+    function = get_op_function(op)
     if getattr(function, "__module__", "") != dg.SourceAsset.__module__:
         return None
     enclosed = inspect.getclosurevars(function).nonlocals
     return cast("ComputeGate | None", getattr(enclosed.get("observe_fn"), _GATE_MARK, None))
 
 
-def _gated_compute(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+def _wrap_raw_compute_function(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
     """For an op made without a decorator: Dagster iterates what the function returns."""
 
     @functools.wraps(function)
-    def governed(context: Any, inputs: Any) -> Any:
+    def run_gated_compute(context: Any, inputs: Any) -> Any:
         watch = gate.enter()
         results = function(context, inputs)
         if watch is None or results is None:
             return results
-        return _watched_async(results, watch) if inspect.isasyncgen(results) else _watched(results, watch)
+        return (
+            _inspect_async_results(results, watch)
+            if inspect.isasyncgen(results)
+            else _inspect_results(results, watch)
+        )
 
+    setattr(run_gated_compute, _GATE_MARK, gate)
+    return run_gated_compute
+
+
+def _wrap_with_gate(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+    governed = _build_matching_wrapper(function, gate)
     setattr(governed, _GATE_MARK, gate)
     return governed
 
 
-def _gated(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
-    governed = _wrapper_of_same_kind(function, gate)
-    setattr(governed, _GATE_MARK, gate)
-    return governed
-
-
-def _wrapper_of_same_kind(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+def _build_matching_wrapper(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
     if inspect.isasyncgenfunction(function):
 
         @functools.wraps(function)
-        async def governed_async_generator(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async def run_gated_async_generator(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
             watch = gate.enter()
             async for result in function(*args, **kwargs):
-                yield result if watch is None else watch.look(result)
+                yield result if watch is None else watch.inspect_result(result)
 
-        return governed_async_generator
+        return run_gated_async_generator
     if inspect.iscoroutinefunction(function):
 
         @functools.wraps(function)
-        async def governed_coroutine(*args: Any, **kwargs: Any) -> Any:
+        async def run_gated_coroutine(*args: Any, **kwargs: Any) -> Any:
             watch = gate.enter()
-            return _looked_at(await function(*args, **kwargs), watch)
+            return _inspect_return_value(await function(*args, **kwargs), watch)
 
-        return governed_coroutine
+        return run_gated_coroutine
     if inspect.isgeneratorfunction(function):
 
         @functools.wraps(function)
-        def governed_generator(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        def run_gated_generator(*args: Any, **kwargs: Any) -> Iterator[Any]:
             watch = gate.enter()
             results = function(*args, **kwargs)
-            yield from results if watch is None else _watched(results, watch)
+            yield from results if watch is None else _inspect_results(results, watch)
 
-        return governed_generator
+        return run_gated_generator
 
     @functools.wraps(function)
-    def governed_function(*args: Any, **kwargs: Any) -> Any:
+    def run_gated_function(*args: Any, **kwargs: Any) -> Any:
         watch = gate.enter()
         result = function(*args, **kwargs)
         if watch is not None and inspect.isgenerator(result):
-            return _watched(result, watch)
-        return _looked_at(result, watch)
+            return _inspect_results(result, watch)
+        return _inspect_return_value(result, watch)
 
-    return governed_function
+    return run_gated_function
 
 
-def _looked_at(result: object, watch: ResultInspector | None) -> object:
+def _inspect_return_value(result: object, watch: ResultInspector | None) -> object:
     """Pass the return value of a function to the watch, and return what Dagster may see of it."""
     if watch is None:
         return result
     # Dagster's own results are named tuples. Only a plain tuple stands for several outputs.
     if type(result) is tuple:
-        return tuple(watch.look(output) for output in cast("tuple[object, ...]", result))
-    return watch.look(result)
+        return tuple(watch.inspect_result(output) for output in cast("tuple[object, ...]", result))
+    return watch.inspect_result(result)
 
 
-def _watched(results: Iterable[Any], watch: ResultInspector) -> Iterator[Any]:
+def _inspect_results(results: Iterable[Any], watch: ResultInspector) -> Iterator[Any]:
     for result in results:
-        yield watch.look(result)
+        yield watch.inspect_result(result)
 
 
-async def _watched_async(results: AsyncIterator[Any], watch: ResultInspector) -> AsyncIterator[Any]:
+async def _inspect_async_results(results: AsyncIterator[Any], watch: ResultInspector) -> AsyncIterator[Any]:
     async for result in results:
-        yield watch.look(result)
+        yield watch.inspect_result(result)

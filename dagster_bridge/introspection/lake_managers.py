@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.introspection.project_io_managers import (
-    files_of,
-    is_database,
-    loading_context,
-    of_partition,
+    build_readback_context,
+    get_partition_paths,
+    is_database_manager,
+    narrow_context_to_partition,
 )
 
 if TYPE_CHECKING:
@@ -31,79 +31,95 @@ _REBUILD: Final = {
 """By the class of an IO manager or of its client: how it replaces a table."""
 
 
-def lake_kind(manager: Any) -> str:
+def get_lake_manager_kind(manager: Any) -> str:
     """The kind of an IO manager that keeps lake tables; empty for any other."""
-    writer = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else manager
+    writer = (
+        getattr(manager._db_client, "_client", manager._db_client)
+        if is_database_manager(manager)
+        else manager
+    )
     return next((base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD), "")
 
 
-def lake_of(manager: Any, context: Any, partition: str) -> LakeSnapshot | None:
+def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapshot | None:
     """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
-    if not (kind := lake_kind(manager)):
+    if not (kind := get_lake_manager_kind(manager)):
         return None
-    from comity.steps.lakes.delta import delta_at
-    from comity.steps.lakes.iceberg import iceberg_in
+    from comity.steps.lakes.delta import load_delta_snapshot
+    from comity.steps.lakes.iceberg import load_iceberg_snapshot
 
     is_input = isinstance(context, dg.InputContext)
-    loading: Any = of_partition(context, partition) if is_input else loading_context(context, None, partition)
-    where = _where(manager, loading, partition)
+    loading: Any = (
+        narrow_context_to_partition(context, partition)
+        if is_input
+        else build_readback_context(context, None, partition)
+    )
+    where = _build_partition_filter(manager, loading, partition)
     if kind == _POLARS:
-        path = (files_of(manager, loading) or {})[partition]
+        path = (get_partition_paths(manager, loading) or {})[partition]
         # A reader can ask for an earlier version, which may hold withheld values.
         version = (context.definition_metadata or {}).get("version") if is_input else None
         version = manager.version if is_input and version is None else version
-        return delta_at(str(path), manager.storage_options, where, None if version is None else int(version))
+        return load_delta_snapshot(
+            str(path), manager.storage_options, where, None if version is None else int(version)
+        )
     table = manager._get_table_slice(loading, loading.upstream_output)
     with manager._db_client.connect(loading, table) as connection:
         if kind == _ICEBERG:
-            return iceberg_in(connection, f"{table.schema}.{table.table}", where)
-        return delta_at(connection.table_uri, connection.storage_options, where)
+            return load_iceberg_snapshot(connection, f"{table.schema}.{table.table}", where)
+        return load_delta_snapshot(connection.table_uri, connection.storage_options, where)
 
 
-def partition_of(manager: Any, context: Any, partition: str) -> PartitionSelector:
+def get_output_partition_filter(manager: Any, context: Any, partition: str) -> PartitionSelector:
     """The rows of a partition that an IO manager writes, also if it has no table yet."""
-    return _where(manager, loading_context(context, None, partition), partition)
+    return _build_partition_filter(manager, build_readback_context(context, None, partition), partition)
 
 
-def _where(manager: Any, loading: Any, partition: str) -> PartitionSelector:
-    if lake_kind(manager) == _POLARS:
-        is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
+def _build_partition_filter(manager: Any, loading: Any, partition: str) -> PartitionSelector:
+    if get_lake_manager_kind(manager) == _POLARS:
+        is_shared = partition and _to_dict(loading.upstream_output.definition_metadata).get("partition_by")
         return (
             {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
         )
     table = manager._get_table_slice(loading, loading.upstream_output)
-    return {part.partition_expr: _key_or_window(part.partitions) for part in table.partition_dimensions or ()}
+    return {
+        part.partition_expr: _get_key_or_time_window(part.partitions)
+        for part in table.partition_dimensions or ()
+    }
 
 
-def _key_or_window(keys: Any) -> Any:
+def _get_key_or_time_window(keys: Any) -> Any:
     is_window = isinstance(keys, dg.TimeWindow)
     return (keys.start.replace(tzinfo=None), keys.end.replace(tzinfo=None)) if is_window else str(keys[0])
 
 
-def mode_of(manager: Any, context: Any) -> WriteMode:
+def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
     """The way in which an IO manager for lake tables will write an output."""
     from comity.steps.lakes.writing import DROP_FIRST, WriteMode
 
-    kind = lake_kind(manager)
-    early, config = _entries(context.definition_metadata), _entries(context.resource_config)
+    kind = get_lake_manager_kind(manager)
+    early, config = _to_dict(context.definition_metadata), _to_dict(context.resource_config)
     partition_setting = "partition_by" if kind == _POLARS else "partition_expr"
     by = early.get(partition_setting) if context.has_asset_partitions else None
-    columns: Any = [by] if isinstance(by, str) else list(_entries(by).values())
+    columns: Any = [by] if isinstance(by, str) else list(_to_dict(by).values())
     keys: Any = ()
     if kind == _ICEBERG:
-        late = _entries(context.output_metadata)
-        mode, new_schema = _plain(late.get("write_mode") or early.get("write_mode")), False
+        late = _to_dict(context.output_metadata)
+        mode, new_schema = _unwrap_value(late.get("write_mode") or early.get("write_mode")), False
         for options in (
-            _entries(source.get("upsert_options")) for source in (early, late) if mode == "upsert"
+            _to_dict(source.get("upsert_options")) for source in (early, late) if mode == "upsert"
         ):
             keys = options.get("join_cols", keys)
     elif kind == _DELTA:
-        mode = _plain(early.get("mode") or config.get("mode"))
+        mode = _unwrap_value(early.get("mode") or config.get("mode"))
         new_schema = bool(early.get("overwrite_schema") or config.get("overwrite_schema"))
     else:
-        mode, options = _plain(early.get("mode") or manager.mode), _entries(early.get("delta_write_options"))
+        mode, options = (
+            _unwrap_value(early.get("mode") or manager.mode),
+            _to_dict(early.get("delta_write_options")),
+        )
         new_schema = (
-            _plain(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
+            _unwrap_value(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
         )
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode
@@ -117,10 +133,10 @@ def mode_of(manager: Any, context: Any) -> WriteMode:
     return WriteMode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
 
 
-def _plain(value: Any) -> Any:
+def _unwrap_value(value: Any) -> Any:
     """A setting without the enum or the metadata value around it."""
     return getattr(value, "value", value)
 
 
-def _entries(settings: Any) -> dict[str, Any]:
-    return dict(_plain(settings) or ())
+def _to_dict(settings: Any) -> dict[str, Any]:
+    return dict(_unwrap_value(settings) or ())

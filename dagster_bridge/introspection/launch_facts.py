@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any
 import dagster as dg
 
 from comity.dagster_bridge.introspection.asset_facts import (
-    inputs_read,
-    name_of,
-    names_concerned,
-    outputs_made,
-    parents_read,
+    build_input_specs,
+    collect_output_and_upstream_ids,
+    find_input_keys,
+    get_asset_id_from_graph,
+    iter_output_specs,
 )
 from comity.dagster_bridge.introspection.instance import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
     PARTITION_NAME_TAG,
-    outputs_of_plan,
+    iter_plan_outputs,
 )
 from comity.dagster_bridge.introspection.internals import partition_loading_context
 from comity.dagster_bridge.introspection.partner_mappings import require_safe_mappings
@@ -56,14 +56,14 @@ class PlannedStep:
     """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
 
     @property
-    def slots(self) -> frozenset[AssetPartitionKey]:
+    def output_partitions(self) -> frozenset[AssetPartitionKey]:
         return frozenset(AssetPartitionKey(output.asset, output.partition) for output in self.outputs)
 
-    def launched(self, purpose: str) -> LaunchStepSpec:
+    def to_launched_step(self, purpose: str) -> LaunchStepSpec:
         """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
         return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
 
-    def foreseen(self, purpose: str) -> LaunchStepSpec:
+    def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
         """The unit as a dry run can judge it before its inputs exist: with `outside` as its inputs."""
         return LaunchStepSpec(self.name, list(self.outputs), list(self.outside), self.together, purpose)
 
@@ -79,25 +79,25 @@ class LaunchFacts:
     """Every asset that the outputs of the run come from, however far up."""
 
     @property
-    def made(self) -> frozenset[str]:
+    def output_assets(self) -> frozenset[str]:
         return frozenset(name for unit in self.units for name in unit.keys)
 
     @property
-    def _known(self) -> Iterable[PlannedStep]:
+    def _predictable_steps(self) -> Iterable[PlannedStep]:
         return (unit for unit in self.units if not unit.awaits_answers)
 
     @property
-    def now(self) -> tuple[PlannedStep, ...]:
+    def ready_steps(self) -> tuple[PlannedStep, ...]:
         """The units whose inputs all exist, up to `LAUNCHED_STEPS_MAX`. The other units ask when they begin."""
-        return tuple(unit for unit in self._known if not unit.inside)[:LAUNCHED_STEPS_MAX]
+        return tuple(unit for unit in self._predictable_steps if not unit.inside)[:LAUNCHED_STEPS_MAX]
 
     @property
-    def later(self) -> tuple[PlannedStep, ...]:
+    def dependent_steps(self) -> tuple[PlannedStep, ...]:
         """The units that read assets which the run itself makes, up to `LAUNCHED_LATER_MAX`."""
-        return tuple(unit for unit in self._known if unit.inside)[:LAUNCHED_LATER_MAX]
+        return tuple(unit for unit in self._predictable_steps if unit.inside)[:LAUNCHED_LATER_MAX]
 
 
-def launch_facts(
+def read_launch_facts(
     run: dg.DagsterRun,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
@@ -111,29 +111,31 @@ def launch_facts(
         ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
             intent can hold.
     """
-    by_unit = _assets_by_unit(run, graph, instance)
+    by_unit = _group_assets_by_step(run, graph, instance)
     if not by_unit:
         return None
     all_keys = {key for keys in by_unit.values() for key in keys}
-    partitions = _partitions(run, instance, partitions_among(graph, all_keys))
+    partitions = _read_run_partitions(run, instance, find_partitions_definition(graph, all_keys))
     units = [
-        _planned_step(name, keys, graph, instance, partitions, stores, unseen)
+        _build_planned_step(name, keys, graph, instance, partitions, stores, unseen)
         for name, keys in sorted(by_unit.items())
     ]
     units = [replace(unit, awaits_answers=all(name in pooled for name in unit.keys)) for unit in units]
-    return LaunchFacts(graph, _in_order(units), partitions, names_concerned(graph, all_keys)[1])
-
-
-def assets_concerned(
-    run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
-) -> tuple[frozenset[str], frozenset[str]]:
-    """As `names_concerned`, for a run."""
-    return names_concerned(
-        graph, {key for keys in _assets_by_unit(run, graph, instance).values() for key in keys}
+    return LaunchFacts(
+        graph, _sort_topologically(units), partitions, collect_output_and_upstream_ids(graph, all_keys)[1]
     )
 
 
-def _assets_by_unit(
+def collect_run_asset_ids(
+    run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
+) -> tuple[frozenset[str], frozenset[str]]:
+    """As `names_concerned`, for a run."""
+    return collect_output_and_upstream_ids(
+        graph, {key for keys in _group_assets_by_step(run, graph, instance).values() for key in keys}
+    )
+
+
+def _group_assets_by_step(
     run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> dict[str, set[dg.AssetKey]]:
     """The assets that a run makes, by unit of work."""
@@ -141,14 +143,14 @@ def _assets_by_unit(
         return {}
     plan = instance.get_execution_plan_snapshot(run.execution_plan_snapshot_id)
     by_unit: dict[str, set[dg.AssetKey]] = {}
-    for unit, key in outputs_of_plan(plan):
+    for unit, key in iter_plan_outputs(plan):
         wanted = run.asset_selection is None or key in run.asset_selection
         if wanted and graph.has(key) and graph.get(key).is_materializable:
             by_unit.setdefault(unit, set()).add(key)
     return by_unit
 
 
-def _planned_step(
+def _build_planned_step(
     name: str,
     keys: set[dg.AssetKey],
     graph: AssetGraph,
@@ -159,25 +161,31 @@ def _planned_step(
 ) -> PlannedStep:
     where = f"step {name}"
     ordered = tuple(sorted(keys, key=lambda key: tuple(key.path)))
-    outputs = tuple(outputs_made(where, graph, ordered, partitions, stores, unseen))
+    outputs = tuple(iter_output_specs(where, graph, ordered, partitions, stores, unseen))
     try:
-        inputs = inputs_read(where, graph, instance, ordered, parents_read(graph, keys), partitions)
+        inputs = build_input_specs(where, graph, instance, ordered, find_input_keys(graph, keys), partitions)
     except Exception:
         # Explain Dagster's error. Otherwise the check is left to the step, because this graph may list outdated keys.
         require_safe_mappings(graph, ordered, ())
         raise
     together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
     return PlannedStep(
-        name, {name_of(graph, key): key for key in ordered}, outputs, inputs, together=together
+        name,
+        {get_asset_id_from_graph(graph, key): key for key in ordered},
+        outputs,
+        inputs,
+        together=together,
     )
 
 
-def partitions_among(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.PartitionsDefinition[Any] | None:
+def find_partitions_definition(
+    graph: AssetGraph, keys: Iterable[dg.AssetKey]
+) -> dg.PartitionsDefinition[Any] | None:
     """The partitions of a run's assets. All partitioned assets of a run have the same partitions."""
     return next((defined for key in keys if (defined := graph.get(key).partitions_def) is not None), None)
 
 
-def _partitions(
+def _read_run_partitions(
     run: dg.DagsterRun, instance: dg.DagsterInstance, definition: dg.PartitionsDefinition[Any] | None
 ) -> tuple[str, ...]:
     """The partitions in a run's tags, as its steps read them. Raises `ConfigError` for an unknown partition."""
@@ -195,26 +203,28 @@ def _partitions(
         return tuple(map(str, definition.get_partition_keys_in_range(dg.PartitionKeyRange(first, last))))
 
 
-def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
+def _sort_topologically(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
-    maker: dict[AssetPartitionKey, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
+    maker: dict[AssetPartitionKey, PlannedStep] = {
+        slot: unit for unit in units for slot in unit.output_partitions
+    }
     done: dict[str, PlannedStep] = {}
     waiting = list(units)
     while waiting:
-        ready = [unit for unit in waiting if all(name in done for name in _makers(unit, maker))]
+        ready = [unit for unit in waiting if all(name in done for name in _find_upstream_steps(unit, maker))]
         # Slots cannot form a cycle. If Dagster's partition mapping reports one, the units keep their present order.
         for unit in ready or waiting:
-            done[unit.name] = _with_inputs_traced(unit, maker, done)
+            done[unit.name] = _trace_step_inputs(unit, maker, done)
         waiting = [unit for unit in waiting if unit.name not in done]
     return tuple(done.values())
 
 
-def _makers(unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep]) -> set[str]:
+def _find_upstream_steps(unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep]) -> set[str]:
     slots = (AssetPartitionKey(read.asset, read.partition) for read in unit.inputs)
     return {maker[slot].name for slot in slots if slot in maker} - {unit.name}
 
 
-def _with_inputs_traced(
+def _trace_step_inputs(
     unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep], done: Mapping[str, PlannedStep]
 ) -> PlannedStep:
     inside: set[AssetPartitionKey] = set()

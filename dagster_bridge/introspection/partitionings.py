@@ -14,7 +14,9 @@ from comity.protocol.exchange.partitioning import PartitionDimension, Partitioni
 from comity.protocol.limits import PARTITIONING_BYTES_MAX
 
 
-def list_dimensions(definition: dg.PartitionsDefinition[Any]) -> dict[str, dg.PartitionsDefinition[Any]]:
+def get_partition_dimensions(
+    definition: dg.PartitionsDefinition[Any],
+) -> dict[str, dg.PartitionsDefinition[Any]]:
     """Return the dimensions by name, in the order of a partition key's parts. A single dimension has no name."""
     if not isinstance(definition, dg.MultiPartitionsDefinition):
         return {"": definition}
@@ -22,14 +24,16 @@ def list_dimensions(definition: dg.PartitionsDefinition[Any]) -> dict[str, dg.Pa
     return {dimension.name: dimension.partitions_def for dimension in dimensions}
 
 
-def describe_partitions(
+def to_partitioning(
     definition: dg.PartitionsDefinition[Any] | None, instance: dg.DagsterInstance
 ) -> Partitioning | None:
     """Describe a definition for partners, or return None if it exceeds the limits of a `Partitioning`."""
     if definition is None:
         return None
     with partition_loading_context(dynamic_partitions_store=instance):
-        dimensions = tuple(_describe_dimension(*entry) for entry in list_dimensions(definition).items())
+        dimensions = tuple(
+            _describe_dimension(*entry) for entry in get_partition_dimensions(definition).items()
+        )
     data = msgspec.json.encode(Partitioning(dimensions))
     try:
         return msgspec.json.decode(data, type=Partitioning) if len(data) <= PARTITIONING_BYTES_MAX else None
@@ -56,7 +60,7 @@ def _describe_dimension(name: str, definition: dg.PartitionsDefinition[Any]) -> 
     return PartitionDimension(name, windows)
 
 
-def build_partitions(partitioning: Partitioning) -> dg.PartitionsDefinition[Any] | None:
+def build_partitions_definition(partitioning: Partitioning) -> dg.PartitionsDefinition[Any] | None:
     """Rebuild a partner's definition. The description is untrusted, so Dagster may raise any exception.
 
     Dynamic partitions become static ones, because their keys are stored in the partner's Dagster instance.

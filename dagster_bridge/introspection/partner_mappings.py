@@ -12,9 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, is_partners, name_of
-from comity.dagster_bridge.introspection.partitionings import list_dimensions
-from comity.node.client.problems import first_of
+from comity.dagster_bridge.introspection.asset_facts import (
+    ASSET_KEY,
+    get_asset_id_from_graph,
+    is_partner_asset,
+)
+from comity.dagster_bridge.introspection.partitionings import get_partition_dimensions
+from comity.node.client.problems import format_truncated_list
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.partitioning import KEY_SEPARATOR
 
@@ -43,7 +47,7 @@ def require_safe_mappings(
     for child in outputs:
         for parent in graph.get(child).parent_keys:
             if problem := _explain_unsafe_mapping(graph, child, parent, partitions):
-                metadata = {ASSET_KEY: name_of(graph, parent)}
+                metadata = {ASSET_KEY: get_asset_id_from_graph(graph, parent)}
                 raise ConfigError(
                     f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. To declare"
                     " the partitioning yourself, add this to your assets:"
@@ -53,7 +57,9 @@ def require_safe_mappings(
 
 def is_partitioned_partner_asset(graph: AssetGraph, key: dg.AssetKey) -> bool:
     return (
-        graph.has(key) and is_partners(graph.get(key).metadata) and graph.get(key).partitions_def is not None
+        graph.has(key)
+        and is_partner_asset(graph.get(key).metadata)
+        and graph.get(key).partitions_def is not None
     )
 
 
@@ -63,13 +69,17 @@ def _explain_unsafe_mapping(
     if not is_partitioned_partner_asset(graph, parent):
         return ""
     if has_unknown_partitioning(graph, parent):
-        problem = _find_problem(graph, child, parent, partitions)
+        problem = _explain_unknown_partitioning_risk(graph, child, parent, partitions)
         return problem and (
             f"{problem}. The partner asset's partitioning is unknown. A partner reports it only if they"
             " share the asset with you, write it with Dagster, and run Comity 0.6.0 or later"
         )
     reader, source = graph.get(child).partitions_def, graph.get(parent).partitions_def
-    if reader is None or source is None or len(list_dimensions(reader)) == len(list_dimensions(source)):
+    if (
+        reader is None
+        or source is None
+        or len(get_partition_dimensions(reader)) == len(get_partition_dimensions(source))
+    ):
         return ""
     is_matched_by_key = isinstance(graph.get_partition_mapping(child, parent), dg.IdentityPartitionMapping)
     has_keys = isinstance(source, dg.StaticPartitionsDefinition) and all(
@@ -83,7 +93,7 @@ def _explain_unsafe_mapping(
     return ""
 
 
-def _find_problem(
+def _explain_unknown_partitioning_risk(
     graph: AssetGraph, child: dg.AssetKey, parent: dg.AssetKey, partitions: Collection[str]
 ) -> str:
     reader, source = graph.get(child), graph.get(parent)
@@ -98,47 +108,50 @@ def _find_problem(
     marker = source.metadata[PARTITIONING]
     if isinstance(mapping, dg.AllPartitionMapping) and getattr(marker, "value", marker) == TRUNCATED:
         return f"it depends on all upstream partitions, but only {len(keys):,} of them could be listed"
-    if isinstance(mapping, dg.LastPartitionMapping) and not _are_sortable(keys):
+    if isinstance(mapping, dg.LastPartitionMapping) and not _are_chronologically_sortable(keys):
         return "the order of the upstream partitions is unknown, so the last one cannot be determined"
     if not isinstance(mapping, dg.IdentityPartitionMapping) or reader.partitions_def is None:
         return ""
     if parent not in reader.partition_mappings and not _have_same_windows(keys, reader.partitions_def):
         return (
-            f"the upstream partitions ({first_of(keys)}) may cover different time periods than the"
+            f"the upstream partitions ({format_truncated_list(keys)}) may cover different time periods than the"
             " downstream partitions"
         )
     missing = sorted(set(partitions).difference(keys))
     return (
-        f"the upstream asset has no partition {first_of(missing)} (available: {first_of(keys)})"
+        f"the upstream asset has no partition {format_truncated_list(missing)} (available:"
+        f" {format_truncated_list(keys)})"
         if missing
         else ""
     )
 
 
-def _are_sortable(keys: Sequence[str]) -> bool:
+def _are_chronologically_sortable(keys: Sequence[str]) -> bool:
     """Return whether the keys sort chronologically as text, as ISO dates do."""
     return len(keys) == 1 or all(key[:4].isdecimal() and len(key) == len(keys[0]) for key in keys)
 
 
 def _have_same_windows(keys: Sequence[str], definition: dg.PartitionsDefinition[Any]) -> bool:
     """Return whether a writer's keys are consistent with each time dimension of the reader's definition."""
-    dimensions = list(list_dimensions(definition).values())
+    dimensions = list(get_partition_dimensions(definition).values())
     split_keys = [key.split(KEY_SEPARATOR, len(dimensions) - 1) for key in keys]
     if any(len(parts) != len(dimensions) for parts in split_keys):
         return False
     return all(
-        _match_windows({parts[index] for parts in split_keys}, dimension)
+        _matches_time_windows({parts[index] for parts in split_keys}, dimension)
         for index, dimension in enumerate(dimensions)
         if isinstance(dimension, dg.TimeWindowPartitionsDefinition)
     )
 
 
-def _match_windows(keys: Collection[str], definition: dg.TimeWindowPartitionsDefinition) -> bool:
+def _matches_time_windows(keys: Collection[str], definition: dg.TimeWindowPartitionsDefinition) -> bool:
     try:
         windows = {key: definition.time_window_for_partition_key(key) for key in keys}
     except ValueError:
         return False
-    if all(_is_indivisible(window.start, window.end, definition.fmt) for window in windows.values()):
+    if all(
+        _is_finest_window_for_format(window.start, window.end, definition.fmt) for window in windows.values()
+    ):
         return True
     # A key can have a suffix that tells apart the two hours at the end of daylight saving time.
     if not all(key.startswith(window.start.strftime(definition.fmt)) for key, window in windows.items()):
@@ -149,7 +162,7 @@ def _match_windows(keys: Collection[str], definition: dg.TimeWindowPartitionsDef
     )
 
 
-def _is_indivisible(start: datetime, end: datetime, key_format: str) -> bool:
+def _is_finest_window_for_format(start: datetime, end: datetime, key_format: str) -> bool:
     """Return whether no shorter window could have a key of its own in this format, as for a day in `%Y-%m-%d`."""
     # A day that begins at an offset, such as 06:00, touches two dates.
     probe = start.replace(hour=0, minute=0) if end - start == timedelta(days=1) else start

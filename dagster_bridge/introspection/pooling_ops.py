@@ -13,27 +13,27 @@ from weakref import WeakValueDictionary
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import asset_name
-from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of, gate_of
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.internals import get_op_function, get_op_gate, iter_executable_assets
 
 _FUNCTIONS: Final = WeakValueDictionary[int, Callable[[], Any]]()
 
 
-def pooling(function: Callable[[], Any]) -> Callable[[], Any]:
+def register_pooled_function(function: Callable[[], Any]) -> Callable[[], Any]:
     """Note the function of a pooled asset."""
     _FUNCTIONS[id(function)] = function
     return function
 
 
-def pools(op: object) -> bool:
+def is_pooled_op(op: object) -> bool:
     """Whether an op has a gate, and the function of a pooled asset right behind it."""
-    if not isinstance(op, dg.OpDefinition) or gate_of(op) is None:
+    if not isinstance(op, dg.OpDefinition) or get_op_gate(op) is None:
         return False
-    return id(getattr(function_of(op), "__wrapped__", None)) in _FUNCTIONS
+    return id(getattr(get_op_function(op), "__wrapped__", None)) in _FUNCTIONS
 
 
-def pooled_assets(definitions: dg.Definitions) -> Iterator[str]:
+def iter_pooled_asset_ids(definitions: dg.Definitions) -> Iterator[str]:
     """The names of the pooled assets in governed definitions."""
-    for assets in assets_defs_of(definitions):
-        if pools(assets.node_def):
-            yield from (asset_name(spec.key, spec.metadata) for spec in assets.specs)
+    for assets in iter_executable_assets(definitions):
+        if is_pooled_op(assets.node_def):
+            yield from (get_asset_id(spec.key, spec.metadata) for spec in assets.specs)

@@ -27,14 +27,14 @@ from dagster._core.storage.upath_io_manager import UPathIOManager
 from comity.dagster_bridge.introspection.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
-    current_step,
+    create_pickle_io_manager,
+    get_current_step,
     partition_loading_context,
-    pickling_manager,
 )
-from comity.dagster_bridge.introspection.step_facts import named_inputs
+from comity.dagster_bridge.introspection.step_facts import iter_op_input_keys
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.project_stores.stored_content import ExistingTable
-from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error, is_spark_frame_class
 from comity.steps.tables.open_file import AnyPath
 
 _QUERY_METHODS: Final = ("execute", "cursor", "query")
@@ -55,22 +55,24 @@ VERSIONS_MAX: Final = 100
 """Newest versions that are searched for one of production. The others are those of previews."""
 
 
-def partitions_in(context: dg.InputContext | dg.OutputContext) -> tuple[str, ...]:
+def list_context_partitions(context: dg.InputContext | dg.OutputContext) -> tuple[str, ...]:
     """The partitions that a context is for; one empty name if the asset has none."""
     return tuple(map(str, context.asset_partition_keys)) if context.has_asset_partitions else ("",)
 
 
-def of_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
+def narrow_context_to_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
     """The context for one partition, without metadata that select a part of the table."""
     loading: Any = copy.copy(context)
     loading._definition_metadata = {}
     loading._resources_cm = None
     if partition:
-        loading._asset_partitions_subset = _subset_of(context, partition)
+        loading._asset_partitions_subset = _build_partition_subset(context, partition)
     return cast("dg.InputContext", loading)
 
 
-def for_partition(context: dg.InputContext, partition: str, metadata: Mapping[str, Any]) -> dg.InputContext:
+def clone_context_for_partition(
+    context: dg.InputContext, partition: str, metadata: Mapping[str, Any]
+) -> dg.InputContext:
     """The context in which another partition is loaded outside of a run. Dagster would make two instances for it."""
     clone: Any = copy.copy(context)
     clone._resources_cm = None
@@ -82,7 +84,7 @@ def for_partition(context: dg.InputContext, partition: str, metadata: Mapping[st
     return cast("dg.InputContext", clone)
 
 
-def loading_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
+def build_readback_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
     """The context in which an IO manager loads what it has just stored, as a value of the same type."""
     storing: Any = context
     partitioned = storing.asset_partitions_def if partition else None
@@ -91,25 +93,25 @@ def loading_context(context: dg.OutputContext, value: object, partition: str) ->
         job_name=storing.job_name,
         op_def=storing.op_def,
         upstream_output=context,
-        dagster_type=dg.PythonObjectDagsterType(_public_class(type(value))),
+        dagster_type=dg.PythonObjectDagsterType(_get_public_class(type(value))),
         log_manager=storing.log,
         resource_config=storing.resource_config,
         resources=storing.resources,
         step_context=storing.step_context,
         asset_key=context.asset_key,
         partition_key=partition or None,
-        asset_partitions_subset=_subset_of(context, partition) if partition else None,
+        asset_partitions_subset=_build_partition_subset(context, partition) if partition else None,
         asset_partitions_def=partitioned,
         instance=storing.step_context.instance,
     )
 
 
-def _public_class(kind: type) -> type:
+def _get_public_class(kind: type) -> type:
     """The class by which an annotation names a value. Spark's frames are of a subclass."""
-    return importlib.import_module("pyspark.sql").DataFrame if is_spark_frame(kind) else kind
+    return importlib.import_module("pyspark.sql").DataFrame if is_spark_frame_class(kind) else kind
 
 
-def as_spark_frame(context: dg.InputContext) -> dg.InputContext:
+def with_spark_frame_type(context: dg.InputContext) -> dg.InputContext:
     """The context of an input that asks for a data frame of Spark."""
     loading: Any = copy.copy(context)
     loading._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
@@ -117,13 +119,15 @@ def as_spark_frame(context: dg.InputContext) -> dg.InputContext:
     return cast("dg.InputContext", loading)
 
 
-def _subset_of(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
+def _build_partition_subset(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
     definition: Any = context.asset_partitions_def
     keys = context.asset_partition_keys
     return definition.subset_with_partition_keys([next(key for key in keys if str(key) == partition)])
 
 
-def files_of(manager: object, context: dg.InputContext | dg.OutputContext) -> Mapping[str, AnyPath] | None:
+def get_partition_paths(
+    manager: object, context: dg.InputContext | dg.OutputContext
+) -> Mapping[str, AnyPath] | None:
     """The file or folder of each partition, if an IO manager keeps values in files; otherwise None."""
     if not isinstance(manager, UPathIOManager):
         return None
@@ -133,18 +137,20 @@ def files_of(manager: object, context: dg.InputContext | dg.OutputContext) -> Ma
     return {"": untyped._get_path(context)}
 
 
-def has_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+def may_retain_existing_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
     """Whether an IO manager keeps an output in files, and may keep a part of those that exist."""
-    if not isinstance(manager, UPathIOManager) or replaces_whole(manager):
+    if not isinstance(manager, UPathIOManager) or is_overwriting_manager(manager):
         return False
-    paths = files_of(manager, storing_context(context, output.output_name, output.metadata)) or {}
+    paths = (
+        get_partition_paths(manager, build_output_context(context, output.output_name, output.metadata)) or {}
+    )
     try:
         return any(path.exists() for path in paths.values())
     except OSError:
         return True
 
 
-def replaces_whole(manager: object) -> bool:
+def is_overwriting_manager(manager: object) -> bool:
     """Whether an IO manager is known to keep exactly the value that it got last: Dagster's own for files."""
     base: Any = PickledObjectFilesystemIOManager
     return all(
@@ -153,7 +159,7 @@ def replaces_whole(manager: object) -> bool:
     )
 
 
-def is_database(manager: object) -> bool:
+def is_database_manager(manager: object) -> bool:
     """Whether an IO manager is one of Dagster's for databases.
 
     They delete the old rows of a table and then insert the new ones, mostly by position. Another number of columns
@@ -162,7 +168,7 @@ def is_database(manager: object) -> bool:
     return isinstance(manager, DbIOManager)
 
 
-def table_kept(
+def inspect_existing_table(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
 ) -> ExistingTable | None:
     """The table that an IO manager is about to write to; None if there is no table that stays.
@@ -171,15 +177,15 @@ def table_kept(
         UnwritableError: nobody can tell whether there is a table, or which columns it has; or the rows of a partition
             could not be found again.
     """
-    storing = storing_context(context, output.output_name, output.metadata)
-    if (paths := files_of(manager, storing)) is not None:
+    storing = build_output_context(context, output.output_name, output.metadata)
+    if (paths := get_partition_paths(manager, storing)) is not None:
         if all(path.suffix.lower() in _BY_POSITION for path in paths.values()):
             with contextlib.suppress(UnwritableError):
-                kept = _table_loaded(manager, storing, output.value)
+                kept = _inspect_table_by_loading(manager, storing, output.value)
                 return kept and replace(kept, may_differ=True)
         return None
-    if not is_database(manager):
-        return _table_loaded(manager, storing, output.value)
+    if not is_database_manager(manager):
+        return _inspect_table_by_loading(manager, storing, output.value)
     table = manager._get_table_slice(storing, storing)
     for dimension in table.partition_dimensions or ():
         for name in withheld:
@@ -188,30 +194,30 @@ def table_kept(
                     f"The permit withholds column {name!r}, which the database uses to find a partition's"
                     " rows. Use a different column in `partition_expr`."
                 )
-                raise unwritable("restriction_not_enforceable", message)
+                raise build_unwritable_error("restriction_not_enforceable", message)
     table = table._replace(partition_dimensions=None, columns=None)
-    kept = _table_in_database(manager._db_client, storing, table)
+    kept = _inspect_database_table(manager._db_client, storing, table)
     if kept is not None and withheld:
-        listed = _nullable_by_column(manager._db_client, storing, table) or {}
+        listed = _query_column_nullability(manager._db_client, storing, table) or {}
         kept = replace(kept, required=frozenset(name for name, optional in listed.items() if not optional))
     return kept
 
 
-def storing_context(
+def build_output_context(
     context: StepExecutionContext, output_name: str, metadata: Mapping[str, Any] | None
 ) -> Any:
     untyped: Any = context
     return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
-def _table_loaded(manager: Any, storing: Any, value: object) -> ExistingTable | None:
+def _inspect_table_by_loading(manager: Any, storing: Any, value: object) -> ExistingTable | None:
     """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
 
     If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
     """
-    partition = partitions_in(storing)[0]
+    partition = list_context_partitions(storing)[0]
     try:
-        table: Any = manager.load_input(loading_context(storing, value, partition))
+        table: Any = manager.load_input(build_readback_context(storing, value, partition))
     except (NotImplementedError, FileNotFoundError):
         # The receiver of an export may take each file away.
         return None
@@ -220,17 +226,17 @@ def _table_loaded(manager: Any, storing: Any, value: object) -> ExistingTable | 
         if not storing.step_context.instance.fetch_materializations(query, limit=1).records:
             return None
         name = storing.asset_key.to_user_string()
-        raise unwritable(
+        raise build_unwritable_error(
             "columns_changed",
             f"Cannot determine the columns of the existing table, because {type(manager).__name__} failed to"
-            f" load the previous version ({_in_short(exc)}). If that version no longer exists, run `dagster"
+            f" load the previous version ({_summarize_error(exc)}). If that version no longer exists, run `dagster"
             f" asset wipe {name}`.",
         ) from exc
     columns = getattr(table, "columns", None)
     return None if columns is None else ExistingTable("", tuple(map(str, columns)))
 
 
-def _table_in_database(client: Any, storing: Any, table: Any) -> ExistingTable | None:
+def _inspect_database_table(client: Any, storing: Any, table: Any) -> ExistingTable | None:
     """The table as its own database describes it. Only an empty answer of the catalogue says that there is none."""
     name = f"{table.schema}.{table.table}"
     try:
@@ -242,16 +248,16 @@ def _table_in_database(client: Any, storing: Any, table: Any) -> ExistingTable |
             return ExistingTable(name, tuple(columns))
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
         # The error itself would keep its connection open, and with it DuckDB's file locked.
-        error = _in_short(exc)
-    listed = _nullable_by_column(client, storing, table)
+        error = _summarize_error(exc)
+    listed = _query_column_nullability(client, storing, table)
     if listed is not None and not listed:
         return None
     what = "it cannot be read" if listed else "the database does not report whether it exists"
     message = f"Cannot determine the columns of table {name}, because {what} ({error})."
-    raise unwritable("columns_changed", message)
+    raise build_unwritable_error("columns_changed", message)
 
 
-def _nullable_by_column(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
+def _query_column_nullability(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
     """By column of a table: whether it takes missing values. Empty if there is no such table; None if nobody says."""
     names = {part: str(getattr(table, part)).replace("'", "''") for part in ("database", "schema", "table")}
     for place in _CATALOGUES:
@@ -277,29 +283,31 @@ def _run_query(connection: Any, question: str) -> tuple[list[str], list[tuple[An
     return [column.name for column in rows.schema], [tuple(row.values()) for row in rows]
 
 
-def _in_short(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return f"{type(error).__name__}: {error}".partition("\n")[0][:_ERROR_CHARS]
 
 
-def keep_open(manager: Any, context: StepExecutionContext, output: dg.Output[Any]) -> contextlib.ExitStack:
+def open_duckdb_connection(
+    manager: Any, context: StepExecutionContext, output: dg.Output[Any]
+) -> contextlib.ExitStack:
     """Keep the database of Dagster's IO manager for DuckDB open, until the returned stack is closed.
 
     A governed write connects three times: for the columns of the table, to write, and to read back. DuckDB starts its
     engine for the first connection only, if that stays open.
     """
     opened = contextlib.ExitStack()
-    client = manager._db_client if is_database(manager) else None
+    client = manager._db_client if is_database_manager(manager) else None
     if client is not None and type(getattr(client, "_client", client)).__name__ == "DuckDbClient":
-        storing = storing_context(context, output.output_name, output.metadata)
+        storing = build_output_context(context, output.output_name, output.metadata)
         # The next connection reports the error.
         with contextlib.suppress(Exception):
             opened.enter_context(client.connect(storing, manager._get_table_slice(storing, storing)))
     return opened
 
 
-def replace_at_once(manager: Any) -> None:
+def enable_transactional_writes(manager: Any) -> None:
     """Have an IO manager for databases delete old rows and insert the new ones in one transaction."""
-    if is_database(manager) and not isinstance(manager._db_client, _TransactionalClient):
+    if is_database_manager(manager) and not isinstance(manager._db_client, _TransactionalClient):
         manager._db_client = _TransactionalClient(manager._db_client)
 
 
@@ -360,13 +368,13 @@ def _begin_transaction(connection: Any) -> bool:
     return True
 
 
-def folder_of_values(manager: object) -> str:
+def get_base_path(manager: object) -> str:
     """The folder or bucket of an IO manager that keeps each value in a file; empty for other IO managers."""
     untyped: Any = manager
     return str(untyped._base_path) if isinstance(manager, UPathIOManager) else ""
 
 
-def place_of_output(context: StepExecutionContext, output_name: str, manager: object) -> str:
+def hash_output_location(context: StepExecutionContext, output_name: str, manager: object) -> str:
     """A digest of the place in which an IO manager keeps an output; empty if the place is not known.
 
     It tells whether a preview would write where production's data are.
@@ -374,9 +382,9 @@ def place_of_output(context: StepExecutionContext, output_name: str, manager: ob
     untyped: Any = manager
     where: list[Any]
     if isinstance(manager, UPathIOManager):
-        where = [folder_of_values(manager)]
+        where = [get_base_path(manager)]
     elif isinstance(manager, DbIOManager):
-        storing = storing_context(context, output_name, None)
+        storing = build_output_context(context, output_name, None)
         table = untyped._get_table_slice(storing, storing)
         config: Any = storing.resource_config or {}
         where = [*(config.get(name) for name in _SERVER), table.database, table.schema, table.table]
@@ -386,7 +394,9 @@ def place_of_output(context: StepExecutionContext, output_name: str, manager: ob
     return sha256("\n".join(map(str, [Path.cwd(), *where])).encode()).hex()
 
 
-def newest_value(context: StepExecutionContext, key: dg.AssetKey, name: str, without: str) -> object:
+def find_latest_metadata_value(
+    context: StepExecutionContext, key: dg.AssetKey, name: str, without: str
+) -> object:
     """A value in the metadata of the newest materialization that has it, and has nothing under `without`; else None."""
     newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
     for record in newest.records:
@@ -396,9 +406,9 @@ def newest_value(context: StepExecutionContext, key: dg.AssetKey, name: str, wit
     return None
 
 
-def instance_of(context: dg.InputContext) -> dg.DagsterInstance | None:
+def get_dagster_instance(context: dg.InputContext) -> dg.DagsterInstance | None:
     """The Dagster instance that an input is loaded for; None if the caller outside of a run has named none."""
-    step = current_step()
+    step = get_current_step()
     if step is not None:
         return step.instance
     with contextlib.suppress(DagsterInvariantViolationError):
@@ -420,23 +430,23 @@ class PickledValueStore:
     """
 
     def __init__(self, instance: dg.DagsterInstance) -> None:
-        self.manager: Any = pickling_manager(Path(instance.storage_directory()))
+        self.manager: Any = create_pickle_io_manager(Path(instance.storage_directory()))
 
     def write(self, context: dg.OutputContext, value: object) -> None:
         self.manager.handle_output(context, value)
 
     def read(self, context: dg.InputContext) -> Mapping[str, object]:
         """The values that exist, by partition."""
-        paths = files_of(self.manager, context) or {}
+        paths = get_partition_paths(self.manager, context) or {}
         return {
             partition: self.manager.load_from_path(context, path)
             for partition, path in paths.items()
             if path.is_file()
         }
 
-    def forget(self, context: dg.OutputContext) -> None:
+    def delete(self, context: dg.OutputContext) -> None:
         """Delete the values that tables have replaced."""
-        for path in (files_of(self.manager, context) or {}).values():
+        for path in (get_partition_paths(self.manager, context) or {}).values():
             if path.is_file():
                 path.unlink(missing_ok=True)
 
@@ -477,7 +487,7 @@ class AssetLoader(AssetValueLoader):
         gc.collect()
 
 
-def loaded_by_other_ops(
+def iter_sibling_op_inputs(
     context: StepExecutionContext,
 ) -> Iterator[tuple[dg.AssetKey, Callable[[str], object]]]:
     """The inputs of the graph around an op that only its other ops load, each with a loader of a partition."""
@@ -497,7 +507,7 @@ def loaded_by_other_ops(
                 resource_config=context.run_config.get("resources"),
             )
 
-    loaded_here = set(named_inputs(context, loaded=True))
+    loaded_here = set(iter_op_input_keys(context, loaded=True))
     for name, key in assets.keys_by_input_name.items():
         node: Any = assets.node_def
         inner = name
@@ -508,7 +518,9 @@ def loaded_by_other_ops(
             yield key, partial(load, key, node.input_def_named(inner))
 
 
-def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
+def iter_publishable_assets(
+    job: dg.JobDefinition, assets: dg.AssetsDefinition | None
+) -> Iterator[dg.AssetKey]:
     """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
     if assets is None:
         return

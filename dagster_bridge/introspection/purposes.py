@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import asset_name
-from comity.dagster_bridge.introspection.internals import assets_defs_of
-from comity.node.client.problems import first_of
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.internals import iter_executable_assets
+from comity.node.client.problems import format_truncated_list
 from comity.protocol.errors import ConfigError
 
 PURPOSE_KEY: Final = "comity/purpose"
@@ -33,16 +33,16 @@ class PurposeResolver:
     otherwise: str = ""
     of_assets: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
-    def own(self, assets: Iterable[str]) -> str:
+    def get_asset_purpose(self, assets: Iterable[str]) -> str:
         """The purpose that the assets of a step name; empty if they name none."""
         return next((self.of_assets[name] for name in assets if name in self.of_assets), "")
 
-    def nearest(self, assets: Iterable[str], run: str = "") -> str:
+    def resolve(self, assets: Iterable[str], run: str = "") -> str:
         """The purpose of a step that makes some assets, in a run with its own purpose."""
-        return self.own(assets) or run or self.otherwise
+        return self.get_asset_purpose(assets) or run or self.otherwise
 
 
-def purposes_of(definitions: dg.Definitions, otherwise: str) -> PurposeResolver:
+def collect_purposes(definitions: dg.Definitions, otherwise: str) -> PurposeResolver:
     """The purposes that the definitions name.
 
     One function works for one purpose. So an asset that names none has the purpose of the others that its function
@@ -52,24 +52,25 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> PurposeResolver:
         ConfigError: a function makes assets for different purposes, or a purpose is not a text.
     """
     by_asset: dict[str, str] = {}
-    for assets in assets_defs_of(definitions):
+    for assets in iter_executable_assets(definitions):
         named: dict[str, list[str]] = {}
-        for where, purpose in _declared_purposes(assets):
+        for where, purpose in _iter_declared_purposes(assets):
             named.setdefault(purpose, []).append(where)
         if len(named) > 1:
             listing = "; ".join(
-                f"{purpose} in the {first_of(places)}" for purpose, places in sorted(named.items())
+                f"{purpose} in the {format_truncated_list(places)}"
+                for purpose, places in sorted(named.items())
             )
             raise ConfigError(
                 f"{assets.node_def.name} materializes assets for different purposes ({listing}). Write a"
                 f" separate function for each purpose, or set {PURPOSE_KEY} to the same value everywhere."
             )
         for purpose in named:
-            by_asset |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
+            by_asset |= {get_asset_id(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
     return PurposeResolver(otherwise, by_asset)
 
 
-def _declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
+def _iter_declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
     """The purposes that a function and its assets name, each with the place where it stands."""
     places: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():

@@ -12,24 +12,28 @@ import dagster as dg
 from dagster._core.execution.build_resources import wrap_resources_for_execution
 from dagster._core.execution.resources_init import get_transitive_required_resource_keys
 
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
-from comity.dagster_bridge.introspection.project_io_managers import is_database
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
+from comity.dagster_bridge.introspection.project_io_managers import is_database_manager
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 
 
-def with_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
+def bind_connection_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
     """A table whose connection opens the resource that it names, in a step or outside of any run."""
     source: Any = table.connection
     if isinstance(source, dg.ConfigurableResource):
         # Its `EnvVar`s have no values yet.
         return replace(table, connection=source.process_config_and_initialize_cm)
-    return replace(table, connection=partial(_resource, within, source)) if isinstance(source, str) else table
+    return (
+        replace(table, connection=partial(_open_resource, within, source))
+        if isinstance(source, str)
+        else table
+    )
 
 
-def table_behind(manager: Any, context: dg.InputContext) -> Table | None:
+def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
     """The table that one of Dagster's IO managers for databases loads, with its connection; None for other managers."""
-    if is_database(manager):
+    if is_database_manager(manager):
         client, table = manager._db_client, manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
         with contextlib.suppress(ConfigError):
             return Table(f"{table.schema}.{table.table}", partial(client.connect, context, table))
@@ -37,7 +41,7 @@ def table_behind(manager: Any, context: dg.InputContext) -> Table | None:
 
 
 @contextlib.contextmanager
-def _resource(within: Any, path: str) -> Generator[object]:
+def _open_resource(within: Any, path: str) -> Generator[object]:
     """A resource by its key, or an attribute of it as in `warehouse.open`. The run's own instance comes first.
 
     Raises:
@@ -46,7 +50,9 @@ def _resource(within: Any, path: str) -> Generator[object]:
     key, *attributes = path.split(".")
     with contextlib.ExitStack() as stack:
         if isinstance(within, dg.Definitions):
-            own = dict(pair for assets in assets_defs_of(within) for pair in assets.resource_defs.items())
+            own = dict(
+                pair for assets in iter_executable_assets(within) for pair in assets.resource_defs.items()
+            )
             built = _build_resource(
                 wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack
             )

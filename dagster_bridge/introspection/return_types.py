@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, TypeAlias, get_origin
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, function_of, gate_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, get_op_function, get_op_gate
 from comity.steps.engines.table import Query
 
 _LITERALS: Final[dict[type, type]] = {
@@ -46,64 +46,68 @@ class AssetProducer:
     op: dg.OpDefinition
     output: dg.OutputDefinition
 
-    def in_engine(self, *, has_table: bool) -> ReturnKind | None:
+    def infer_engine_write_kind(self, *, has_table: bool) -> ReturnKind | None:
         """How the function makes its table in an engine; None if the asset is kept as a value."""
         if not has_table:
             return "query" if self.output.dagster_type.typing_type is Query else None
-        kind = self.kind()
+        kind = self.infer_value_type()
         if kind is not object:
             return "query" if kind is Query else "itself" if issubclass(kind, (*TELLING, str)) else None
-        source = _source_of(function_of(self.op))
+        source = _get_source(get_op_function(self.op))
         return (
             "query" if f"{Query.__name__}(" in source else "itself" if "yield from" in source else "unknown"
         )
 
-    def kind(self) -> type:
+    def infer_value_type(self) -> type:
         """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""
         if self.output.dagster_type.is_nothing:
             return NoneType
         kind: Any = self.output.dagster_type.typing_type
         kind = get_origin(kind) or kind
-        if isinstance(kind, type) and kind not in (Any, object, UnionType) and not _is_open(kind):
+        if (
+            isinstance(kind, type)
+            and kind not in (Any, object, UnionType)
+            and not _is_abstract_or_protocol(kind)
+        ):
             return kind
-        function: Any = function_of(self.op)
-        function = function.__wrapped__ if gate_of(self.op) is not None else function
+        function: Any = get_op_function(self.op)
+        function = function.__wrapped__ if get_op_gate(self.op) is not None else function
         # The code object is that of a decorator's wrapper, which may change the value.
-        kinds = _FunctionBody(self, _source_of(getattr(function, "__code__", None))).kinds()
+        kinds = _FunctionBody(self, _get_source(getattr(function, "__code__", None))).infer_output_types()
         if object not in kinds:
             return min(kinds - {NoneType}, key=str, default=NoneType)
         annotation = str(getattr(function, "__annotations__", {}).get("return"))
         is_result = _WITHOUT_TYPE.search(annotation) is not None and "Output" not in annotation
-        return NoneType if is_result and not re.search(r"\bvalue\s*=", _source_of(function)) else object
+        return NoneType if is_result and not re.search(r"\bvalue\s*=", _get_source(function)) else object
 
 
-def origins_of(context: StepExecutionContext) -> Iterator[AssetProducer]:
+def iter_step_producers(context: StepExecutionContext) -> Iterator[AssetProducer]:
     """Yield the origin of each asset that a step, or the graph around it, makes in this run."""
-    yield from origins_in(context.assets_def) if context.assets_def is not None else ()
+    yield from iter_asset_producers(context.assets_def) if context.assets_def is not None else ()
 
 
-def origins_in(assets: Any) -> Iterator[AssetProducer]:
+def iter_asset_producers(assets: Any) -> Iterator[AssetProducer]:
     """Yield the origin of each asset of an `AssetsDefinition`."""
     for name, key in assets.keys_by_output_name.items():
         output, _ = assets.node_def.resolve_output_to_origin(name, None)
         yield AssetProducer(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
 
 
-def syntax_of(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
+def parse_function(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
     """The parsed definition of a function; None if its source cannot be read."""
     try:
-        (definition,) = ast.parse(textwrap.dedent(_source_of(function))).body
+        (definition,) = ast.parse(textwrap.dedent(_get_source(function))).body
     except (ValueError, SyntaxError):
         return None
     return definition if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)) else None
 
 
-def _is_open(kind: type) -> bool:
+def _is_abstract_or_protocol(kind: type) -> bool:
     """Whether values of other classes fit this annotation."""
     return inspect.isabstract(kind) or bool(getattr(kind, "_is_protocol", False))
 
 
-def _source_of(code: Any) -> str:
+def _get_source(code: Any) -> str:
     """The source of a function or a code object; empty if it is not at hand."""
     with contextlib.suppress(OSError, TypeError):
         return inspect.getsource(code)
@@ -130,28 +134,30 @@ class _FunctionBody:
         for node in self._nodes:
             self._nodes += () if isinstance(node, SCOPES) else ast.iter_child_nodes(node)
 
-    def kinds(self) -> set[type]:
+    def infer_output_types(self) -> set[type]:
         """The classes of the values that the output may get. `object` stands for any class."""
         if not self._nodes:
             return {object}
         ends = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
-        return {kind for end in ends for kind in self._kinds(end.value, frozenset())}
+        return {kind for end in ends for kind in self._infer_expression_types(end.value, frozenset())}
 
-    def _kinds(self, node: ast.expr | None, followed: frozenset[str]) -> set[type]:
+    def _infer_expression_types(self, node: ast.expr | None, followed: frozenset[str]) -> set[type]:
         if node is None or isinstance(node, ast.Constant):
             return {NoneType if node is None else type(node.value)}
         if isinstance(node, ast.Tuple):
-            return {kind for element in node.elts for kind in self._kinds(element, followed)}
+            return {kind for element in node.elts for kind in self._infer_expression_types(element, followed)}
         if isinstance(node, ast.Call):
-            return self._of_call(node, followed)
+            return self._infer_call_types(node, followed)
         if isinstance(node, ast.Name) and node.id not in followed | self._assigned_elsewhere:
-            values = self._assigned(node.id)
-            return {kind for value in values for kind in self._kinds(value, followed | {node.id})} or {object}
+            values = self._find_assigned_values(node.id)
+            return {
+                kind for value in values for kind in self._infer_expression_types(value, followed | {node.id})
+            } or {object}
         # A list may hold the results that a generator yields.
         is_yielded = any(isinstance(part, ast.YieldFrom) for part in self._nodes)
         return {object if is_yielded else _LITERALS.get(type(node), object)}
 
-    def _assigned(self, name: str) -> list[ast.expr]:
+    def _find_assigned_values(self, name: str) -> list[ast.expr]:
         """The values of a local name; none if it also gets values in other ways than by a plain assignment."""
         stores = [
             node
@@ -163,7 +169,7 @@ class _FunctionBody:
         ]
         return values if len(values) == len(stores) else []
 
-    def _of_call(self, call: ast.Call, followed: frozenset[str]) -> set[type]:
+    def _infer_call_types(self, call: ast.Call, followed: frozenset[str]) -> set[type]:
         name = getattr(call.func, "attr", getattr(call.func, "id", ""))
         args = {keyword.arg: keyword.value for keyword in call.keywords}
         if name in _NO_OUTPUTS:
@@ -182,4 +188,8 @@ class _FunctionBody:
             return {object}
         if isinstance(named, ast.Constant) and named.value not in (expected, None):
             return set()
-        return self._kinds(args["value"], followed) if "value" in args and None not in args else {object}
+        return (
+            self._infer_expression_types(args["value"], followed)
+            if "value" in args and None not in args
+            else {object}
+        )

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.internals import assets_defs_of
+from comity.dagster_bridge.introspection.internals import iter_executable_assets
 from comity.steps.storage.interfaces import Reversibility
 
 ReversibilityByAsset: TypeAlias = Mapping[str, Reversibility]
@@ -31,11 +31,13 @@ class VersionedIOManager(Protocol):
         ...
 
 
-def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> ReversibilityByAsset:
+def collect_reversibility(
+    definitions: dg.Definitions, elsewhere: Collection[str] = ()
+) -> ReversibilityByAsset:
     """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
     stores: dict[str, Reversibility] = {}
     shared: Mapping[str, Any] = definitions.resources or {}
-    for assets in assets_defs_of(definitions):
+    for assets in iter_executable_assets(definitions):
         own: Mapping[str, Any] = assets.resource_defs
         outputs = {output.name: output for output in assets.node_def.output_defs}
         for name, key in assets.keys_by_output_name.items():

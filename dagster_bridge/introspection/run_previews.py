@@ -19,9 +19,9 @@ from dagster._core.execution.plan import execute_plan
 
 from comity.dagster_bridge.introspection.internals import (
     StepExecutionContext,
-    around,
-    observed_sources,
-    ops_of,
+    iter_observable_sources,
+    iter_ops,
+    patch_function,
 )
 from comity.dagster_bridge.introspection.version_check import CREATE_EXECUTOR, EXECUTE_STEP
 from comity.protocol.errors import ConfigError
@@ -31,17 +31,19 @@ PREVIEW_TAG: Final = "comity/preview"
 """Run tag. The preview that all of the run's steps execute in, such as `pr-12`. Re-executions inherit this tag."""
 
 
-def tag_ops(definitions: dg.Definitions, preview: str) -> None:
+def tag_ops_with_preview(definitions: dg.Definitions, preview: str) -> None:
     """Tag every op with a preview such as `preview/pr-12`, in place. An empty preview removes the tag."""
     tag = {PREVIEW_TAG: preview.removeprefix(PREVIEW)} if preview else {}
-    for op in ops_of(definitions):
+    for op in iter_ops(definitions):
         others = {key: value for key, value in op.tags.items() if key != PREVIEW_TAG}
         op._tags = others | tag  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    for source in observed_sources(definitions):
+    for source in iter_observable_sources(definitions):
         source.op_tags = {**(source.op_tags or {}), **tag}
 
 
-def tag_run(instance: dg.DagsterInstance, run: dg.DagsterRun, default: str | None = None) -> None:
+def tag_run_with_preview(
+    instance: dg.DagsterInstance, run: dg.DagsterRun, default: str | None = None
+) -> None:
     """Tag a run with the preview that it or its parent was created in, or else with `default`."""
     if PREVIEW_TAG in run.tags:
         return
@@ -89,16 +91,16 @@ def resolve_preview(run: dg.DagsterRun, loaded_for: str) -> str:
 def install_preview_hooks() -> None:
     """Make this process tag the preview runs that it orchestrates, and set `COMITY_PREVIEW` during their steps."""
 
-    @around(context_creation_job, CREATE_EXECUTOR)
+    @patch_function(context_creation_job, CREATE_EXECUTOR)
     def create_executor(create: Any, creation: Any) -> Any:
         nodes = creation.job.get_definition().all_node_defs
         names = (node.tags[PREVIEW_TAG] for node in nodes if PREVIEW_TAG in node.tags)
-        tag_run(
+        tag_run_with_preview(
             creation.instance, creation.dagster_run, next(names, os.environ.get(PREVIEW_VARIABLE) or None)
         )
         return create(creation)
 
-    @around(execute_plan, EXECUTE_STEP)
+    @patch_function(execute_plan, EXECUTE_STEP)
     def execute_step(execute: Any, context: StepExecutionContext) -> Any:
         name = context.dagster_run.tags.get(PREVIEW_TAG)
         if name is None or PREVIEW_VARIABLE in os.environ:

@@ -13,15 +13,15 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.introspection.asset_facts import (
-    inputs_read,
-    name_of,
-    names_concerned,
-    outputs_made,
-    parents_read,
+    build_input_specs,
+    collect_output_and_upstream_ids,
+    find_input_keys,
+    get_asset_id_from_graph,
+    iter_output_specs,
 )
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
-from comity.dagster_bridge.introspection.export_detection import signs_in_step
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, location_of
+from comity.dagster_bridge.introspection.export_detection import find_step_export_signals
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, get_code_location_name
 from comity.dagster_bridge.introspection.partner_mappings import (
     is_partitioned_partner_asset,
     require_safe_mappings,
@@ -29,7 +29,7 @@ from comity.dagster_bridge.introspection.partner_mappings import (
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
 from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
 from comity.node.client import StepRequest
-from comity.node.launching.ticket_tags import ticket_in
+from comity.node.launching.ticket_tags import read_ticket_from_tags
 from comity.protocol.serialization.identifiers import sha256
 
 CONTINUES_TAG: Final = "comity/continues"
@@ -53,15 +53,15 @@ class StepFacts:
     """What the whole run is to make."""
 
     @property
-    def made(self) -> frozenset[str]:
+    def output_assets(self) -> frozenset[str]:
         return frozenset(output.asset for output in self.form.outputs)
 
     @property
-    def read(self) -> frozenset[str]:
+    def input_assets(self) -> frozenset[str]:
         return frozenset(step_input.asset for step_input in self.form.inputs)
 
 
-def step_facts(
+def collect_step_facts(
     context: StepExecutionContext, stores: ReversibilityByAsset, unseen: Collection[str]
 ) -> StepFacts:
     """Read the facts of a step's unit of work.
@@ -72,19 +72,19 @@ def step_facts(
     # Dagster skips `Gate.check_mappings` for the inner ops of a graph.
     check_step_mappings(context)
     public = dg.OpExecutionContext(context)
-    keys = _output_keys(context)
+    keys = _list_output_keys(context)
     partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
     graph = context.job_def.asset_layer.asset_graph
-    where, read = f"step {context.step.key}", _input_keys(context, keys)
+    where, read = f"step {context.step.key}", _collect_input_keys(context, keys)
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
-    resumes = resumed_runs(context.instance, context.dagster_run)
-    signs = signs_in_step(context, keys)
+    resumes = list_reexecuted_runs(context.instance, context.dagster_run)
+    signs = find_step_export_signals(context, keys)
     outputs = [
         replace(output, sign=signs[output.asset]) if output.asset in signs else output
-        for output in outputs_made(where, graph, keys, partitions, stores, unseen)
+        for output in iter_output_specs(where, graph, keys, partitions, stores, unseen)
     ]
-    inputs = inputs_read(where, graph, context.instance, keys, read, partitions)
+    inputs = build_input_specs(where, graph, context.instance, keys, read, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
     form = StepRequest(
         orchestrator="dagster",
@@ -94,39 +94,41 @@ def step_facts(
         code="",
         outputs=outputs,
         inputs=list(inputs),
-        checks=sorted(f"{name_in(context, check.asset_key)}:{check.name}" for check in checks),
-        location=location_of(context.dagster_run),
+        checks=sorted(f"{get_step_asset_id(context, check.asset_key)}:{check.name}" for check in checks),
+        location=get_code_location_name(context.dagster_run),
         purpose=context.dagster_run.tags.get(PURPOSE_KEY, ""),
-        ticket=ticket_in(context.dagster_run.tags),
-        continues=continued_run(context.dagster_run),
+        ticket=read_ticket_from_tags(context.dagster_run.tags),
+        continues=get_replaced_run_id(context.dagster_run),
         resumes=list(resumes),
-        configuration=configuration_of(context.dagster_run),
-        goes_on=list(_runs_that_began_graph(context, resumes)),
+        configuration=hash_run_config(context.dagster_run),
+        goes_on=list(_find_runs_that_started_graph(context, resumes)),
         # dbt can leave models out.
         together=not any(DBT_ID in graph.get(key).metadata for key in keys),
     )
     return StepFacts(
         form,
-        origins=names_concerned(graph, keys, read)[1],
-        run_assets=tuple(sorted(name_in(context, key) for key in selected)),
+        origins=collect_output_and_upstream_ids(graph, keys, read)[1],
+        run_assets=tuple(sorted(get_step_asset_id(context, key) for key in selected)),
     )
 
 
 def check_step_mappings(context: StepExecutionContext) -> None:
     """Apply `require_safe_mappings` to a running step."""
-    graph, keys = context.job_def.asset_layer.asset_graph, _output_keys(context)
-    if any(is_partitioned_partner_asset(graph, parent) for parent in parents_read(graph, keys)):
+    graph, keys = context.job_def.asset_layer.asset_graph, _list_output_keys(context)
+    if any(is_partitioned_partner_asset(graph, parent) for parent in find_input_keys(graph, keys)):
         partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
         require_safe_mappings(graph, keys, partitions)
 
 
-def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
+def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
     """As `names_concerned`, for a step."""
-    keys = _output_keys(context)
-    return names_concerned(context.job_def.asset_layer.asset_graph, keys, _input_keys(context, keys))
+    keys = _list_output_keys(context)
+    return collect_output_and_upstream_ids(
+        context.job_def.asset_layer.asset_graph, keys, _collect_input_keys(context, keys)
+    )
 
 
-def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
+def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
     """The runs in which the graph of a step was begun; empty if the step begins the graph anew."""
     if context.node_handle.parent is None:
         return ()
@@ -137,12 +139,12 @@ def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]
         # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
         # with the same configuration count.
         earlier = filter(None, map(context.instance.get_run_by_id, resumes))
-        same = (other.run_id for other in earlier if configuration_of(other) == configuration_of(run))
+        same = (other.run_id for other in earlier if hash_run_config(other) == hash_run_config(run))
         return (run.run_id, *same)
     return (run.run_id,) if within or context.previous_attempt_count == 0 else ()
 
 
-def continued_run(run: dg.DagsterRun) -> str:
+def get_replaced_run_id(run: dg.DagsterRun) -> str:
     """The run that a run replaces; empty if it replaces none.
 
     The tag alone does not prove it. Dagster copies the tags of a run to its re-executions, which are separate runs.
@@ -150,12 +152,12 @@ def continued_run(run: dg.DagsterRun) -> str:
     first = run.tags.get(CONTINUES_TAG, "")
     if not first:
         return ""
-    from comity.node.client.launch_schemas import continues
+    from comity.node.client.launch_schemas import is_continuation
 
-    return first if continues(run.run_id, first) else ""
+    return first if is_continuation(run.run_id, first) else ""
 
 
-def configuration_of(run: dg.DagsterRun) -> str:
+def hash_run_config(run: dg.DagsterRun) -> str:
     """The digest (hex) of a run's configuration as Dagster keeps it, whatever its key order; empty for none.
 
     It covers the configuration of the whole run. Replacing runs and re-executions get the same configuration.
@@ -165,7 +167,7 @@ def configuration_of(run: dg.DagsterRun) -> str:
     return sha256(dg.serialize_value(config).encode()).hex() if config else ""
 
 
-def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
+def list_reexecuted_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
     """The earlier runs that a re-execution repeats, whoever asked for it: the runs of its group that have ended.
 
     Runs that may still be working are left out, because the work that they have begun belongs to them.
@@ -178,7 +180,7 @@ def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str,
     return tuple(sorted({other.run_id for other in earlier if other.is_finished} - {run.run_id}))
 
 
-def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str, ...]:
+def list_output_partitions(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str, ...]:
     """The partitions of an asset that this step makes; one empty name where it has none."""
     node = context.job_def.asset_layer.get(key)
     if node.partitions_def is None or not context.has_partitions:
@@ -186,23 +188,23 @@ def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str,
     return tuple(str(partition) for partition in dg.OpExecutionContext(context).partition_keys)
 
 
-def partition_of(evaluation: dg.AssetCheckEvaluation) -> str:
+def get_check_partition(evaluation: dg.AssetCheckEvaluation) -> str:
     """The partition that an evaluation names; empty if it names none. Earlier releases of Dagster lack the field."""
     return str(getattr(evaluation, "partition", None) or "")
 
 
-def named_inputs(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
+def iter_op_input_keys(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
     """The assets of others that this very op names as inputs; with `loaded`, those that Dagster loads."""
     outputs = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()
     for step_input in context.step.step_inputs:
-        key = input_key(context, step_input.name)
+        key = get_input_asset_key(context, step_input.name)
         if key is None or key in outputs:
             continue
         if not loaded or not context.op_def.input_def_named(step_input.name).dagster_type.is_nothing:
             yield key
 
 
-def input_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | None:
+def get_input_asset_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | None:
     """The asset that an input of this very op is; None for a value that is no asset."""
     # An op outside of any asset may name one itself: dg.In(asset_key=...).
     named = context.op_def.input_def_named(input_name).hardcoded_asset_key
@@ -210,18 +212,18 @@ def input_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | N
     return named or layer.get_asset_key_for_node_input(context.node_handle, input_name)
 
 
-def name_in(context: StepExecutionContext, key: dg.AssetKey) -> str:
+def get_step_asset_id(context: StepExecutionContext, key: dg.AssetKey) -> str:
     """The id of an asset of this step's job."""
-    return name_of(context.job_def.asset_layer.asset_graph, key)
+    return get_asset_id_from_graph(context.job_def.asset_layer.asset_graph, key)
 
 
-def metadata_in(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
+def get_asset_metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
     """The metadata of an asset's definition; empty if this step's job does not know the asset."""
     layer = context.job_def.asset_layer
     return layer.get(key).metadata if layer.has(key) else {}
 
 
-def _output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
+def _list_output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     """The asset keys that the unit materializes in this run, in the order of their names."""
     assets_def = context.assets_def
     if assets_def is None or not assets_def.is_materializable:
@@ -229,13 +231,13 @@ def _output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     return tuple(sorted(assets_def.keys, key=lambda key: tuple(key.path)))
 
 
-def _input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+def _collect_input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """The asset keys that the unit reads: its inputs, and what its assets depend on."""
     outputs = frozenset(keys)
     assets_def = context.assets_def
     read = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
     # A subset of a multi-asset names the inputs of the whole, and is given those that have values.
-    read |= set(named_inputs(context, loaded=True))
+    read |= set(iter_op_input_keys(context, loaded=True))
     if assets_def is not None and not assets_def.is_materializable:
         read |= set(assets_def.keys)
-    return (read - outputs) | parents_read(context.job_def.asset_layer.asset_graph, outputs)
+    return (read - outputs) | find_input_keys(context.job_def.asset_layer.asset_graph, outputs)

@@ -143,7 +143,7 @@ _DBT_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
 
 
 @contextlib.contextmanager
-def importing() -> Generator[None]:
+def explain_import_errors() -> Generator[None]:
     """Say what to install if a module of the bridge cannot be imported because of Dagster.
 
     Raises:
@@ -162,27 +162,27 @@ def importing() -> Generator[None]:
         module = exc.name or ""
         if module.partition(".")[0] not in ("dagster", "dagster_shared"):
             raise
-        _require_supported()
-        raise _changed_names_error(
+        _require_supported_version()
+        raise _build_changed_api_error(
             [".".join([module, *re.findall(r"import name '(\w+)'", str(exc))])]
         ) from exc
 
 
-def check_dagster() -> None:
+def check_dagster_compatibility() -> None:
     """Raise `ConfigError` if this Dagster is not supported, or has changed names that the bridge needs."""
-    _require_supported()
+    _require_supported_version()
     checked = {**_NAMES, **(_DBT_NAMES if "dagster_dbt" in sys.modules else {})}
     gone = [
         f"{place.rpartition(':')[2]}.{name}"
         for place, names in checked.items()
         for name, arguments in names.items()
-        if not _exists(place, name, arguments)
+        if not _has_compatible_attribute(place, name, arguments)
     ]
     if gone:
-        raise _changed_names_error(gone)
+        raise _build_changed_api_error(gone)
 
 
-def _exists(place: str, name: str, arguments: int) -> bool:
+def _has_compatible_attribute(place: str, name: str, arguments: int) -> bool:
     try:
         owner = pkgutil.resolve_name(place)
         if arguments == _KEPT:
@@ -195,9 +195,9 @@ def _exists(place: str, name: str, arguments: int) -> bool:
     return True
 
 
-def _require_supported() -> None:
+def _require_supported_version() -> None:
     first, below = DAGSTER_VERSIONS
-    version = _version()
+    version = _get_dagster_version()
     if not first <= tuple(int(part) for part in version.split(".")[:2] if part.isdigit()) < below:
         raise ConfigError(
             f"This version of Comity does not support Dagster {version}. Install"
@@ -205,14 +205,14 @@ def _require_supported() -> None:
         )
 
 
-def _changed_names_error(gone: Iterable[str]) -> ConfigError:
+def _build_changed_api_error(gone: Iterable[str]) -> ConfigError:
     return ConfigError(
-        f"Dagster {_version()} changed internal APIs that Comity depends on: {', '.join(gone)}. Downgrade"
+        f"Dagster {_get_dagster_version()} changed internal APIs that Comity depends on: {', '.join(gone)}. Downgrade"
         " Dagster or upgrade Comity."
     )
 
 
-def _version() -> str:
+def _get_dagster_version() -> str:
     import dagster as dg
 
     return dg.__version__

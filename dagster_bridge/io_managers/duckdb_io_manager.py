@@ -8,8 +8,8 @@ from typing import ClassVar
 from pydantic import Field, field_validator
 
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
-from comity.dagster_bridge.ungoverned_tests import place_of
-from comity.steps.storage.disk.local_paths import local_setting
+from comity.dagster_bridge.ungoverned_tests import resolve_storage_path
+from comity.steps.storage.disk.local_paths import validate_local_path_setting
 from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.storage.duckdb.store import DuckDB
@@ -47,16 +47,16 @@ class GovernedDuckDBIOManager(GovernedIOManager):
         le=BUSY_MOST_S,
     )
 
-    _local = field_validator("database", "home", mode="before")(local_setting)
+    _local = field_validator("database", "home", mode="before")(validate_local_path_setting)
     _written_kind: ClassVar[type] = WrittenTable
 
-    def _store(self) -> DuckDB:
+    def _build_store(self) -> DuckDB:
         return DuckDB(
-            place_of(self.database),
+            resolve_storage_path(self.database),
             versions=self.versions,
             group_readable=self.group_readable,
             busy_max_s=self.busy_max_s,
         )
 
-    def _folder(self) -> Path:
-        return place_of(self.database).parent
+    def _get_base_folder(self) -> Path:
+        return resolve_storage_path(self.database).parent

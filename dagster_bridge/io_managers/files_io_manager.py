@@ -12,11 +12,11 @@ from typing import Any, ClassVar
 from pydantic import Field, field_validator
 
 from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader, GovernedIOManager
-from comity.dagster_bridge.ungoverned_tests import place_of
+from comity.dagster_bridge.ungoverned_tests import resolve_storage_path
 from comity.node.client import NodeClient
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.storage.disk.local_paths import local_setting
-from comity.steps.storage.exchange.settings import locations_setting
+from comity.steps.storage.disk.local_paths import validate_local_path_setting
+from comity.steps.storage.exchange.settings import validate_locations_setting
 from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import AssetPartition, StoredVersion, WrittenFile
@@ -90,17 +90,17 @@ class GovernedFilesIOManager(GovernedIOManager):
         gt=0,
     )
 
-    _local = field_validator("base", "home", mode="before")(local_setting)
-    _shared_with = field_validator("exchange", "read_from", mode="before")(locations_setting)
+    _local = field_validator("base", "home", mode="before")(validate_local_path_setting)
+    _shared_with = field_validator("exchange", "read_from", mode="before")(validate_locations_setting)
     _written_kind: ClassVar[type] = WrittenFile
 
     def copy_approved(self, client: NodeClient, within_s: float) -> tuple[list[str], list[str]]:
         """Copy the versions that people have approved one by one, as `comity.Files.copy_approved` does."""
-        return self._store().copy_approved(client, within_s)
+        return self._build_store().copy_approved(client, within_s)
 
-    def _store(self) -> Files:
+    def _build_store(self) -> Files:
         return Files(
-            self._folder(),
+            self._get_base_folder(),
             format=self.format,
             versions=self.versions,
             group_readable=self.group_readable,
@@ -109,19 +109,25 @@ class GovernedFilesIOManager(GovernedIOManager):
             exchange_options=self.exchange_options,
             publish=self.publish,
             partner_bytes_max=self.partner_bytes_max,
-            _shared_folder=place_of,
+            _shared_folder=resolve_storage_path,
         )
 
-    def _folder(self) -> Path:
-        return place_of(self.base)
+    def _get_base_folder(self) -> Path:
+        return resolve_storage_path(self.base)
 
-    def _admitted(
+    def _on_version_verified(
         self, reader: AssetReader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
     ) -> None:
-        governed = read_governed_assets(self._home()) if not asset.partners and self.publish else None
+        governed = (
+            read_governed_assets(self._resolve_node_location())
+            if not asset.partners and self.publish
+            else None
+        )
         if governed is None:
             return
-        slot = AssetPartition.named(asset.name, partition)
-        wildcard = self._store().copy_if_due(reader.client, governed.member, slot, version).given
+        slot = AssetPartition.from_name(asset.name, partition)
+        wildcard = (
+            self._build_store().retry_pending_copies(reader.get_client, governed.member, slot, version).given
+        )
         if wildcard is not None:
-            log.warning("Comity: %s", wildcard.in_words())
+            log.warning("Comity: %s", wildcard.format_warning())

@@ -10,29 +10,29 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.gate.engine_tables import TRIAL
-from comity.dagster_bridge.gate.failures import as_failures, failure_of
+from comity.dagster_bridge.gate.failures import raise_as_dagster_failures, to_dagster_failure
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
 from comity.dagster_bridge.gate.output_metadata import RECORD
-from comity.dagster_bridge.gate.output_stores import manager_of
+from comity.dagster_bridge.gate.output_stores import get_output_manager
 from comity.dagster_bridge.introspection.internals import (
     StepExecutionContext,
     add_partition_metadata,
-    current_step,
-    gate_of,
+    get_current_step,
+    get_op_gate,
 )
-from comity.dagster_bridge.introspection.pooling_ops import pooling, pools
-from comity.dagster_bridge.introspection.project_io_managers import PickledValueStore, storing_context
+from comity.dagster_bridge.introspection.pooling_ops import is_pooled_op, register_pooled_function
+from comity.dagster_bridge.introspection.project_io_managers import PickledValueStore, build_output_context
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
-from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
+from comity.dagster_bridge.introspection.step_facts import get_step_asset_id, list_output_partitions
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
-from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client import CodedReason
 from comity.node.client.local_node import LocalNode
-from comity.node.launching.ticket_tags import ticket_in
+from comity.node.launching.ticket_tags import read_ticket_from_tags
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused
-from comity.steps.lifecycle.permit_requests import require_wait
+from comity.steps.lifecycle.permit_requests import validate_wait_max
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.formats import as_sentence
 
@@ -98,15 +98,15 @@ def pooled_asset(  # every option has a default; nobody gives them by position
             f"pooled_asset() does not accept `{min(unknown)}`. The supported asset options are:"
             f" {', '.join(_OPTIONS)}."
         )
-    require_wait(wait_max_s or 0.0)
+    validate_wait_max(wait_max_s or 0.0)
     members = sorted(set(sites))
 
-    def pool() -> Any:
+    def run_pooled_query() -> Any:
         from comity.steps.pooling.requester import PoolOptions
 
-        with as_failures():
+        with raise_as_dagster_failures():
             try:
-                _materialize(PoolOptions(sql, members, partial, by_site), coalition, wait_max_s)
+                _materialize_pooled_result(PoolOptions(sql, members, partial, by_site), coalition, wait_max_s)
             except ConfigError as exc:
                 cause = CodedReason("config_wrong", message=str(exc))
                 raise StepRefused(f"Cannot run the pooled query for {name}: {exc}", [cause]) from exc
@@ -121,24 +121,28 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     asked = ", ".join(members) or "all sites that offer the table"
     options.setdefault("description", f"Pooled from {asked}.\n\n```sql\n{sql}\n```")
     define: Any = dg.asset
-    asset: dg.AssetsDefinition = define(name=name, io_manager_key=io_manager_key, **options)(pooling(pool))
+    asset: dg.AssetsDefinition = define(name=name, io_manager_key=io_manager_key, **options)(
+        register_pooled_function(run_pooled_query)
+    )
     return asset
 
 
-def _materialize(wish: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
+def _materialize_pooled_result(wish: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
     """Ask as the gate's options say, and store the result as the asset of the current step."""
-    context = current_step()
-    if context is None or in_test():
+    context = get_current_step()
+    if context is None or is_in_test_mode():
         raise ConfigError(
             "Pooled queries cannot run in tests. Replace the asset with one that has the same name and"
             " returns sample data."
         )
-    gate, output = _production_gate(context), context.step.step_outputs[0]
-    key, manager = output.properties.asset_key, manager_of(context, output.name)
+    gate, output = _require_production_gate(context), context.step.step_outputs[0]
+    key, manager = output.properties.asset_key, get_output_manager(context, output.name)
     is_alone = (
-        pools(context.op_def) and len(context.step.step_outputs) == 1 and not context.node_handle.parent
+        is_pooled_op(context.op_def)
+        and len(context.step.step_outputs) == 1
+        and not context.node_handle.parent
     )
-    if key is None or not is_alone or any(partitions_of(context, key)):
+    if key is None or not is_alone or any(list_output_partitions(context, key)):
         raise ConfigError(
             "The asset's op is partitioned or is part of another definition. Use the asset exactly as"
             " pooled_asset() returns it."
@@ -151,17 +155,17 @@ def _materialize(wish: PoolOptions, coalition: str, wait_max_s: float | None) ->
     options, attempt = gate.options, context.previous_attempt_count
     wish = replace(
         wish,
-        purpose=options.purpose.nearest(
-            [name_in(context, key)], context.dagster_run.tags.get(PURPOSE_KEY, "")
+        purpose=options.purpose.resolve(
+            [get_step_asset_id(context, key)], context.dagster_run.tags.get(PURPOSE_KEY, "")
         ),
         credential=options.credential,
         wait_max_s=options.wait_max_s if wait_max_s is None else wait_max_s,
-        table=(AssetPartition(tuple(key.path), ""), manager._store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        table=(AssetPartition(tuple(key.path), ""), manager._build_store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         # An earlier attempt may have begun its work with other answers.
         run=f"{context.run_id}-{attempt}" if attempt else context.run_id,
     )
-    outcome = _pooled(context, gate, wish, coalition)
-    PickledValueStore(context.instance).forget(storing_context(context, output.name, None))
+    outcome = _query_sites(context, gate, wish, coalition)
+    PickledValueStore(context.instance).delete(build_output_context(context, output.name, None))
     metadata = {
         RECORD: dg.MetadataValue.text(outcome.table_version),
         CONTENT: dg.MetadataValue.text(BOUND),
@@ -172,9 +176,9 @@ def _materialize(wish: PoolOptions, coalition: str, wait_max_s: float | None) ->
     add_partition_metadata(context, key, {"": metadata})
 
 
-def _production_gate(context: StepExecutionContext) -> Gate:
+def _require_production_gate(context: StepExecutionContext) -> Gate:
     """The gate of a step. Raises: ConfigError: it has none, or the step does not run as production's automation."""
-    gate = gate_of(context.op_def)
+    gate = get_op_gate(context.op_def)
     if not isinstance(gate, Gate):
         raise ConfigError("These definitions are not governed. Pass them to govern(defs).")
     options = gate.resolve_options(context)
@@ -188,7 +192,7 @@ def _production_gate(context: StepExecutionContext) -> Gate:
             "Pooled queries cannot run in a preview. Exclude the asset from the run, and downstream assets"
             " will read its production version."
         )
-    if options.requester is not None or ticket_in(context.dagster_run.tags):
+    if options.requester is not None or read_ticket_from_tags(context.dagster_run.tags):
         raise ConfigError(
             "Pooled queries require an automation credential, so they cannot run on behalf of a person or"
             " an agent. Materialize the asset in a run that has no launch ticket."
@@ -196,19 +200,19 @@ def _production_gate(context: StepExecutionContext) -> Gate:
     return gate
 
 
-def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolOptions, coalition: str) -> PoolResult:
-    from comity.steps.pooling.requester import pooled, site_state_text
+def _query_sites(context: StepExecutionContext, gate: Gate, wish: PoolOptions, coalition: str) -> PoolResult:
+    from comity.steps.pooling.requester import format_site_state, run_pooled_query
 
     try:
-        client = gate.client().within(coalition)
-        return pooled(
-            client, wish, lambda site, answer: context.log.info("Comity: %s", site_state_text(site, answer))
+        client = gate.get_client().with_coalition(coalition)
+        return run_pooled_query(
+            client, wish, lambda site, answer: context.log.info("Comity: %s", format_site_state(site, answer))
         )
     except StepDeferred as exc:
         if "answer_missing" not in exc.codes:
             raise
         remedy = "Materialize the asset again later, or set partial=True to continue without these sites."
-        failure = failure_of(StepDeferred(f"{as_sentence(exc)} {remedy}", exc.causes))
+        failure = to_dagster_failure(StepDeferred(f"{as_sentence(exc)} {remedy}", exc.causes))
         failure.metadata = {**failure.metadata, SITES: dg.MetadataValue.json(exc.details)}
         failure.allow_retries = True
         raise failure from exc

@@ -23,14 +23,14 @@ from comity.dagster_bridge.introspection.instance import (
     OPEN,
     RunQueueConfig,
     WorkerStatus,
-    ended_among,
-    enqueue_again,
-    fail,
-    hold_by_settings,
-    last_event_at,
-    oldest_runs,
-    tell,
-    with_hold,
+    add_hold_to_settings,
+    fail_run_without_retry,
+    find_finished_runs,
+    get_last_event_time,
+    list_oldest_runs,
+    log_run_event,
+    requeue_run,
+    with_queue_hold,
 )
 from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
@@ -41,17 +41,17 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     HOLD_TAG,
     LAUNCH_TAG,
     REASON_TAG,
-    end_hold_tags,
-    equal_run_tags,
-    hold_tags,
-    released_tags,
-    table_of,
-    time_of,
-    time_text,
-    words_of,
+    build_duplicate_run_tags,
+    build_hold_ended_tags,
+    build_hold_tags,
+    build_released_tags,
+    build_run_decision_metadata,
+    describe_run_decision,
+    format_tag_time,
+    parse_time_tag,
 )
 from comity.node.client import RUNS_ASKED_MAX, CodedReason, HeldRunStatus, NodeError, RunStatusRequest
-from comity.node.launching.ticket_tags import is_ticket_tag, ticket_in, ticket_tags
+from comity.node.launching.ticket_tags import build_ticket_tags, is_ticket_tag, read_ticket_from_tags
 from comity.protocol.errors import ConfigError
 
 log = logging.getLogger("comity.dagster_bridge")
@@ -103,159 +103,167 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         now = time.monotonic()
         if self._is_daemons and now - self._looked_at >= LOOK_EVERY_S:
             self._looked_at = now
-            self.look(time.time())
+            self.poll_runs(time.time())
         if self.has_instance:
-            hold_by_settings(self._instance, HOLD_TAG, HELD)
-        return with_hold(super().get_run_queue_config(), HOLD_TAG, HELD)
+            add_hold_to_settings(self._instance, HOLD_TAG, HELD)
+        return with_queue_hold(super().get_run_queue_config(), HOLD_TAG, HELD)
 
-    def look(self, now: float) -> None:
+    def poll_runs(self, now: float) -> None:
         """Release decided runs, end runs that were held for too long, and requeue runs whose launch was interrupted.
 
         Args:
             now: seconds since 1970.
         """
-        launcher = self._launcher()
+        launcher = self._get_governed_launcher()
         if launcher is None:
             return
-        self._look_at_held(launcher, now)
+        self._poll_held_runs(launcher, now)
         if now - self._compared_at >= COMPARE_EVERY_S:
             self._compared_at = now
-            self._tell_ended(launcher)
-        for run in oldest_runs(self._instance, [dg.DagsterRunStatus.STARTING], {}, STARTING_MAX):
-            with _logging_errors(run):
-                self._look_at_starting(launcher, run, now)
+            self._report_finished_held_runs(launcher)
+        for run in list_oldest_runs(self._instance, [dg.DagsterRunStatus.STARTING], {}, STARTING_MAX):
+            with _log_and_suppress_errors(run):
+                self._recover_stalled_launch(launcher, run, now)
 
     def cancel_run(self, run_id: str) -> bool:
         """Cancel a run. For a held run, the log says what it waited for, and the node is told that it has ended."""
-        run, launcher = self._instance.get_run_by_id(run_id), self._launcher()
+        run, launcher = self._instance.get_run_by_id(run_id), self._get_governed_launcher()
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
         if run.tags[HOLD_TAG] == HELD:
-            standing = _standings(launcher, [run]).get(run_id) if launcher is not None else None
-            decision = _decision(run, standing)
-            message = f"The run was canceled while it was on hold. {words_of(decision)}"
-            tell(self._instance, run, message, table_of(decision), type(self))
+            standing = _fetch_run_statuses(launcher, [run]).get(run_id) if launcher is not None else None
+            decision = _build_hold_decision(run, standing)
+            message = f"The run was canceled while it was on hold. {describe_run_decision(decision)}"
+            log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
         cancelled = super().cancel_run(run_id)
         if cancelled:
-            self._instance.add_run_tags(run_id, end_hold_tags(run.tags))
+            self._instance.add_run_tags(run_id, build_hold_ended_tags(run.tags))
         if launcher is not None:
-            launcher.tell_end(run_id)
+            launcher.notify_run_ended(run_id)
         return cancelled
 
-    def _launcher(self) -> GovernedRunLauncher | None:
+    def _get_governed_launcher(self) -> GovernedRunLauncher | None:
         launcher: object = self._instance.run_launcher
         return launcher if isinstance(launcher, GovernedRunLauncher) else None
 
     # Held runs
 
-    def _look_at_held(self, launcher: GovernedRunLauncher, now: float) -> None:
-        runs = oldest_runs(
+    def _poll_held_runs(self, launcher: GovernedRunLauncher, now: float) -> None:
+        runs = list_oldest_runs(
             self._instance, [dg.DagsterRunStatus.QUEUED], {HOLD_TAG: HELD}, RUNS_ASKED_MAX, self._cursor
         )
         # Each look takes one page, and starts again after the last page, so every held run is looked at.
         self._cursor = runs[-1].run_id if len(runs) == RUNS_ASKED_MAX else None
         if not runs:
             return
-        standings = _standings(launcher, runs)
+        standings = _fetch_run_statuses(launcher, runs)
         for run in runs:
-            with _logging_errors(run):
-                self._look_at(launcher, run, standings.get(run.run_id), now)
+            with _log_and_suppress_errors(run):
+                self._update_held_run(launcher, run, standings.get(run.run_id), now)
 
-    def _look_at(
+    def _update_held_run(
         self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus | None, now: float
     ) -> None:
-        since = time_of(run.tags, HELD_SINCE_TAG, now, NEVER)
+        since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, NEVER)
         if since == NEVER:
             # No launcher of Comity held this run. From now on it counts as held and asked for.
             since = int(now)
-            tags = {HELD_SINCE_TAG: time_text(since), ASKED_AT_TAG: time_text(since)}
+            tags = {HELD_SINCE_TAG: format_tag_time(since), ASKED_AT_TAG: format_tag_time(since)}
             self._instance.add_run_tags(run.run_id, tags)
             return
         if now - since > launcher.hold_max_s:
-            decision = _decision(run, standing)
+            decision = _build_hold_decision(run, standing)
             message = (
-                f"The run exceeded the maximum hold time of {launcher.hold_max_s} s. {words_of(decision)}"
+                f"The run exceeded the maximum hold time of {launcher.hold_max_s} s."
+                f" {describe_run_decision(decision)}"
             )
-            self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
-            tell(self._instance, run, message, table_of(decision), type(self))
-            fail(self._instance, run, message)
-            launcher.tell_end(run.run_id)
+            self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
+            log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
+            fail_run_without_retry(self._instance, run, message)
+            launcher.notify_run_ended(run.run_id)
         elif standing is None:
             return
-        elif standing.ticket and standing.ticket != ticket_in(run.tags):
+        elif standing.ticket and standing.ticket != read_ticket_from_tags(run.tags):
             # Somebody has put their name to this run. Steps read the ticket from the tags, too. Dagster cannot remove a
             # tag, so the other parts of a longer ticket become empty.
             before = {key: "" for key in run.tags if is_ticket_tag(key)}
-            self._tag(run, before | ticket_tags(base64.b64decode(standing.ticket)) | released_tags())
+            self._update_run_tags(
+                run, before | build_ticket_tags(base64.b64decode(standing.ticket)) | build_released_tags()
+            )
         elif standing.standing == "withdrawn":
-            self._end_withdrawn(launcher, run, standing)
-        elif _is_to_be_launched(run, standing, since, now):
-            first = self._run_that_goes_first(run)
+            self._cancel_withdrawn_run(launcher, run, standing)
+        elif _should_release_run(run, standing, since, now):
+            first = self._find_active_duplicate_run(run)
             message = f"Waiting for run {first}, which materializes the same assets under the same decision."
-            self._tag(run, equal_run_tags(first, message) if first else released_tags())
+            self._update_run_tags(
+                run, build_duplicate_run_tags(first, message) if first else build_released_tags()
+            )
         elif standing.standing != "unknown":
-            self._tag(run, hold_tags(_decision(run, standing), since))
+            self._update_run_tags(run, build_hold_tags(_build_hold_decision(run, standing), since))
 
-    def _tag(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
+    def _update_run_tags(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
         """Write tags to a run if they change anything."""
         if any(run.tags.get(key) != value for key, value in tags.items()):
             self._instance.add_run_tags(run.run_id, dict(tags))
 
-    def _run_that_goes_first(self, run: dg.DagsterRun) -> str:
+    def _find_active_duplicate_run(self, run: dg.DagsterRun) -> str:
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
         intents = run.tags.get(INTENT)
-        others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
+        others = list_oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
         for other in others:
             is_held = other.status == dg.DagsterRunStatus.QUEUED and other.tags.get(HOLD_TAG) == HELD
             if other.run_id != run.run_id and not is_held:
                 return other.run_id
         return ""
 
-    def _end_withdrawn(
+    def _cancel_withdrawn_run(
         self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus
     ) -> None:
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
-        decision = _decision(run, standing)
+        decision = _build_hold_decision(run, standing)
         message = "Comity: An intent that this run was waiting on has been withdrawn at the node."
-        self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
-        tell(self._instance, run, message, table_of(decision), type(self))
+        self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
+        log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
         self._instance.report_run_canceled(run, message)
-        launcher.tell_end(run.run_id)
+        launcher.notify_run_ended(run.run_id)
 
-    def _tell_ended(self, launcher: GovernedRunLauncher) -> None:
+    def _report_finished_held_runs(self, launcher: GovernedRunLauncher) -> None:
         try:
-            remembered = launcher.client().held_runs()
+            remembered = launcher.get_client().list_held_runs()
         except (NodeError, ConfigError):
             return
-        for run in ended_among(self._instance, remembered):
-            self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
-            launcher.tell_end(run.run_id)
+        for run in find_finished_runs(self._instance, remembered):
+            self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
+            launcher.notify_run_ended(run.run_id)
 
     # Interrupted launches
 
-    def _look_at_starting(self, launcher: GovernedRunLauncher, run: dg.DagsterRun, now: float) -> None:
+    def _recover_stalled_launch(self, launcher: GovernedRunLauncher, run: dg.DagsterRun, now: float) -> None:
         """Requeue a run whose launch was interrupted, and end a run that was launched but will not begin."""
-        age = now - last_event_at(self._instance, run)
+        age = now - get_last_event_time(self._instance, run)
         if age <= LAUNCH_S_MAX:
             return
         if run.tags.get(LAUNCH_TAG) != HANDED:
-            if self._is_unchanged(run):
+            if self._is_run_unchanged(run):
                 message = "Comity: The launch of this run was interrupted and will be retried."
-                tell(self._instance, run, message, {}, type(self))
-                enqueue_again(self._instance, run)
-        elif _is_lost(launcher, run, age) and self._is_unchanged(run):
+                log_run_event(self._instance, run, message, {}, type(self))
+                requeue_run(self._instance, run)
+        elif _is_run_worker_lost(launcher, run, age) and self._is_run_unchanged(run):
             message = "Comity: The run was launched, but its process never started."
             # Dagster may start it again, as configured.
             self._instance.report_run_failed(run, message)
 
-    def _is_unchanged(self, run: dg.DagsterRun) -> bool:
+    def _is_run_unchanged(self, run: dg.DagsterRun) -> bool:
         """Whether a run is unchanged since it was read. Meanwhile it may have been handed over or have begun."""
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
 
+    # Aliases for the names in earlier releases.
+    look = poll_runs
+
 
 @contextlib.contextmanager
-def _logging_errors(run: dg.DagsterRun) -> Generator[None]:
+def _log_and_suppress_errors(run: dg.DagsterRun) -> Generator[None]:
     """Log an error about one run, and go on with the others. A launcher that is not ours may raise anything."""
     try:
         yield
@@ -263,7 +271,7 @@ def _logging_errors(run: dg.DagsterRun) -> Generator[None]:
         log.exception("Could not check run %s. The check will be retried.", run.run_id)
 
 
-def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:
+def _is_run_worker_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:
     """Whether a run that was handed to the inner launcher `age` seconds ago will never begin."""
     if launcher.supports_check_run_worker_health:
         status = launcher.check_run_worker_health(run).status
@@ -274,16 +282,18 @@ def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> b
     return age > launcher.start_max_s
 
 
-def _standings(launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]) -> Mapping[str, HeldRunStatus]:
+def _fetch_run_statuses(
+    launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]
+) -> Mapping[str, HeldRunStatus]:
     """The standing of each run at the node, by run id; empty if the node cannot be asked."""
     try:
-        answers = launcher.client().standings(RunStatusRequest([run.run_id for run in runs]))
+        answers = launcher.get_client().get_run_statuses(RunStatusRequest([run.run_id for run in runs]))
     except (NodeError, ConfigError):
         return {}
     return {answer.run: answer for answer in answers}
 
 
-def _is_to_be_launched(run: dg.DagsterRun, standing: HeldRunStatus, since: int, now: float) -> bool:
+def _should_release_run(run: dg.DagsterRun, standing: HeldRunStatus, since: int, now: float) -> bool:
     """Whether a held run leaves the queue.
 
     A decided run leaves at once, and a `ready` run `ASK_AGAIN_S_MIN` after it last asked. A run that is unknown, or
@@ -293,21 +303,23 @@ def _is_to_be_launched(run: dg.DagsterRun, standing: HeldRunStatus, since: int, 
         case "decided":
             return True
         case "ready":
-            return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= ASK_AGAIN_S_MIN
+            return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, since) >= ASK_AGAIN_S_MIN
         case "waits":
             # The maker of an input may not have told this node about it. The node is asked again at the launch.
-            return any(not step.intent for step in standing.steps.values()) and _is_due(run, since, now)
+            return any(not step.intent for step in standing.steps.values()) and _is_relaunch_due(
+                run, since, now
+            )
         case _:
-            return _is_due(run, since, now)
+            return _is_relaunch_due(run, since, now)
 
 
-def _is_due(run: dg.DagsterRun, since: int, now: float) -> bool:
+def _is_relaunch_due(run: dg.DagsterRun, since: int, now: float) -> bool:
     """Whether the pause since a run last asked is over: half of its time on hold, within the two limits."""
     pause = min(max(ASK_AGAIN_S_MIN, (now - since) / 2), ASK_AGAIN_S_MAX)
-    return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= pause
+    return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, since) >= pause
 
 
-def _decision(run: dg.DagsterRun, standing: HeldRunStatus | None) -> RunDecision:
+def _build_hold_decision(run: dg.DagsterRun, standing: HeldRunStatus | None) -> RunDecision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
     if standing is not None and standing.steps:
         return RunDecision(

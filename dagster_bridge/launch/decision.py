@@ -36,7 +36,7 @@ class StepDecision:
     answer: StepResponse | ExplainResponse
 
     @property
-    def foreseen(self) -> bool:
+    def is_predicted(self) -> bool:
         return isinstance(self.answer, ExplainResponse)
 
     @property
@@ -69,21 +69,23 @@ class RunDecision:
     @property
     def outcome(self) -> StepOutcome:
         """The outcome in the words of a vote."""
-        outcomes = {step.answer.outcome for step in self.steps if not step.foreseen}
+        outcomes = {step.answer.outcome for step in self.steps if not step.is_predicted}
         if self.word == "proceed":
             return "restrict" if "restrict" in outcomes else "execute"
         if self.word == "narrow":
             return "restrict"
         return "defer" if self.word == "hold" else "refuse"
 
-    def terms(self) -> list[CodedReason]:
+    def list_causes(self) -> list[CodedReason]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
         deciding = _DECIDING[self.word]
         steps = sorted(self.steps, key=lambda reply: reply.answer.outcome not in deciding)
-        return _each_once((*self.causes, *(cause for step in steps for cause in step.answer.causes)))
+        return _deduplicate_reasons(
+            (*self.causes, *(cause for step in steps for cause in step.answer.causes))
+        )
 
-    def needs(self) -> list[CodedReason]:
-        return _each_once(
+    def list_needs(self) -> list[CodedReason]:
+        return _deduplicate_reasons(
             need for step in self.steps if step.answer.outcome in UNDECIDED for need in step.answer.needs
         )
 
@@ -92,16 +94,16 @@ PROCEED: Final = RunDecision("proceed")
 """The decision about a run for which nobody is asked."""
 
 
-def held(code: str, message: str) -> RunDecision:
+def build_hold_decision(code: str, message: str) -> RunDecision:
     """Hold a run because nobody could be asked."""
     return RunDecision("hold", causes=(CodedReason(code, message=message),))
 
 
-def refused(code: str, message: str) -> RunDecision:
+def build_refusal_decision(code: str, message: str) -> RunDecision:
     return RunDecision("refuse", causes=(CodedReason(code, message=message),))
 
 
-def decide(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
+def decide_run(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
     """Decide about a run from the node's answers about its units.
 
     The run waits as long as anything that can be asked for now is undecided. Refused outputs, and outputs that a dry
@@ -109,25 +111,25 @@ def decide(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
     nothing back, because results that are made meanwhile may lift it. If a step is permitted without some outputs, only
     because something is missing for them, these outputs are asked for separately.
     """
-    now = {unit.name: reply for unit, reply in zip(facts.now, answer.steps, strict=True)}
-    later = {unit.name: reply for unit, reply in zip(facts.later, answer.later, strict=True)}
+    now = {unit.name: reply for unit, reply in zip(facts.ready_steps, answer.steps, strict=True)}
+    later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, answer.later, strict=True)}
     replies: dict[str, StepResponse | ExplainResponse] = {**later, **now}
     steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.units if unit.name in replies)
     if any(reply.outcome in UNDECIDED for reply in now.values()):
         return RunDecision("hold", steps, held_already=answer.held_already)
-    everything = {slot for unit in facts.units for slot in unit.slots}
+    everything = {slot for unit in facts.units for slot in unit.output_partitions}
     permitted: set[AssetPartitionKey] = set()
     waiting: set[AssetPartitionKey] = set()
     for unit in facts.units:
         if unit.name in now:
-            permitted |= _permitted_slots(unit, now[unit.name])
+            permitted |= _get_permitted_partitions(unit, now[unit.name])
             waiting |= {
-                AssetPartitionKey(output.asset, output.partition).without_member()
+                AssetPartitionKey(output.asset, output.partition).strip_member()
                 for output in now[unit.name].left_waiting
             }
         else:
             group = permitted if unit.inside <= permitted else waiting
-            group |= _foreseen_slots(unit, later.get(unit.name), permitted | waiting)
+            group |= _predict_permitted_partitions(unit, later.get(unit.name), permitted | waiting)
     if everything <= permitted:
         return RunDecision("proceed", steps)
     if not permitted:
@@ -135,28 +137,28 @@ def decide(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
     return RunDecision("narrow", steps, frozenset(permitted), frozenset(waiting))
 
 
-def _permitted_slots(unit: PlannedStep, answer: StepResponse) -> frozenset[AssetPartitionKey]:
+def _get_permitted_partitions(unit: PlannedStep, answer: StepResponse) -> frozenset[AssetPartitionKey]:
     if answer.outcome == "ungoverned":
-        return unit.slots
+        return unit.output_partitions
     if answer.outcome not in PERMITTED:
         return frozenset()
     listed = {
-        AssetPartitionKey(output.asset, output.partition).without_member()
+        AssetPartitionKey(output.asset, output.partition).strip_member()
         for output in answer.outputs
         if output.mode in PERMITTED
     }
-    return unit.slots & listed
+    return unit.output_partitions & listed
 
 
-def _foreseen_slots(
+def _predict_permitted_partitions(
     unit: PlannedStep, answer: ExplainResponse | None, permitted: set[AssetPartitionKey]
 ) -> frozenset[AssetPartitionKey]:
     """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
     is_refused = answer is not None and answer.outcome == "refuse"
-    return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
+    return unit.output_partitions if unit.inside <= permitted and not is_refused else frozenset()
 
 
-def _each_once(terms: Iterable[CodedReason]) -> list[CodedReason]:
+def _deduplicate_reasons(terms: Iterable[CodedReason]) -> list[CodedReason]:
     distinct: list[CodedReason] = []
     for term in terms:
         if term not in distinct:

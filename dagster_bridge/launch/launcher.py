@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import dagster as dg
 
 from comity.dagster_bridge.gate.failures import OUTCOME
-from comity.dagster_bridge.introspection.gate_facts import ConflictingGatesError, GateFacts, gate_facts
+from comity.dagster_bridge.introspection.gate_facts import ConflictingGatesError, GateFacts, read_gate_facts
 from comity.dagster_bridge.introspection.instance import (
     CheckRunHealthResult,
     ConfigurableClass,
@@ -25,21 +25,35 @@ from comity.dagster_bridge.introspection.instance import (
     LaunchRunContext,
     ResumeRunContext,
     RunLauncher,
-    enqueue_again,
-    fail,
-    going_runs,
-    graph_and_metadata,
-    inner_launcher,
-    retry_tags,
-    tell,
+    build_inner_launcher,
+    build_restore_retry_tags,
+    fail_run_without_retry,
+    list_in_progress_run_ids,
+    load_graph_and_metadata,
+    log_run_event,
+    requeue_run,
 )
-from comity.dagster_bridge.introspection.internals import location_of
-from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, assets_concerned, launch_facts
+from comity.dagster_bridge.introspection.internals import get_code_location_name
+from comity.dagster_bridge.introspection.launch_facts import (
+    LaunchFacts,
+    collect_run_asset_ids,
+    read_launch_facts,
+)
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY, PurposeResolver
-from comity.dagster_bridge.introspection.run_previews import resolve_preview, tag_run
-from comity.dagster_bridge.introspection.step_facts import configuration_of, continued_run, resumed_runs
-from comity.dagster_bridge.launch.decision import PROCEED, RunDecision, decide, held, refused
-from comity.dagster_bridge.launch.narrowing import create_parts, parts_of
+from comity.dagster_bridge.introspection.run_previews import resolve_preview, tag_run_with_preview
+from comity.dagster_bridge.introspection.step_facts import (
+    get_replaced_run_id,
+    hash_run_config,
+    list_reexecuted_runs,
+)
+from comity.dagster_bridge.launch.decision import (
+    PROCEED,
+    RunDecision,
+    build_hold_decision,
+    build_refusal_decision,
+    decide_run,
+)
+from comity.dagster_bridge.launch.narrowing import create_replacement_runs, split_into_run_parts
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
     HELD_SINCE_TAG,
@@ -50,15 +64,15 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     REASON_TAG,
     RELEASED,
     RUNS_NAMED_MAX,
-    decided_tags,
-    end_hold_tags,
-    equal_run_tags,
-    hold_tags,
-    runs_named,
-    table_of,
-    time_of,
-    time_text,
-    words_of,
+    build_decision_tags,
+    build_duplicate_run_tags,
+    build_hold_ended_tags,
+    build_hold_tags,
+    build_run_decision_metadata,
+    describe_run_decision,
+    format_run_ids,
+    format_tag_time,
+    parse_time_tag,
 )
 from comity.node.client import (
     AbandonRunRequest,
@@ -72,11 +86,16 @@ from comity.node.client import (
     RefusalRequest,
 )
 from comity.node.client.connections import HOME_VARIABLE
-from comity.node.launching.ticket_tags import ticket_in
+from comity.node.launching.ticket_tags import read_ticket_from_tags
 from comity.protocol.errors import ConfigError
-from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
-from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.node_location import NO_NODE, NodeLocation, client_of, node_place
+from comity.steps.node_access.governed_assets import may_be_governed, read_governed_assets
+from comity.steps.node_access.launch_tickets import select_credential_or_ticket
+from comity.steps.node_access.node_location import (
+    NO_NODE,
+    NodeLocation,
+    create_node_client,
+    find_configured_node,
+)
 from comity.steps.node_access.preview_selection import PREVIEW
 
 if TYPE_CHECKING:
@@ -198,7 +217,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         home = config_value.get("home")
         limits = {name: config_value[name] for name in ("hold_max_s", "start_max_s") if name in config_value}
         return cls(
-            inner_launcher(inner["module"], inner["class"], inner.get("config") or {}),
+            build_inner_launcher(inner["module"], inner["class"], inner.get("config") or {}),
             home=Path(home) if home else None,
             inst_data=inst_data,
             **limits,
@@ -229,7 +248,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def home(self) -> Path:
         """The node directory. Raises: ConfigError: none is named; a worker has none."""
-        if not isinstance(place := node_place(self._home), Path):
+        if not isinstance(place := find_configured_node(self._home), Path):
             raise ConfigError(
                 f"No node directory is configured. Set {HOME_VARIABLE} or the run launcher's `home` option."
             )
@@ -272,21 +291,21 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     # The gate
 
-    def client(self) -> NodeClient:
+    def get_client(self) -> NodeClient:
         """The client of the node that is asked.
 
         Raises:
             ConfigError: no node is named, or its token cannot be read.
         """
-        return client_of(self.place(), ASK_TIMEOUT_S)
+        return create_node_client(self.resolve_node_location(), ASK_TIMEOUT_S)
 
-    def place(self) -> NodeLocation:
+    def resolve_node_location(self) -> NodeLocation:
         """The node's home or, for a worker, its access to the node.
 
         Raises:
             ConfigError: no node is named, or two are.
         """
-        place = node_place(self._home)
+        place = find_configured_node(self._home)
         if place is None:
             raise ConfigError(f"{NO_NODE} You can also set the run launcher's `home` option in dagster.yaml.")
         return place
@@ -297,96 +316,110 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         instance = self._instance
         mark = f"{DECIDING} {secrets.token_hex(8)}"
         instance.add_run_tags(run.run_id, {LAUNCH_TAG: mark})
-        tag_run(instance, run)
-        decision = self._ask(run, context.workspace)
+        tag_run_with_preview(instance, run)
+        decision = self._decide_run(run, context.workspace)
         current = instance.get_run_by_id(run.run_id)
         if current is None or current.status != dg.DagsterRunStatus.STARTING:
             # It was cancelled while the members voted.
             if current is None or current.is_finished:
-                self.tell_end(run.run_id)
+                self.notify_run_ended(run.run_id)
             if current is not None and current.is_finished:
-                instance.add_run_tags(run.run_id, end_hold_tags(current.tags))
+                instance.add_run_tags(run.run_id, build_hold_ended_tags(current.tags))
             return
         if current.tags.get(LAUNCH_TAG) != mark:
             # This launch took so long that another process launches the run now.
             return
         match decision.word:
             case "proceed":
-                self._proceed(context, current, decision)
+                self._launch_permitted_run(context, current, decision)
             case "narrow" if decision.facts is not None and context.workspace:
-                self._narrow(current, context.workspace, decision, decision.facts)
+                self._replace_with_partial_runs(current, context.workspace, decision, decision.facts)
             case "hold":
-                self._hold(current, decision)
+                self._put_run_on_hold(current, decision)
             case _:
-                self._refuse(current, decision)
+                self._refuse_run(current, decision)
 
-    def _ask(self, run: dg.DagsterRun, workspace: Workspace | None) -> RunDecision:
-        described = graph_and_metadata(run, workspace)
+    def _decide_run(self, run: dg.DagsterRun, workspace: Workspace | None) -> RunDecision:
+        described = load_graph_and_metadata(run, workspace)
         if described is None:
             return PROCEED
         graph, metadata = described
         try:
-            gate = gate_facts(metadata)
+            gate = read_gate_facts(metadata)
             if gate is None:
-                facts = launch_facts(run, graph, self._instance, {}, ())
+                facts = read_launch_facts(run, graph, self._instance, {}, ())
             else:
-                facts = launch_facts(run, graph, self._instance, gate.stores, set(gate.unseen), gate.pooled)
+                facts = read_launch_facts(
+                    run, graph, self._instance, gate.stores, set(gate.unseen), gate.pooled
+                )
         except ConflictingGatesError:
             # Each step knows its own gate, so the steps ask.
             return PROCEED
         except (ConfigError, dg.DagsterError) as exc:
             # A partition does not exist, a partner's asset has no name, or the run is too large for one intent.
             with contextlib.suppress(ConfigError):
-                if not may_govern(self.place(), *assets_concerned(run, graph, self._instance)):
+                if not may_be_governed(
+                    self.resolve_node_location(), *collect_run_asset_ids(run, graph, self._instance)
+                ):
                     return PROCEED
-            return refused("facts_invalid", str(exc).strip().partition("\n")[0][:500])
-        return PROCEED if facts is None else self._ask_for(run, gate, facts)
+            return build_refusal_decision("facts_invalid", str(exc).strip().partition("\n")[0][:500])
+        return PROCEED if facts is None else self._decide_planned_run(run, gate, facts)
 
-    def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> RunDecision:
+    def _decide_planned_run(
+        self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts
+    ) -> RunDecision:
         try:
-            governed = read_governed_assets(self.place())
+            governed = read_governed_assets(self.resolve_node_location())
         except ConfigError as exc:
-            return held("config_wrong", str(exc))
-        if governed is not None and not governed.concerns(facts.made, facts.origins):
+            return build_hold_decision("config_wrong", str(exc))
+        if governed is not None and not governed.is_enforced_for_step(facts.output_assets, facts.origins):
             return PROCEED
         if gate is None and governed is None:
-            return held("governed_list_missing", "the node has not yet reported which assets are governed")
+            return build_hold_decision(
+                "governed_list_missing", "the node has not yet reported which assets are governed"
+            )
         if gate is None:
             message = "these definitions contain governed assets, but were not passed to govern()"
-            return refused("definitions_not_governed", message)
-        if gate.asks_at_step or not facts.now:
+            return build_refusal_decision("definitions_not_governed", message)
+        if gate.asks_at_step or not facts.ready_steps:
             return PROCEED
         try:
-            form = _form_of(self._instance, run, gate, facts, holds=self._can_hold_runs())
+            form = _build_launch_request(self._instance, run, gate, facts, holds=self._can_hold_runs())
         except ConfigError as exc:
-            return refused("facts_invalid", str(exc))
-        return replace(self._decided(form, facts), facts=facts)
+            return build_refusal_decision("facts_invalid", str(exc))
+        return replace(self._request_decision(form, facts), facts=facts)
 
-    def _decided(self, form: LaunchRequest, facts: LaunchFacts) -> RunDecision:
+    def _request_decision(self, form: LaunchRequest, facts: LaunchFacts) -> RunDecision:
         try:
-            answer = self.client().launch(form)
+            answer = self.get_client().submit_launch(form)
             if (len(answer.steps), len(answer.later)) != (len(form.steps), len(form.later)):
                 raise InvalidResponseError(
                     "The node did not return a decision for every step. It is probably running a different"
                     " version of Comity."
                 )
-            return decide(facts, answer)
+            return decide_run(facts, answer)
         except (NotPermittedError, InvalidRequestError) as exc:
-            return refused(exc.code, str(exc))
+            return build_refusal_decision(exc.code, str(exc))
         except NodeError as exc:
             # The decision is unknown: the run waits, and nothing is lost. A proxy without a node behind it answers 404.
-            return held(exc.code, str(exc))
+            return build_hold_decision(exc.code, str(exc))
         except ConfigError as exc:
-            return held("config_wrong", str(exc))
+            return build_hold_decision("config_wrong", str(exc))
 
-    def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: RunDecision) -> None:
-        tags = {LAUNCH_TAG: HANDED} | end_hold_tags(run.tags) | retry_tags(self._instance, run)
+    def _launch_permitted_run(
+        self, context: LaunchRunContext, run: dg.DagsterRun, decision: RunDecision
+    ) -> None:
+        tags = (
+            {LAUNCH_TAG: HANDED}
+            | build_hold_ended_tags(run.tags)
+            | build_restore_retry_tags(self._instance, run)
+        )
         if REASON_TAG in run.tags or OUTCOME in run.tags:
             # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
-            tags |= decided_tags(decision) | {REASON_TAG: PERMITTED}
+            tags |= build_decision_tags(decision) | {REASON_TAG: PERMITTED}
         if decision.steps:
-            tags |= decided_tags(decision)
-            self._tell(run, decision)
+            tags |= build_decision_tags(decision)
+            self._log_decision(run, decision)
         self._instance.add_run_tags(run.run_id, tags)
         current = self._instance.get_run_by_id(run.run_id)
         self._inner.launch_run(LaunchRunContext(dagster_run=current or run, workspace=context.workspace))
@@ -395,19 +428,21 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         """Whether runs are held. Without Comity's queue, nothing would release them."""
         return getattr(self._instance.run_coordinator, "holds_governed_runs", False) is True
 
-    def tell_end(self, run_id: str) -> None:
+    def notify_run_ended(self, run_id: str) -> None:
         """Tell the node that a run will not go on. The node withdraws what only this run waited for.
 
         If the node is down, it is told later: the coordinator compares the runs that the node remembers with the ended
         ones.
         """
         with contextlib.suppress(NodeError, ConfigError):
-            self.client().end_run(AbandonRunRequest(run_id))
+            self.get_client().abandon_run(AbandonRunRequest(run_id))
 
-    def _hold(self, run: dg.DagsterRun, decision: RunDecision) -> None:
+    def _put_run_on_hold(self, run: dg.DagsterRun, decision: RunDecision) -> None:
         if not self._can_hold_runs():
-            self._end(
-                run, decision, f"{words_of(decision)} Launch the run again once these requirements are met."
+            self._fail_run(
+                run,
+                decision,
+                f"{describe_run_decision(decision)} Launch the run again once these requirements are met.",
             )
             return
         if decision.held_already:
@@ -417,11 +452,13 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 return
             # The other run ended or was deleted, and the node was not told. At the next request the node remembers this
             # run instead.
-            self.tell_end(decision.held_already)
+            self.notify_run_ended(decision.held_already)
         now = int(time.time())
-        since = time_of(run.tags, HELD_SINCE_TAG, now, now)
-        self._instance.add_run_tags(run.run_id, hold_tags(decision, since) | {ASKED_AT_TAG: time_text(now)})
-        enqueue_again(self._instance, run)
+        since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, now)
+        self._instance.add_run_tags(
+            run.run_id, build_hold_tags(decision, since) | {ASKED_AT_TAG: format_tag_time(now)}
+        )
+        requeue_run(self._instance, run)
 
     def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: RunDecision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
@@ -432,51 +469,56 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         message = f"Comity: {reason}"
         cause = CodedReason("equal_run", {"run": other.run_id}, message=reason)
         self._instance.add_run_tags(
-            run.run_id, end_hold_tags(run.tags) | equal_run_tags(other.run_id, message)
+            run.run_id, build_hold_ended_tags(run.tags) | build_duplicate_run_tags(other.run_id, message)
         )
-        metadata = table_of(replace(decision, causes=(cause, *decision.causes)))
+        metadata = build_run_decision_metadata(replace(decision, causes=(cause, *decision.causes)))
         link = {"comity/run": dg.MetadataValue.dagster_run(other.run_id)}
-        tell(self._instance, run, message, metadata | link, type(self))
+        log_run_event(self._instance, run, message, metadata | link, type(self))
         self._instance.report_run_canceled(run, message)
 
-    def _refuse(self, run: dg.DagsterRun, decision: RunDecision) -> None:
+    def _refuse_run(self, run: dg.DagsterRun, decision: RunDecision) -> None:
         if not any(step.intent for step in decision.steps):
             # `comity why` knows the causes only from here.
-            assets = decision.facts.made if decision.facts is not None else ()
-            codes = [term.code for term in decision.terms()]
+            assets = decision.facts.output_assets if decision.facts is not None else ()
+            codes = [term.code for term in decision.list_causes()]
             with contextlib.suppress(NodeError, ConfigError):
-                self.client().refused(
-                    RefusalRequest(run.run_id, "", sorted(assets), words_of(decision), codes)
+                self.get_client().report_refusal(
+                    RefusalRequest(run.run_id, "", sorted(assets), describe_run_decision(decision), codes)
                 )
-        self._end(run, decision, words_of(decision))
+        self._fail_run(run, decision, describe_run_decision(decision))
 
-    def _end(self, run: dg.DagsterRun, decision: RunDecision, message: str) -> None:
-        self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags) | decided_tags(decision))
-        self._tell(run, decision)
-        fail(self._instance, run, message)
+    def _fail_run(self, run: dg.DagsterRun, decision: RunDecision, message: str) -> None:
+        self._instance.add_run_tags(
+            run.run_id, build_hold_ended_tags(run.tags) | build_decision_tags(decision)
+        )
+        self._log_decision(run, decision)
+        fail_run_without_retry(self._instance, run, message)
 
-    def _narrow(
+    def _replace_with_partial_runs(
         self, run: dg.DagsterRun, workspace: Workspace, decision: RunDecision, facts: LaunchFacts
     ) -> None:
         """End a run, and launch the permitted part of it in runs that are linked to it.
 
         Outputs that only wait for something move to separate runs, which are held.
         """
-        parts = parts_of(facts, decision.slots)
-        waiting = parts_of(facts, decision.waiting)
-        created = create_parts(self._instance, run, workspace, (*parts, *waiting))
+        parts = split_into_run_parts(facts, decision.slots)
+        waiting = split_into_run_parts(facts, decision.waiting)
+        created = create_replacement_runs(self._instance, run, workspace, (*parts, *waiting))
         if not created:
             advice = "" if (*parts, *waiting) else f" {ONLY_TOGETHER}"
-            self._end(run, decision, f"{words_of(decision)}{advice}")
+            self._fail_run(run, decision, f"{describe_run_decision(decision)}{advice}")
             return
         links = {
             f"comity/run_{number}": dg.MetadataValue.dagster_run(run_id)
             for number, run_id in enumerate(created[:RUNS_NAMED_MAX])
         }
         self._instance.add_run_tags(
-            run.run_id, end_hold_tags(run.tags) | decided_tags(decision) | {NARROWED_TAG: runs_named(created)}
+            run.run_id,
+            build_hold_ended_tags(run.tags)
+            | build_decision_tags(decision)
+            | {NARROWED_TAG: format_run_ids(created)},
         )
-        self._tell(run, decision, links)
+        self._log_decision(run, decision, links)
         for run_id in created:
             # Submit before this run is ended. If the process ends in between, the launch begins again and finds the new
             # runs submitted.
@@ -484,58 +526,77 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if known is not None and known.status == dg.DagsterRunStatus.NOT_STARTED:
                 self._instance.submit_run(run_id, workspace)
         self._instance.report_run_canceled(
-            run, f"{words_of(decision)} {_name_new_runs(created[: len(parts)], created[len(parts) :])}"
+            run,
+            f"{describe_run_decision(decision)}"
+            f" {_describe_replacement_runs(created[: len(parts)], created[len(parts) :])}",
         )
 
-    def _tell(self, run: dg.DagsterRun, decision: RunDecision, more: Mapping[str, Any] | None = None) -> None:
-        tell(self._instance, run, words_of(decision), table_of(decision) | dict(more or {}), type(self))
+    def _log_decision(
+        self, run: dg.DagsterRun, decision: RunDecision, more: Mapping[str, Any] | None = None
+    ) -> None:
+        log_run_event(
+            self._instance,
+            run,
+            describe_run_decision(decision),
+            build_run_decision_metadata(decision) | dict(more or {}),
+            type(self),
+        )
+
+    # Aliases for the names in earlier releases.
+    client = get_client
+    place = resolve_node_location
+    tell_end = notify_run_ended
 
 
-def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
+def _describe_replacement_runs(permitted: list[str], waiting: list[str]) -> str:
     groups = (("The permitted assets", permitted), ("The assets that are still waiting", waiting))
     return " ".join(
-        f"{assets} were moved to {'run' if len(runs) == 1 else 'runs'} {runs_named(runs)}."
+        f"{assets} were moved to {'run' if len(runs) == 1 else 'runs'} {format_run_ids(runs)}."
         for assets, runs in groups
         if runs
     )
 
 
-def _form_of(
+def _build_launch_request(
     instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
 ) -> LaunchRequest:
     preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW) else "")
-    credential, ticket = authority(preview or gate.credential, ticket_in(run.tags))
+    credential, ticket = select_credential_or_ticket(
+        preview or gate.credential, read_ticket_from_tags(run.tags)
+    )
     purposes = PurposeResolver(gate.purpose, gate.purposes)
     return LaunchRequest(
         orchestrator="dagster",
         run=run.run_id,
         job=run.job_name,
         code=gate.code,
-        steps=[unit.launched(purposes.own(unit.keys)) for unit in facts.now],
-        later=[unit.foreseen(purposes.own(unit.keys)) for unit in facts.later],
-        location=gate.location or location_of(run),
+        steps=[unit.to_launched_step(purposes.get_asset_purpose(unit.keys)) for unit in facts.ready_steps],
+        later=[unit.to_dry_run_step(purposes.get_asset_purpose(unit.keys)) for unit in facts.dependent_steps],
+        location=gate.location or get_code_location_name(run),
         revision=gate.revision,
-        purpose=purposes.nearest((), run.tags.get(PURPOSE_KEY, "")),
+        purpose=purposes.resolve((), run.tags.get(PURPOSE_KEY, "")),
         credential=credential,
         ticket=ticket,
         context=gate.context,
-        continues=continued_run(run),
-        resumes=list(resumed_runs(instance, run)),
-        configuration=configuration_of(run),
+        continues=get_replaced_run_id(run),
+        resumes=list(list_reexecuted_runs(instance, run)),
+        configuration=hash_run_config(run),
         going=[
-            run_id for run_id in going_runs(instance, {HOLD_TAG: RELEASED}, GOING_MAX) if run_id != run.run_id
+            run_id
+            for run_id in list_in_progress_run_ids(instance, {HOLD_TAG: RELEASED}, GOING_MAX)
+            if run_id != run.run_id
         ],
-        recurring=_is_recurring(run),
+        recurring=_is_automated_run(run),
         holds=holds,
         wait_s=ASK_WAIT_S,
-        sources=gate.sources.only(sorted(facts.made)),
+        sources=gate.sources.select_assets(sorted(facts.output_assets)),
     )
 
 
-def _is_recurring(run: dg.DagsterRun) -> bool:
+def _is_automated_run(run: dg.DagsterRun) -> bool:
     """Whether nobody started a run by hand.
 
     Dagster copies a schedule's tags to a re-execution that a person starts, so the tags alone do not say it.
     """
-    by_hand = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not continued_run(run)
+    by_hand = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not get_replaced_run_id(run)
     return not by_hand and any(run.tags.get(tag) for tag in _RECURRING)

@@ -18,13 +18,13 @@ import dagster as dg
 from comity.dagster_bridge.introspection.instance import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
-    create_run,
-    planned_job,
+    create_replacement_run,
+    plan_subset_job,
 )
-from comity.dagster_bridge.introspection.launch_facts import partitions_among
+from comity.dagster_bridge.introspection.launch_facts import find_partitions_definition
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
-from comity.dagster_bridge.introspection.step_facts import CONTINUES_TAG, continued_run
-from comity.node.client import continuation_of
+from comity.dagster_bridge.introspection.step_facts import CONTINUES_TAG, get_replaced_run_id
+from comity.node.client import compute_continuation_id
 from comity.node.launching.ticket_tags import is_ticket_tag
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 
@@ -49,7 +49,7 @@ class RunPart:
     last: str = ""
 
 
-def parts_of(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]) -> tuple[RunPart, ...]:
+def split_into_run_parts(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]) -> tuple[RunPart, ...]:
     """Split slots into parts, each of which can be one run.
 
     Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets
@@ -62,23 +62,27 @@ def parts_of(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]) -> tuple[R
         wanted = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
         whole = (key for key in wanted if facts.graph.get(key).execution_set_asset_keys & in_run <= wanted)
         selections.append((partition, frozenset(whole)))
-    has_dimensions = isinstance(partitions_among(facts.graph, keys.values()), dg.MultiPartitionsDefinition)
-    return tuple(_ranges(selections, has_dimensions=has_dimensions))
+    has_dimensions = isinstance(
+        find_partitions_definition(facts.graph, keys.values()), dg.MultiPartitionsDefinition
+    )
+    return tuple(_group_partition_ranges(selections, has_dimensions=has_dimensions))
 
 
-def _ranges(
+def _group_partition_ranges(
     selections: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, has_dimensions: bool
 ) -> Iterator[RunPart]:
     for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
             ends = (
-                _multidimensional_ranges(partitions) if has_dimensions else [(partitions[0], partitions[-1])]
+                _group_multidimensional_ranges(partitions)
+                if has_dimensions
+                else [(partitions[0], partitions[-1])]
             )
             yield from (RunPart(keys, first, last) for first, last in ends)
 
 
-def _multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
+def _group_multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
     """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
     ranges: list[tuple[str, str]] = []
     before: list[str] = []
@@ -91,12 +95,12 @@ def _multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]
     return ranges
 
 
-def first_of(run: dg.DagsterRun) -> str:
+def get_original_run_id(run: dg.DagsterRun) -> str:
     """The run that a run replaces; its own id if it replaces none."""
-    return continued_run(run) or run.run_id
+    return get_replaced_run_id(run) or run.run_id
 
 
-def create_parts(
+def create_replacement_runs(
     instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, parts: Iterable[RunPart]
 ) -> list[str]:
     """Create the runs that replace a run, or find the ones that were created before. They are not submitted yet.
@@ -107,14 +111,21 @@ def create_parts(
     created: list[str] = []
     numbers = count()
     # Parts with the same assets have the same job.
-    planned = cache(partial(planned_job, instance, run, workspace))
+    planned = cache(partial(plan_subset_job, instance, run, workspace))
     for part in parts:
         while True:
-            run_id = continuation_of(first_of(run), next(numbers))
+            run_id = compute_continuation_id(get_original_run_id(run), next(numbers))
             known = instance.get_run_by_id(run_id)
             if known is None:
                 graph = workspace.asset_graph
-                create_run(instance, run, run_id, _tags(run, part, graph), planned(part.keys), graph)
+                create_replacement_run(
+                    instance,
+                    run,
+                    run_id,
+                    _build_replacement_tags(run, part, graph),
+                    planned(part.keys),
+                    graph,
+                )
             elif known.parent_run_id != run.run_id or known.asset_selection != part.keys:
                 continue
             created.append(run_id)
@@ -122,7 +133,7 @@ def create_parts(
     return created
 
 
-def _tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
+def _build_replacement_tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
     """The tags of a replacing run: those of the run before it, without Comity's tags about that run."""
     kept = {
         key: value
@@ -133,10 +144,10 @@ def _tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any
     if part.first and part.first == part.last:
         kept.pop(ASSET_PARTITION_RANGE_START_TAG, None)
         kept.pop(ASSET_PARTITION_RANGE_END_TAG, None)
-        definition = partitions_among(graph, part.keys)
+        definition = find_partitions_definition(graph, part.keys)
         # With several dimensions, a step reads its key in each dimension from a separate tag.
         kept |= definition.get_tags_for_partition_key(part.first) if definition is not None else {}
     elif part.first:
         kept[ASSET_PARTITION_RANGE_START_TAG] = part.first
         kept[ASSET_PARTITION_RANGE_END_TAG] = part.last
-    return kept | {CONTINUES_TAG: first_of(run)}
+    return kept | {CONTINUES_TAG: get_original_run_id(run)}

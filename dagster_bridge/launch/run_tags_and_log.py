@@ -13,7 +13,15 @@ from typing import Any, Final, TypeAlias
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, VOTES, Metadata, term_values
+from comity.dagster_bridge.gate.failures import (
+    CAUSES,
+    INTENT,
+    NEEDS,
+    OUTCOME,
+    VOTES,
+    Metadata,
+    serialize_reasons,
+)
 from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
 from comity.node.client import ExplainResponse, StepResponse
 from comity.steps.lifecycle.permit_requests import UNDECIDED
@@ -54,12 +62,12 @@ ROWS_MAX: Final = 512
 """Most rows of a table in the log. If there are more, the last row says how many."""
 
 
-def time_text(seconds: int) -> str:
+def format_tag_time(seconds: int) -> str:
     """A time as people read it in a tag: UTC, by RFC 3339."""
     return datetime.fromtimestamp(seconds, UTC).strftime(_TIME)
 
 
-def time_of(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> int:
+def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> int:
     """Read a time from a tag, in seconds since 1970. Runs that earlier versions held have these seconds in the tag.
 
     Anybody can write a tag. If the time is invalid or in the future, `otherwise` is returned.
@@ -75,126 +83,137 @@ def time_of(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> in
     return seconds if 0 <= seconds <= now + CLOCKS_DIFFER_S else otherwise
 
 
-def hold_tags(decision: RunDecision, since: int) -> dict[str, str]:
+def build_hold_tags(decision: RunDecision, since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
-    needs = [*_declined(decision), *(term.in_words() for term in decision.needs())]
-    causes = decision.terms()
-    intents = sorted({step.intent for step in decision.steps if _waits(step)})
+    needs = [*_describe_declined_approvals(decision), *(term.describe() for term in decision.list_needs())]
+    causes = decision.list_causes()
+    intents = sorted({step.intent for step in decision.steps if _has_pending_intent(step)})
     return {
         HOLD_TAG: HELD,
-        HELD_SINCE_TAG: time_text(since),
+        HELD_SINCE_TAG: format_tag_time(since),
         OUTCOME: "defer",
-        REASON_TAG: _cut(", ".join(dict.fromkeys(term.code for term in causes)) or "undecided"),
-        NEEDS: _cut("; ".join(needs) or "; ".join(term.in_words() for term in causes)),
-        INTENT: _cut(", ".join(intents)),
+        REASON_TAG: _truncate_tag_value(
+            ", ".join(dict.fromkeys(term.code for term in causes)) or "undecided"
+        ),
+        NEEDS: _truncate_tag_value("; ".join(needs) or "; ".join(term.describe() for term in causes)),
+        INTENT: _truncate_tag_value(", ".join(intents)),
     }
 
 
-def _declined(decision: RunDecision) -> list[str]:
+def _describe_declined_approvals(decision: RunDecision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     sentences = [
-        f"{cause.in_words().removesuffix('.')} (change the request, or withdraw it with `comity intent"
+        f"{cause.describe().removesuffix('.')} (change the request, or withdraw it with `comity intent"
         f" withdraw {step.intent}`)"
         for step in decision.steps
-        if isinstance(step.answer, StepResponse) and _waits(step)
-        for cause in step.answer.declined
+        if isinstance(step.answer, StepResponse) and _has_pending_intent(step)
+        for cause in step.answer.declined_approvals
     ]
     return list(dict.fromkeys(sentences))
 
 
-def released_tags() -> dict[str, str]:
+def build_released_tags() -> dict[str, str]:
     """Tags of a run that leaves the hold. If it is held again, its waiting time still counts from the first hold."""
     return {HOLD_TAG: RELEASED, NEEDS: NO_NEEDS}
 
 
-def end_hold_tags(tags: Mapping[str, str]) -> dict[str, str]:
+def build_hold_ended_tags(tags: Mapping[str, str]) -> dict[str, str]:
     """Tags of a run that was held and will never be held again; empty if it was never held."""
-    return released_tags() | {HELD_SINCE_TAG: NOT_HELD} if HOLD_TAG in tags else {}
+    return build_released_tags() | {HELD_SINCE_TAG: NOT_HELD} if HOLD_TAG in tags else {}
 
 
-def equal_run_tags(other: str, message: str) -> dict[str, str]:
+def build_duplicate_run_tags(other: str, message: str) -> dict[str, str]:
     """Tags of a run that leaves the work to another run with the same request."""
-    return {OUTCOME: "defer", REASON_TAG: "equal_run", NEEDS: _cut(message), EQUAL_RUN_TAG: other}
+    return {
+        OUTCOME: "defer",
+        REASON_TAG: "equal_run",
+        NEEDS: _truncate_tag_value(message),
+        EQUAL_RUN_TAG: other,
+    }
 
 
-def runs_named(runs: Sequence[str]) -> str:
+def format_run_ids(runs: Sequence[str]) -> str:
     """The ids of runs, in one line."""
     more = [f"and {len(runs) - RUNS_NAMED_MAX} more"] if len(runs) > RUNS_NAMED_MAX else []
     return ", ".join([*runs[:RUNS_NAMED_MAX], *more])
 
 
-def decided_tags(decision: RunDecision) -> dict[str, str]:
+def build_decision_tags(decision: RunDecision) -> dict[str, str]:
     """Tags of a run whose decision is known."""
     tags: dict[str, str] = {OUTCOME: decision.outcome}
-    causes = decision.terms()
+    causes = decision.list_causes()
     if causes and decision.outcome in ("restrict", "refuse"):
-        tags[REASON_TAG] = _cut(", ".join(dict.fromkeys(term.code for term in causes)))
+        tags[REASON_TAG] = _truncate_tag_value(", ".join(dict.fromkeys(term.code for term in causes)))
     return tags
 
 
-def words_of(decision: RunDecision) -> str:
+def describe_run_decision(decision: RunDecision) -> str:
     """The decision about a run, in one sentence."""
-    causes = "; ".join(term.in_words().removesuffix(".") for term in decision.terms()[:8])
-    needs = "; ".join(term.in_words().removesuffix(".") for term in decision.needs()[:8])
+    causes = "; ".join(term.describe().removesuffix(".") for term in decision.list_causes()[:8])
+    needs = "; ".join(term.describe().removesuffix(".") for term in decision.list_needs()[:8])
     match decision.word:
         case "proceed":
             return "Comity: The run is permitted."
         case "narrow":
             return f"Comity: Only part of the run is permitted: {causes}."
         case "hold":
-            reasons = "; ".join([needs or causes, *_declined(decision)[:8]])
+            reasons = "; ".join([needs or causes, *_describe_declined_approvals(decision)[:8]])
             return f"Comity: The run is on hold. Waiting for: {reasons}."
         case "refuse":
             return f"Comity: The run was refused: {causes}."
 
 
-def table_of(decision: RunDecision) -> Metadata:
+def build_run_decision_metadata(decision: RunDecision) -> Metadata:
     """Everything about a decision: votes, ways and causes as tables for people, and the terms as JSON for programs."""
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(decision.outcome),
-        CAUSES: dg.MetadataValue.json(term_values(decision.terms())),
-        NEEDS: dg.MetadataValue.json(term_values(decision.needs())),
+        CAUSES: dg.MetadataValue.json(serialize_reasons(decision.list_causes())),
+        NEEDS: dg.MetadataValue.json(serialize_reasons(decision.list_needs())),
         INTENT: dg.MetadataValue.json({step.unit: step.intent for step in decision.steps if step.intent}),
     }
     for key, columns, rows in (
-        (VOTES, ("step", "member", "vote"), list(_votes(decision.steps))),
-        ("comity/ways", ("step", "way", "taken", "foreseen", "because"), list(_ways(decision.steps))),
-        ("comity/table", ("step", "outcome", "code", "rule", "meaning"), list(_causes(decision))),
+        (VOTES, ("step", "member", "vote"), list(_iter_vote_rows(decision.steps))),
+        (
+            "comity/ways",
+            ("step", "way", "taken", "foreseen", "because"),
+            list(_iter_execution_mode_rows(decision.steps)),
+        ),
+        ("comity/table", ("step", "outcome", "code", "rule", "meaning"), list(_iter_cause_rows(decision))),
     ):
         if rows:
-            metadata[key] = _table(columns, rows)
+            metadata[key] = _build_table_metadata(columns, rows)
     return metadata
 
 
-def _votes(replies: Iterable[StepDecision]) -> Iterable[_Row]:
+def _iter_vote_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     for reply in replies:
         if not isinstance(reply.answer, ExplainResponse):
             yield from ((reply.unit, member, vote) for member, vote in sorted(reply.answer.votes.items()))
 
 
-def _ways(replies: Iterable[StepDecision]) -> Iterable[_Row]:
+def _iter_execution_mode_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
     for reply in replies:
         for way in reply.answer.ways:
             because = (
-                reply.answer.way_reason if way.chosen else "; ".join(term.in_words() for term in way.causes)
+                reply.answer.way_reason if way.chosen else "; ".join(term.describe() for term in way.causes)
             )
             yield reply.unit, way.way, "yes" if way.chosen else "", way.outcome, because
 
 
-def _causes(decision: RunDecision) -> Iterable[_Row]:
+def _iter_cause_rows(decision: RunDecision) -> Iterable[_Row]:
     for term in decision.causes:
-        yield "", decision.outcome, term.code, term.rule, term.in_words()
+        yield "", decision.outcome, term.code, term.rule, term.describe()
     for reply in decision.steps:
-        outcome = f"{reply.answer.outcome} (foreseen)" if reply.foreseen else reply.answer.outcome
+        outcome = f"{reply.answer.outcome} (foreseen)" if reply.is_predicted else reply.answer.outcome
         terms = [*reply.answer.causes, *(t for t in reply.answer.needs if t not in reply.answer.causes)]
         for term in terms:
-            yield reply.unit, outcome, term.code, term.rule, term.in_words()
+            yield reply.unit, outcome, term.code, term.rule, term.describe()
         if not terms:
             yield reply.unit, outcome
 
 
-def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
+def _build_table_metadata(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
     """A table for the log. A row may lack its last cells."""
     more: list[_Row] = [(f"and {len(rows) - ROWS_MAX} more",)] if len(rows) > ROWS_MAX else []
     records = [
@@ -204,10 +223,10 @@ def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
     return dg.MetadataValue.table(records, schema)
 
 
-def _waits(reply: StepDecision) -> bool:
+def _has_pending_intent(reply: StepDecision) -> bool:
     return bool(reply.intent) and reply.answer.outcome in UNDECIDED
 
 
-def _cut(text: str) -> str:
+def _truncate_tag_value(text: str) -> str:
     data = text.encode(errors="replace")
     return text if len(data) <= TAG_BYTES_MAX else f"{data[: TAG_BYTES_MAX - 3].decode(errors='ignore')}..."

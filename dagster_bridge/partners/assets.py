@@ -15,24 +15,29 @@ from typing import Any, Final, TypeAlias, TypeVar
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.gate.failures import term_values
+from comity.dagster_bridge.gate.failures import serialize_reasons
 from comity.dagster_bridge.gate.partner_inputs import UNAVAILABLE
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
 from comity.dagster_bridge.introspection.column_facts import COLUMN_SCHEMA
-from comity.dagster_bridge.introspection.partitionings import build_partitions
+from comity.dagster_bridge.introspection.partitionings import build_partitions_definition
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
-from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
 from comity.steps.evidence.measurement import CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
-from comity.steps.node_access.node_location import NodeLocation, client_of, is_local, node_place
+from comity.steps.node_access.node_location import (
+    NodeLocation,
+    create_node_client,
+    find_configured_node,
+    should_use_local_node,
+)
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.disk.asset_folder import read_file
-from comity.steps.storage.disk.file_names import slot_of_file
+from comity.steps.storage.disk.file_names import parse_asset_file_path
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange
-from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
+from comity.steps.storage.exchange.settings import Locations, SharedLocations, parse_shared_locations
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import FORMATS
 
@@ -99,27 +104,29 @@ def partner_assets(
         ConfigError: No node is configured, or `exchange` is not a valid location.
         NodeError: The node didn't respond, and there is no earlier response to fall back on.
     """
-    if in_test() or (not home and client is None and is_local(notebook=_called_by_notebook())):
+    if is_in_test_mode() or (
+        not home and client is None and should_use_local_node(notebook=_is_called_from_notebook())
+    ):
         return []
-    shared = shared_locations(exchange, exchange_options) if exchange is not None else None
-    client, place = client_and_place(home, client)
+    shared = parse_shared_locations(exchange, exchange_options) if exchange is not None else None
+    client, place = resolve_client_and_node(home, client)
     if client.is_worker:
         # It has no home with the last answer. A node that restarts must not end a run whose definitions are loaded.
         client = RetryingClient(client, WORKER_WAIT_S)
     # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
     dg.AssetSpec("named", group_name=group_name)
-    published = _list_if_reachable(shared, place) if shared is not None else None
+    published = _list_exchange_if_reachable(shared, place) if shared is not None else None
     assets = _fetch_or_load_cached(client, place, published)
     if published is None:
         shown = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:
-        shown = _published_or_outdated(assets, published)
+        shown = _select_published_or_outdated(assets, published)
     if shared is not None and published is None:
         # The node may not know all partitions in the exchange.
         shown = [row if row.shared else replace(row, is_truncated=True) for row in shown]
     ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
     specs = (
-        _spec_if_possible(asset, list(rows), group_name, io_manager_key)
+        _try_build_asset_spec(asset, list(rows), group_name, io_manager_key)
         for asset, rows in groupby(ordered, key=lambda row: row.asset)
     )
     return [spec for spec in specs if spec is not None]
@@ -129,7 +136,7 @@ def _fetch_or_load_cached(
     client: NodeClient, place: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
     try:
-        assets = _known_to_node(client, place, published)
+        assets = _sync_and_fetch_assets(client, place, published)
     except NodeUnreachableError:
         cached = _read_cache(place, CACHE_FILE, list[PartnerAsset])
         if cached is None:
@@ -140,10 +147,12 @@ def _fetch_or_load_cached(
     return assets
 
 
-def _list_if_reachable(shared: SharedLocations, place: NodeLocation | None) -> _PublishedCopies | None:
+def _list_exchange_if_reachable(
+    shared: SharedLocations, place: NodeLocation | None
+) -> _PublishedCopies | None:
     """List the exchange, or return None during an outage, so that the node's own listing is used instead."""
     try:
-        published = _published(shared, place)
+        published = _list_published_copies(shared, place)
     except FileError as exc:
         log.warning("Cannot list the exchange, so the assets known to the node are listed instead: %s", exc)
         return None
@@ -157,7 +166,7 @@ def _list_if_reachable(shared: SharedLocations, place: NodeLocation | None) -> _
     return published
 
 
-def _called_by_notebook() -> bool:
+def _is_called_from_notebook() -> bool:
     """Whether a cell of a notebook has called the function that asks."""
     here = inspect.currentframe()
     caller = here.f_back.f_back if here is not None and here.f_back is not None else None
@@ -165,7 +174,7 @@ def _called_by_notebook() -> bool:
     return "__file__" not in names and isinstance(names.get(CELLS), list)
 
 
-def newest_of_partners(
+def fetch_latest_partner_versions(
     client: NodeClient, home: NodeLocation | None, exchange: SharedLocations | None = None
 ) -> list[PartnerAsset]:
     """The newest version of each partition of partners' assets, as the node knows them now.
@@ -176,30 +185,34 @@ def newest_of_partners(
         FileError: a location cannot be listed.
         NodeError: the node gives no answer.
     """
-    published = _published(exchange) if exchange is not None else None
-    assets = [row for row in _known_to_node(client, home, published) if not (row.out_of_date or row.problem)]
-    return assets if published is None else _published_or_outdated(assets, published)
+    published = _list_published_copies(exchange) if exchange is not None else None
+    assets = [
+        row for row in _sync_and_fetch_assets(client, home, published) if not (row.out_of_date or row.problem)
+    ]
+    return assets if published is None else _select_published_or_outdated(assets, published)
 
 
-def client_and_place(
+def resolve_client_and_node(
     home: Path | str | None, client: NodeClient | None
 ) -> tuple[NodeClient, NodeLocation | None]:
     """The client to ask, and its node's place if that is known. Raises `ConfigError` if no node is named."""
-    place = node_place(home)
-    return client_of(place) if client is None else client, place
+    place = find_configured_node(home)
+    return create_node_client(place) if client is None else client, place
 
 
-def _known_to_node(
+def _sync_and_fetch_assets(
     client: NodeClient, home: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
     """The partner assets that the node knows, after it was shown the published assets that were new to it."""
-    assets = client.partner_assets(out_of_date=True, complete=True)
+    assets = client.list_partner_assets(out_of_date=True, complete=True)
     if published is not None and _submit_new_sidecars(client, home, published, assets):
-        assets = client.partner_assets(out_of_date=True, complete=True)
+        assets = client.list_partner_assets(out_of_date=True, complete=True)
     return assets
 
 
-def _published_or_outdated(assets: Iterable[PartnerAsset], published: _PublishedCopies) -> list[PartnerAsset]:
+def _select_published_or_outdated(
+    assets: Iterable[PartnerAsset], published: _PublishedCopies
+) -> list[PartnerAsset]:
     """Select the published and shared versions, and unreadable ones, whose copies may have been deleted."""
     rows = list(assets)
     names = {slot.asset for slot in published}
@@ -222,7 +235,7 @@ def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published
     ]
 
 
-def _published(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
+def _list_published_copies(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
     """The asset partitions that have a sidecar in a location, with the location and the name there.
 
     Names are not trusted. In a location that only one partner shares, only this partner's assets count.
@@ -231,17 +244,17 @@ def _published(shared: SharedLocations, home: NodeLocation | None = None) -> _Pu
     """
     copies: dict[AssetPartitionKey, tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
-        for name in _names_in(exchange, home):
-            slot = slot_of_file(PurePosixPath(name), FORMATS)
+        for name in _list_exchange_names(exchange, home):
+            slot = parse_asset_file_path(PurePosixPath(name), FORMATS)
             if slot is not None and len(slot[0]) > 1 and member in (EVERYBODY, slot[0][0]):
                 copies[AssetPartitionKey("/".join(slot[0]), slot[1])] = exchange, name
     return copies
 
 
-def _names_in(exchange: Exchange, home: NodeLocation | None) -> Iterable[str]:
+def _list_exchange_names(exchange: Exchange, home: NodeLocation | None) -> Iterable[str]:
     kept = _read_cache(home, LISTING_FILE, dict[str, list[str]]) or {}
     try:
-        names = list(exchange.names())
+        names = list(exchange.iter_copy_names())
     except FileError as exc:
         if exchange.address not in kept:
             raise
@@ -263,10 +276,10 @@ def _submit_new_sidecars(
     Raises:
         NodeUnreachableError: the node does not answer.
     """
-    member = _own_member(home)
+    member = _read_own_member_name(home)
     held = {(row.asset, row.partition) for row in known if not row.problem}
     unknown = [
-        slot for slot in published if slot not in held and AssetName.of_id(slot.asset).member != member
+        slot for slot in published if slot not in held and AssetName.from_id(slot.asset).member != member
     ]
     if len(unknown) > SHOWN_MAX:
         log.warning(
@@ -277,10 +290,10 @@ def _submit_new_sidecars(
     for asset, partition in unknown[:SHOWN_MAX]:
         try:
             exchange, name = published[AssetPartitionKey(asset, partition)]
-            sidecar = exchange.sidecar(name)
+            sidecar = exchange.read_sidecar(name)
             if sidecar is not None:
                 encoded = base64.b64encode(sidecar).decode("ascii")
-                client.read(ReadRequest("", asset, _NO_DIGEST, 0, partition, sidecar=encoded))
+                client.verify_input(ReadRequest("", asset, _NO_DIGEST, 0, partition, sidecar=encoded))
         except NodeUnreachableError:
             raise
         except (NodeError, FileError) as exc:
@@ -288,7 +301,7 @@ def _submit_new_sidecars(
     return bool(unknown)
 
 
-def _own_member(home: NodeLocation | None) -> str:
+def _read_own_member_name(home: NodeLocation | None) -> str:
     try:
         governed = read_governed_assets(home)
     except ConfigError:
@@ -296,17 +309,17 @@ def _own_member(home: NodeLocation | None) -> str:
     return governed.member if governed is not None else ""
 
 
-def _spec_if_possible(
+def _try_build_asset_spec(
     asset: str, rows: list[PartnerAsset], group_name: str, io_manager_key: str
 ) -> dg.AssetSpec | None:
     try:
-        return _spec(asset, rows, group_name).with_io_manager_key(io_manager_key)
+        return _build_asset_spec(asset, rows, group_name).with_io_manager_key(io_manager_key)
     except Exception as exc:  # noqa: BLE001  # whatever Dagster minds must not stop everybody's definitions
         log.warning("Skipping partner asset %a, which Dagster rejected (%s).", asset, type(exc).__name__)
         return None
 
 
-def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
+def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str]:
     """The partitions that Dagster accepts, sorted by name. If there are too many, the newest are kept."""
     newest_first = sorted(rows, key=lambda row: (row.made_at, row.partition), reverse=True)
     accepted: list[str] = []
@@ -337,14 +350,14 @@ def _define_partitions(
     """Return an asset's partitions definition, and the value of `PARTITIONING` if the definition is a guess."""
     if rows[0].partitioning is not None:
         try:
-            return build_partitions(rows[0].partitioning), ""
+            return build_partitions_definition(rows[0].partitioning), ""
         except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
             log.warning(
                 "Ignoring the partitioning of %a, which Dagster rejected (%s).", asset, type(exc).__name__
             )
     if not max(rows, key=lambda row: (row.made_at, row.partition)).partition:
         return None, ""
-    keys = _partitions(asset, rows)
+    keys = _list_valid_partition_keys(asset, rows)
     if not keys:
         raise ValueError(f"{asset} has no valid partition key")
     is_truncated = any(row.is_truncated for row in rows) or len(keys) < sum(
@@ -360,10 +373,10 @@ def _explain_unavailable(rows: list[PartnerAsset]) -> str:
     return "the partner has stopped sharing it" if rows[0].is_share_stopped else ""
 
 
-def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
+def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
     partitions, doubt = _define_partitions(asset, rows)
     newest = max(rows, key=lambda row: (row.made_at, row.generation))
-    governance, writer = newest.governance, AssetName.of_id(asset).member
+    governance, writer = newest.governance, AssetName.from_id(asset).member
     metadata: dict[str, Any] = {
         ASSET_KEY: asset,
         "comity/member": writer,
@@ -377,7 +390,7 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         "comity/realm": governance.realm,
         "comity/purpose": governance.purpose,
         "comity/data_classes": dg.MetadataValue.json(governance.data_classes),
-        "comity/restrictions": dg.MetadataValue.json(term_values(governance.restrictions)),
+        "comity/restrictions": dg.MetadataValue.json(serialize_reasons(governance.restrictions)),
     }
     if doubt:
         metadata[PARTITIONING] = doubt
@@ -392,7 +405,7 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         columns = [dg.TableColumn(name=name, type="unknown") for name in newest.columns]
         metadata[COLUMN_SCHEMA] = dg.TableSchema(columns=columns)
     return dg.AssetSpec(
-        key=dg.AssetKey(parts_of(asset)),
+        key=dg.AssetKey(split_asset_name(asset)),
         description=f"Published by {writer}. Your node verifies each version when a step reads it.",
         metadata=metadata,
         group_name=group_name,

@@ -13,15 +13,15 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.internals import partition_loading_context
-from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
-from comity.dagster_bridge.partners.target_partitions import map_to_target
+from comity.dagster_bridge.partners.assets import fetch_latest_partner_versions, resolve_client_and_node
+from comity.dagster_bridge.partners.target_partitions import map_to_target_partitions
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, parts_of
-from comity.steps.node_access.node_location import is_local
-from comity.steps.storage.exchange.settings import Locations, shared_locations
+from comity.protocol.serialization.name_escaping import AssetName, split_asset_name
+from comity.steps.node_access.node_location import should_use_local_node
+from comity.steps.storage.exchange.settings import Locations, parse_shared_locations
 from comity.steps.storage.interfaces import FileError
 
 INTERVAL_S: Final = 30
@@ -87,15 +87,17 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         ConfigError: `watch` is empty or includes something other than a partner's asset, or `exchange` is invalid.
     """
     # A developer may not have the keys of the exchange.
-    local = not home and client is None and is_local()
-    shared = shared_locations(exchange, exchange_options) if exchange is not None and not local else None
+    local = not home and client is None and should_use_local_node()
+    shared = (
+        parse_shared_locations(exchange, exchange_options) if exchange is not None and not local else None
+    )
     watched = _validate_watched(name, watch)
 
-    def look(context: dg.SensorEvaluationContext) -> dg.SensorResult | dg.SkipReason:
+    def evaluate_tick(context: dg.SensorEvaluationContext) -> dg.SensorResult | dg.SkipReason:
         if local:
             return dg.SkipReason(_NO_PARTNERS)
         try:
-            rows = newest_of_partners(*client_and_place(home, client), shared)
+            rows = fetch_latest_partner_versions(*resolve_client_and_node(home, client), shared)
         except (NodeError, ConfigError) as exc:
             # The next look after the node answers again requests the missed runs.
             return dg.SkipReason(f"Could not query the node: {exc}")
@@ -105,12 +107,12 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         if stopped:
             context.log.warning("Comity: No longer shared with your organization: %s", ", ".join(stopped))
         if target is None and job is None:
-            return _report_versions(context, [row for row in rows if row.asset in watched])
-        return _run_requests(context, sensor.job_name, _newest(watched, rows))
+            return _report_new_versions(context, [row for row in rows if row.asset in watched])
+        return _request_runs(context, sensor.job_name, _index_latest_versions(watched, rows))
 
     sensor = dg.SensorDefinition(
         name=name,
-        evaluation_fn=look,
+        evaluation_fn=evaluate_tick,
         target=target,
         job=job,
         minimum_interval_seconds=minimum_interval_seconds,
@@ -127,40 +129,40 @@ def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
             f"Sensor {name} has no assets to watch. Specify at least one, as in"
             " watch=['partner.example/asset']."
         )
-    wrong = next((asset for asset in watched if not AssetName.of_id(asset).path), None)
+    wrong = next((asset for asset in watched if not AssetName.from_id(asset).path), None)
     if wrong is not None:
         raise ConfigError(f"Sensor {name} cannot watch {wrong!r}. Specify a partner's asset as MEMBER/PATH.")
     return watched
 
 
-def _report_versions(
+def _report_new_versions(
     context: dg.SensorEvaluationContext, rows: Iterable[PartnerAsset]
 ) -> dg.SensorResult | dg.SkipReason:
     """Report the versions that no earlier tick has reported, under the project's keys for these assets."""
     by_slot = {f"{row.asset}@{row.partition}": row for row in rows}
-    seen = {slot: version for slot, version in _met(context.cursor).items() if slot in by_slot}
+    seen = {slot: version for slot, version in _decode_cursor(context.cursor).items() if slot in by_slot}
     new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGITS]]
     if not new:
         return dg.SkipReason("No new versions.")
     keys: dict[str, dg.AssetKey] = {}
     if context.repository_def is not None:
         graph = context.repository_def.asset_graph
-        keys = {name_of(graph, key): key for key in graph.external_asset_keys}
+        keys = {get_asset_id_from_graph(graph, key): key for key in graph.external_asset_keys}
     events: list[dg.AssetMaterialization] = []
     for slot in new[:EVENTS_MAX]:
         row = by_slot[slot]
         seen[slot] = row.actuation[:_DIGITS]
         events.append(
             dg.AssetMaterialization(
-                keys.get(row.asset, dg.AssetKey(parts_of(row.asset))),
+                keys.get(row.asset, dg.AssetKey(split_asset_name(row.asset))),
                 partition=row.partition or None,
                 metadata={"comity/actuation": row.actuation, "comity/generation": row.generation},
             )
         )
-    return dg.SensorResult(asset_events=events, cursor=_cursor(seen))
+    return dg.SensorResult(asset_events=events, cursor=_encode_cursor(seen))
 
 
-def _run_requests(
+def _request_runs(
     context: dg.SensorEvaluationContext, job_name: str | None, newest: Mapping[str, Mapping[str, str]]
 ) -> dg.SensorResult | dg.SkipReason:
     missing = [asset for asset, versions in newest.items() if not versions]
@@ -175,31 +177,37 @@ def _run_requests(
         with suppress(dg.DagsterInvariantViolationError):
             instance = context.instance
         with partition_loading_context(dynamic_partitions_store=instance):
-            newest = {asset: map_to_target(job, asset, versions) for asset, versions in newest.items()}
+            newest = {
+                asset: map_to_target_partitions(job, asset, versions) for asset, versions in newest.items()
+            }
         if job.partitions_def is not None and all(versions.keys() == {""} for versions in newest.values()):
             return dg.SkipReason(
                 "The target is partitioned, but none of the watched assets determines which partition to"
                 " run. Add a partitioned asset to `watch`, or remove the target and use an automation"
                 " condition."
             )
-    seen = _met(context.cursor)
-    now = _complete_partitions(newest)
-    new = [partition for partition in sorted(now) if seen.get(partition) != _digest(now[partition])[:_DIGITS]]
+    seen = _decode_cursor(context.cursor)
+    now = _find_complete_partitions(newest)
+    new = [
+        partition
+        for partition in sorted(now)
+        if seen.get(partition) != _hash_versions(now[partition])[:_DIGITS]
+    ]
     if not new:
         return dg.SkipReason(
             "No new versions." if now else "No partition of the target has all of its inputs yet."
         )
     requests: list[dg.RunRequest] = []
     for partition in new[:REQUESTS_MAX]:
-        digest = _digest(now[partition])
-        requests.append(_request(partition, now[partition], seen.get(partition, ""), digest))
+        digest = _hash_versions(now[partition])
+        requests.append(_build_run_request(partition, now[partition], seen.get(partition, ""), digest))
         seen[partition] = digest[:_DIGITS]
     # Forget partitions that no longer exist.
     kept = {partition: digest for partition, digest in seen.items() if partition in now}
-    return dg.SensorResult(run_requests=requests, cursor=_cursor(kept))
+    return dg.SensorResult(run_requests=requests, cursor=_encode_cursor(kept))
 
 
-def _newest(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
+def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
     """The newest actuation by partition, of each watched asset."""
     newest: dict[str, dict[str, str]] = {asset: {} for asset in watched}
     for row in rows:
@@ -208,7 +216,7 @@ def _newest(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, d
     return newest
 
 
-def _complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
+def _find_complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
     """The actuations of all watched assets, for each partition that all have."""
     partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partitions):
@@ -221,14 +229,14 @@ def _complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str,
     return complete
 
 
-def _digest(versions: Sequence[str]) -> str:
+def _hash_versions(versions: Sequence[str]) -> str:
     return hashlib.sha256("\n".join(versions).encode()).hexdigest()[:32]
 
 
-def _request(partition: str, versions: Sequence[str], before: str, digest: str) -> dg.RunRequest:
+def _build_run_request(partition: str, versions: Sequence[str], before: str, digest: str) -> dg.RunRequest:
     short = ", ".join(version[:16] for version in versions[:_NAMED_MAX])
     # The key includes the versions before. So if a version is taken back, the version before it counts as new again.
-    key = _digest((partition, before, digest))
+    key = _hash_versions((partition, before, digest))
     return dg.RunRequest(
         run_key=key,
         partition_key=partition or None,
@@ -236,13 +244,13 @@ def _request(partition: str, versions: Sequence[str], before: str, digest: str) 
     )
 
 
-def _cursor(seen: _SeenVersions) -> str:
+def _encode_cursor(seen: _SeenVersions) -> str:
     """The versions that a look has seen, in 7 to 11 characters for each partition."""
     data = msgspec.json.encode((list(seen), "".join(seen.values())))
     return base64.b85encode(zlib.compress(data)).decode()
 
 
-def _met(cursor: str | None) -> _SeenVersions:
+def _decode_cursor(cursor: str | None) -> _SeenVersions:
     """The versions that the last look has seen; empty if the cursor is invalid, for example if it was set by hand."""
     try:
         if not cursor or cursor.startswith("{"):

@@ -8,11 +8,13 @@ from typing import Any
 import dagster as dg
 
 from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED
-from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.partner_mappings import has_unknown_partitioning
 
 
-def map_to_target(job: dg.JobDefinition, asset: str, versions: Mapping[str, str]) -> dict[str, str]:
+def map_to_target_partitions(
+    job: dg.JobDefinition, asset: str, versions: Mapping[str, str]
+) -> dict[str, str]:
     """Return the versions that each partition of a job would read, omitting partitions whose inputs are incomplete.
 
     Args:
@@ -23,7 +25,7 @@ def map_to_target(job: dg.JobDefinition, asset: str, versions: Mapping[str, str]
         dict(_find_complete_partitions(job, child, parent, versions))
         for child in sorted(job.asset_layer.executable_asset_keys)
         for parent in graph.get(child).parent_keys
-        if name_of(graph, parent) == asset
+        if get_asset_id_from_graph(graph, parent) == asset
     ]
     if not readers:
         return dict(versions)
@@ -45,7 +47,7 @@ def _find_complete_partitions(
     if downstream is None and isinstance(mapping, dg.AllPartitionMapping):
         # The definitions may be older than the newest keys. The run loads them again.
         expected = upstream.get_partition_keys() if upstream is not None else ()
-        if _allows_missing(job, child, parent) or versions.keys() >= set(expected):
+        if _allows_missing_partitions(job, child, parent) or versions.keys() >= set(expected):
             yield "", list(versions)
         return
     if (
@@ -53,7 +55,7 @@ def _find_complete_partitions(
         or has_unknown_partitioning(graph, parent)
         or isinstance(mapping, dg.IdentityPartitionMapping)
     ):
-        yield from _match_keys(downstream, versions)
+        yield from _match_partitions_by_key(downstream, versions)
         return
     candidates: Iterable[str] = [""]
     if downstream is not None:
@@ -67,12 +69,12 @@ def _find_complete_partitions(
         mapped = graph.get_parent_partition_keys_for_child(partition or None, parent, child)
         needed = list(mapped.partitions_subset.get_partition_keys())
         present = [key for key in needed if key in versions]
-        is_complete = len(present) == len(needed) or _allows_missing(job, child, parent)
+        is_complete = len(present) == len(needed) or _allows_missing_partitions(job, child, parent)
         if is_complete and mapped.required_but_nonexistent_subset.is_empty:
             yield str(partition), present
 
 
-def _match_keys(
+def _match_partitions_by_key(
     downstream: dg.PartitionsDefinition[Any] | None, versions: Mapping[str, str]
 ) -> Iterator[tuple[str, list[str]]]:
     """Match partitions by key. Requesting a key that the target lacks would fail the whole tick."""
@@ -82,7 +84,7 @@ def _match_keys(
     yield from ((key, [key]) for key in versions if not key or downstream.has_partition_key(key))
 
 
-def _allows_missing(job: dg.JobDefinition, child: dg.AssetKey, parent: dg.AssetKey) -> bool:
+def _allows_missing_partitions(job: dg.JobDefinition, child: dg.AssetKey, parent: dg.AssetKey) -> bool:
     assets = job.asset_layer.get(child).assets_def
     names = (name for name, key in assets.node_keys_by_input_name.items() if key == parent)
     return any(assets.node_def.input_def_named(name).metadata.get(MISSING_ALLOWED) for name in names)

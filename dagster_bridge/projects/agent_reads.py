@@ -9,23 +9,27 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.gate import options_of
-from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, kept_by, place_of
-from comity.dagster_bridge.introspection.asset_facts import asset_name
-from comity.dagster_bridge.introspection.instance import project_instance
-from comity.dagster_bridge.introspection.internals import variables_in
-from comity.dagster_bridge.introspection.lake_managers import lake_of
-from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, for_partition
+from comity.dagster_bridge.gate.gate import find_gate_options
+from comity.dagster_bridge.gate.output_stores import (
+    VerifyingIOManager,
+    find_declared_location,
+    measure_with_manager,
+)
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.instance import open_project_instance
+from comity.dagster_bridge.introspection.internals import read_dotenv_variables
+from comity.dagster_bridge.introspection.lake_managers import open_lake_snapshot
+from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, clone_context_for_partition
 from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
-from comity.dagster_bridge.projects.loading import definitions_in
-from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.serialization.name_escaping import asset_spelled
-from comity.steps.agent_queries.sources import PartitionLookup, table_in
-from comity.steps.engines.reading import is_of_rows, loaded_as
+from comity.dagster_bridge.projects.loading import import_definitions
+from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.protocol.serialization.name_escaping import escape_asset_name
+from comity.steps.agent_queries.sources import PartitionLookup, load_table_from_file
+from comity.steps.engines.reading import is_table_media_type, load_and_measure_partition
 from comity.steps.engines.table import Table
-from comity.steps.project_stores.stored_content import UNREAD, DataLocation, loaded_content
-from comity.steps.storage.disk.asset_folder import read_own
+from comity.steps.project_stores.stored_content import UNREAD, DataLocation, measure_loaded_value
+from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED
 
@@ -36,13 +40,17 @@ class ProjectSource:
     def __init__(self, file: Path, root: Path) -> None:
         os.chdir(root)
         os.environ |= {
-            name: value for name, value in variables_in(root).items() if not name.startswith("COMITY_")
+            name: value
+            for name, value in read_dotenv_variables(root).items()
+            if not name.startswith("COMITY_")
         }
-        definitions, _ = definitions_in(str(file), "", [str(root)])
+        definitions, _ = import_definitions(str(file), "", [str(root)])
         self._root, self._definitions, self._graph = root, definitions, definitions.resolve_asset_graph()
         keys = self._graph.get_all_asset_keys()
-        self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
-        options = options_of(definitions)
+        self._keys = {
+            escape_asset_name(get_asset_id(key, self._graph.get(key).metadata)): key for key in keys
+        }
+        options = find_gate_options(definitions)
         self._places = options.data if options is not None else dict[str, DataLocation]()
         self._open = contextlib.ExitStack()
         self._loader: Any = None
@@ -58,24 +66,26 @@ class ProjectSource:
         if key is None:
             return None
         os.chdir(self._root)
-        place = place_of("/".join(key.path), self._graph.get(key).metadata, self._places)
+        place = find_declared_location("/".join(key.path), self._graph.get(key).metadata, self._places)
         if isinstance(place, Table):
-            if not (kind := wanted.recorded_as()):
+            if not (kind := wanted.fetch_recorded_media_type()):
                 return None
             table = DeclaredTable(self._definitions, self._graph.get(key), place)
-            if is_in_engine(kind) or (is_of_rows(kind) and table.keeps_asset()):
-                with table.opened(wanted.partition) as (target, belongs):
-                    content, rows = loaded_as(target, belongs, kind)
-                return rows if wanted.admits(content) else None
+            if is_engine_table(kind) or (is_table_media_type(kind) and table.contains_asset_data()):
+                with table.open_partition(wanted.partition) as (target, belongs):
+                    content, rows = load_and_measure_partition(target, belongs, kind)
+                return rows if wanted.matches_record(content) else None
         elif place is not None:
-            return _read_declared(place, wanted)
+            return _read_declared_location(place, wanted)
         if self._loader is None:
-            instance = self._open.enter_context(project_instance())
-            self._loader = self._open.enter_context(AssetLoader(self._graph, instance, _verified))
+            instance = self._open.enter_context(open_project_instance())
+            self._loader = self._open.enter_context(AssetLoader(self._graph, instance, _load_if_verified))
         metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True, KEY_OF: wanted.key_of}
         if wanted.partition and key in self._first:
             manager, context = self._first[key]
-            return _verified(manager, for_partition(context, wanted.partition, metadata))
+            return _load_if_verified(
+                manager, clone_context_for_partition(context, wanted.partition, metadata)
+            )
         load = self._loader.load_asset_value
         value: object = load(key, partition_key=wanted.partition or None, metadata=metadata)
         return value
@@ -86,36 +96,42 @@ _FIRST: Final = "comity/first"
 """Takes the IO manager and the context of an asset's first partition, from which the others are loaded."""
 
 
-def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
+def _load_if_verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     """An input if the node admits its content, and else None."""
 
-    def kept() -> tuple[MeasuredVersion, object]:
+    def measure_stored() -> tuple[MeasuredVersion, object]:
         if isinstance(manager, VerifyingIOManager):
             return manager.kept(context), UNREAD
-        return kept_by(manager, context)
+        return measure_with_manager(manager, context)
 
     metadata = context.definition_metadata or {}
     metadata[_FIRST].setdefault(context.asset_key, (manager, context))
     wanted: PartitionLookup = metadata[_WANTED]
-    lake = lake_of(manager, context, wanted.partition)
-    if lake is not None and wanted.admits(lake.content()):
-        table = lake.table()
-        return table if lake.is_same(lake_of(manager, context, wanted.partition)) else None
-    content, value = kept()
-    if not wanted.admits(content):
+    lake = open_lake_snapshot(manager, context, wanted.partition)
+    if lake is not None and wanted.matches_record(lake.measure_content()):
+        table = lake.read_table()
+        return (
+            table if lake.has_same_content(open_lake_snapshot(manager, context, wanted.partition)) else None
+        )
+    content, value = measure_stored()
+    if not wanted.matches_record(content):
         return None
     if value is not UNREAD:
         return value
     # A file is verified before it is parsed. It must still be the same afterwards.
     value = manager.load_input(context)
-    return value if kept()[0] == content else None
+    return value if measure_stored()[0] == content else None
 
 
-def _read_declared(place: DataLocation, wanted: PartitionLookup) -> object | None:
+def _read_declared_location(place: DataLocation, wanted: PartitionLookup) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
     data = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
     if not isinstance(data, str | Path):
-        content, value = loaded_content(data)
-        return value if wanted.admits(content) else None
-    file = read_own(Path(str(data).replace("{partition}", wanted.partition)))
-    return table_in(wanted.opened(file)) if file is not None and wanted.admits(file) else None
+        content, value = measure_loaded_value(data)
+        return value if wanted.matches_record(content) else None
+    file = read_own_version(Path(str(data).replace("{partition}", wanted.partition)))
+    return (
+        load_table_from_file(wanted.decrypt_if_sealed(file))
+        if file is not None and wanted.matches_record(file)
+        else None
+    )

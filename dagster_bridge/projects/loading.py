@@ -12,17 +12,17 @@ from typing import Any, Final, TypeAlias, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.trial_definitions import with_samples
-from comity.dagster_bridge.introspection.internals import variables_in
+from comity.dagster_bridge.gate.trial_definitions import with_partner_samples
+from comity.dagster_bridge.introspection.internals import read_dotenv_variables
 from comity.dagster_bridge.projects.selection import ProjectError
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
-from comity.node.client.local_node import local_node_for
-from comity.steps.evidence.measurement import code_root
+from comity.node.client.local_node import find_local_node_for_code
+from comity.steps.evidence.measurement import find_code_root
 
 LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
 
 
-def loaded(
+def load_project(
     file: str, module: str, search: Sequence[str], directory: str = "", kept: tuple[str, ...] = ()
 ) -> tuple[dg.Definitions, Path]:
     """The definitions of a project and the directory with its code, loaded as `dagster dev` does. No node is asked.
@@ -40,19 +40,19 @@ def loaded(
     if directory:
         os.chdir(directory)
         sys.path += [directory] if directory not in sys.path else []
-        named = variables_in(Path(directory))
+        named = read_dotenv_variables(Path(directory))
         os.environ |= {name: value for name, value in named.items() if not name.startswith(kept)}
     with ungoverned_tests():
-        definitions, root = definitions_in(file, module, search)
+        definitions, root = import_definitions(file, module, search)
     # Without a node, `partner_assets` has returned nothing.
-    return with_samples(definitions, local_node_for(root)), root
+    return with_partner_samples(definitions, find_local_node_for_code(root)), root
 
 
-def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
+def import_definitions(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
     """Import a project's definitions. Parameters, result and errors are as in `loaded`."""
     sys.path[:0] = [folder for folder in search if folder not in sys.path]
     try:
-        imported = _imported(file) if file else importlib.import_module(module)
+        imported = _import_file(file) if file else importlib.import_module(module)
     except ModuleNotFoundError as exc:
         if not f"{module}.".startswith(f"{exc.name}."):
             raise
@@ -61,10 +61,10 @@ def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.De
             " definitions."
         )
         raise ProjectError(f"No module named {exc.name}. {advice}") from None
-    return _definitions_of(imported), code_root(Path(imported.__file__ or file))
+    return _find_module_definitions(imported), find_code_root(Path(imported.__file__ or file))
 
 
-def _imported(file: str) -> ModuleType:
+def _import_file(file: str) -> ModuleType:
     """Import a file as a module: under its full name if it is in a package, otherwise by its path."""
     path = Path(file)
     root, names = path.parent, [] if path.stem == "__init__" else [path.stem]
@@ -85,15 +85,15 @@ def _imported(file: str) -> ModuleType:
     return module
 
 
-def _empty_definitions() -> dg.Definitions:
+def _build_empty_definitions() -> dg.Definitions:
     return dg.Definitions()
 
 
-_LAZY: Final[type] = type(dg.definitions(_empty_definitions))
+_LAZY: Final[type] = type(dg.definitions(_build_empty_definitions))
 """What `@dg.definitions` makes of a function. Dagster does not name it."""
 
 
-def _definitions_of(module: ModuleType) -> dg.Definitions:
+def _find_module_definitions(module: ModuleType) -> dg.Definitions:
     """The module's only Definitions, or else its assets and jobs. Several or none raise `ProjectError`."""
     values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
     lazy = [(name, value) for name, value in values if isinstance(value, _LAZY)]

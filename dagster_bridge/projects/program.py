@@ -31,25 +31,25 @@ import dagster as dg
 import msgspec
 
 from comity.dagster_bridge.gate.engine_tables import TRIAL
-from comity.dagster_bridge.gate.gate import options_of
+from comity.dagster_bridge.gate.gate import find_gate_options
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial
+from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, adapt_for_trial_run
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY
-from comity.dagster_bridge.introspection.internals import ops_of, remove_gate
+from comity.dagster_bridge.introspection.internals import iter_ops, remove_gate
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.projects.loading import (
-    loaded,
+    load_project,
 )
 from comity.dagster_bridge.projects.selection import (
     ProjectError,
     SelectedJob,
-    add_partition,
-    configuration_lacking,
-    part_of,
-    partition_lacking,
+    add_missing_dynamic_partition,
+    build_selected_job,
+    explain_missing_config,
+    explain_missing_partition,
 )
-from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
+from comity.dagster_bridge.projects.table_discovery import discover_tables, trace_columns
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.stored_content import DATA
@@ -71,7 +71,7 @@ _INPUT_BYTES: Final = 4_096
 # Loading
 
 
-def governed_project(
+def load_governed_project(
     *, home: str, base: str, purpose: str, unbound: str = "refuse", outside: str = "", **project: Any
 ) -> dg.Definitions:
     """The definitions of a project, governed. The generated code location of `comity dev` calls this function.
@@ -87,14 +87,14 @@ def governed_project(
     Raises:
         ConfigError: there are no definitions, or they cannot be governed.
     """
-    definitions, root = loaded(**project, kept=_OWN_VARIABLES)
-    options = options_of(definitions)
+    definitions, root = load_project(**project, kept=_OWN_VARIABLES)
+    options = find_gate_options(definitions)
     places: Mapping[str, object] = options.data if options is not None else {}
     # The project may be governed already, by a node that is not asked here.
-    for op in ops_of(definitions):
+    for op in iter_ops(definitions):
         remove_gate(op)
     return govern(
-        for_trial(definitions, _trial_manager(base, home), outside, (IO_MANAGER, TRIAL)),
+        adapt_for_trial_run(definitions, _build_trial_io_manager(base, home), outside, (IO_MANAGER, TRIAL)),
         data={pattern: place for pattern, place in places.items() if isinstance(place, Table)},
         home=home,
         purpose=purpose,
@@ -104,7 +104,7 @@ def governed_project(
     )
 
 
-def _trial_manager(base: str, home: str) -> object:
+def _build_trial_io_manager(base: str, home: str) -> object:
     """The IO manager of a trial. It keeps any value, because nobody has chosen it for the project."""
     if any(Path(base).rglob(f"*{SIDECAR_ENDING}")):
         # An earlier release has kept tables in this folder.
@@ -115,7 +115,7 @@ def _trial_manager(base: str, home: str) -> object:
 # Describing
 
 
-def _tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
+def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
     """The tables that a project makes, and the assets that it only reads."""
     with contextlib.ExitStack() as opened:
         instance = None
@@ -124,7 +124,9 @@ def _tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
                 instance = opened.enter_context(dg.DagsterInstance.get())
         # The linter checks the code, so it ignores the columns of earlier materializations.
         tables = (
-            trace_columns(definitions, tables_of(definitions)) if traces else tables_of(definitions, instance)
+            trace_columns(definitions, discover_tables(definitions))
+            if traces
+            else discover_tables(definitions, instance)
         )
         return {
             "tables": msgspec.to_builtins(tables),
@@ -134,7 +136,7 @@ def _tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
         }
 
 
-def described(definitions: dg.Definitions) -> dict[str, Any]:
+def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
     """A project's assets, what it only reads, and its jobs.
 
     Each asset has the reason if its record names no content (`unbound`), and the part of the project that stores its
@@ -145,7 +147,7 @@ def described(definitions: dg.Definitions) -> dict[str, Any]:
         {"asset": key.to_user_string(), "unbound": why, "stored_by": stored_by}
         for function in graph.assets_defs
         if function.is_materializable
-        for key, why, stored_by in _storage_notes(function)
+        for key, why, stored_by in _describe_asset_storage(function)
     ]
     jobs = [job.name for job in definitions.resolve_all_job_defs() if not job.name.startswith("__")]
     read = {parent for key in graph.materializable_asset_keys for parent in graph.get(key).parent_keys}
@@ -158,7 +160,7 @@ def described(definitions: dg.Definitions) -> dict[str, Any]:
     }
 
 
-def _storage_notes(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
+def _describe_asset_storage(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
     """Each asset of a definition, with the `unbound` and `stored_by` of `described`."""
     for name, key in assets.keys_by_output_name.items():
         output = assets.node_def.output_def_named(name)
@@ -180,40 +182,42 @@ def run_once(
     Raises as `_part_to_run`.
     """
     with dg.DagsterInstance.get() as instance:
-        part = _part_to_run(definitions, job, select, partition, instance)
+        part = _select_job_to_run(definitions, job, select, partition, instance)
         result = part.job.execute_in_process(
             instance=instance, partition_key=partition or None, raise_on_error=False
         )
-        left = [_outcome([name], "left out", message=why) for name, why in sorted(part.left_out.items())]
+        left = [
+            _build_outcome([name], "left out", message=why) for name, why in sorted(part.left_out.items())
+        ]
         return {
             "run": result.run_id,
             "job": job,
             "success": result.success,
-            "outcomes": (_outcomes(instance.all_logs(result.run_id)) + left)[:LISTED_MAX],
+            "outcomes": (_collect_asset_outcomes(instance.all_logs(result.run_id)) + left)[:LISTED_MAX],
         }
 
 
-def _part_to_run(
+def _select_job_to_run(
     definitions: dg.Definitions, job: str, select: str, partition: str, instance: dg.DagsterInstance
 ) -> SelectedJob:
     """The job, or else the selected assets. Raises `ProjectError` if they do not exist or cannot run."""
     if not job:
-        return part_of(definitions, select, partition, instance)
+        return build_selected_job(definitions, select, partition, instance)
     known = sorted(defined.name for defined in definitions.resolve_all_job_defs())
     if job not in known:
         shown = ", ".join(name for name in known if not name.startswith("__")) or "none"
         raise ProjectError(f"Job {job!r} was not found. Available jobs: {shown}.")
     whole = definitions.resolve_job_def(job)
-    add_partition([whole.partitions_def], partition, instance)
-    why = partition_lacking(whole.partitions_def, partition, instance)
+    add_missing_dynamic_partition([whole.partitions_def], partition, instance)
+    why = explain_missing_partition(whole.partitions_def, partition, instance)
     if not why and whole.partitioned_config is None:
-        why = configuration_lacking(whole)
+        why = explain_missing_config(whole)
     if why:
         raise ProjectError(f"Cannot run --once {job}: {why}")
     return SelectedJob(whole)
 
 
-def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
+def _collect_asset_outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
     """List each asset's outcome in order of time, with the cause of each failed step; assets not begun come last."""
     rows: list[dict[str, Any]] = []
     planned: dict[str, str] = {}
@@ -225,29 +229,31 @@ def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
         if event.event_type_value == "ASSET_MATERIALIZATION_PLANNED" and event.asset_key is not None:
             planned[event.asset_key.to_user_string()] = event.step_key or ""
         elif event.event_type_value == "ASSET_MATERIALIZATION":
-            rows.append(_materialized_outcome(event, entry.timestamp))
+            rows.append(_build_materialization_outcome(event, entry.timestamp))
         elif event.is_step_failure:
             ended = {name for row in rows for name in row["assets"]}
             rows.append(
-                _failure_outcome(event, {name: step for name, step in planned.items() if name not in ended})
+                _build_failure_outcome(
+                    event, {name: step for name, step in planned.items() if name not in ended}
+                )
             )
         elif event.is_job_failure and not any(row["step"] for row in rows):
             # No step has begun, for instance because a resource cannot be made.
-            why = _error_text(event.job_failure_data.error)
+            why = _format_root_error(event.job_failure_data.error)
     reported = {name for row in rows for name in row["assets"]}
     left = [name for name in planned if name not in reported]
-    return rows + ([_outcome(left, "not begun", message=why)] if left or why else [])
+    return rows + ([_build_outcome(left, "not begun", message=why)] if left or why else [])
 
 
-def _outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
+def _build_outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
     blank = dict.fromkeys(("step", "partition", "bound", "intent"), "")
     return {"assets": assets, "outcome": outcome, **blank, "at": 0.0, "causes": [], "message": "", **more}
 
 
-def _materialized_outcome(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
+def _build_materialization_outcome(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
     version = event.step_materialization_data.materialization
     values = {key: entry.value for key, entry in version.metadata.items()}
-    return _outcome(
+    return _build_outcome(
         [version.asset_key.to_user_string()],
         str(values.get("comity/outcome", "ungoverned")),
         partition=version.partition or "",
@@ -257,24 +263,24 @@ def _materialized_outcome(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
     )
 
 
-def _error_text(error: Any) -> str:
+def _format_root_error(error: Any) -> str:
     """An error as its author wrote it, with the last line of the project that led to it."""
     while error is not None and error.cause is not None:
         # Dagster wraps the errors of a project.
         error = error.cause
     if error is None:
         return ""
-    frames = [frame for frame in error.stack if _in_project(frame.partition('"')[2].partition('"')[0])]
+    frames = [frame for frame in error.stack if _is_project_file(frame.partition('"')[2].partition('"')[0])]
     return "\n".join([error.message.strip(), *frames[-1:]]).strip()
 
 
-def _failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
+def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
     failure = event.step_failure_data
     raised, error = failure.user_failure_data, failure.error
     metadata: dict[str, Any] = {key: entry.value for key, entry in raised.metadata.items()} if raised else {}
     terms = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
-    message = (raised.description if raised is not None else None) or _error_text(error)
-    return _outcome(
+    message = (raised.description if raised is not None else None) or _format_root_error(error)
+    return _build_outcome(
         [name for name, step in planned.items() if step == event.step_key],
         str(metadata.get("comity/outcome", "failed")),
         step=event.step_key or "",
@@ -293,27 +299,29 @@ def main(request: Mapping[str, Any]) -> None:
     os.register_at_fork(after_in_child=answers.close)
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    threading.Thread(target=_end_with_input, args=(parent, asked), daemon=True).start()
-    for answer in _answers(asked, **request):
+    threading.Thread(target=_exit_when_stdin_closes, args=(parent, asked), daemon=True).start()
+    for answer in _handle_request(asked, **request):
         print(json.dumps(answer), file=answers, flush=True)
 
 
-def _answers(
+def _handle_request(
     asked: threading.Event, project: Any, trial: Any = None, run: Any = None, *, traces: bool = False
 ) -> Iterator[dict[str, Any]]:
     """Do what the request asks for. This is the one place that turns any error of the project into an answer."""
     try:
         if trial is None:
-            yield _tables(loaded(**project)[0], traces=traces)
+            yield _describe_tables(load_project(**project)[0], traces=traces)
             return
-        definitions = governed_project(**project, **trial)
+        definitions = load_governed_project(**project, **trial)
         if run is None:
-            yield described(definitions)
+            yield describe_project(definitions)
             return
         # Report a job or selection that cannot run before any node is asked.
         with dg.DagsterInstance.get() as instance:
-            selected = _part_to_run(definitions, instance=instance, **run).job.asset_layer.selected_asset_keys
-        yield described(definitions) | {"selected": sorted(key.to_user_string() for key in selected)}
+            selected = _select_job_to_run(
+                definitions, instance=instance, **run
+            ).job.asset_layer.selected_asset_keys
+        yield describe_project(definitions) | {"selected": sorted(key.to_user_string() for key in selected)}
         asked.wait()
         yield run_once(definitions, **run)
     except ConfigError as exc:
@@ -321,30 +329,30 @@ def _answers(
     except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author is to see it
         yield {
             "problem": f"The project raised {type(exc).__name__}.",
-            "traceback": shown_traceback(exc),
+            "traceback": format_project_traceback(exc),
         }
 
 
-def _end_with_input(parent: int, asked: threading.Event) -> None:
+def _exit_when_stdin_closes(parent: int, asked: threading.Event) -> None:
     """Exit at once when the parent process ends. A preview's run needs no clean end."""
     while os.read(parent, _INPUT_BYTES):
         asked.set()
     os._exit(1)
 
 
-def shown_traceback(exc: BaseException) -> list[str]:
+def format_project_traceback(exc: BaseException) -> list[str]:
     """The last frames of a traceback that are in the project's own files, and the error itself.
 
     If Dagster has wrapped an error of the project, the error of the project is shown. The errors that have caused it
     follow, because the error of a component names only the component's file.
     """
-    chain = _error_chain(exc)
-    while len(chain) > 1 and not _project_frames(chain[0]):
+    chain = _list_error_chain(exc)
+    while len(chain) > 1 and not _extract_project_frames(chain[0]):
         del chain[0]
-    lines = _error_lines(chain[0])
+    lines = _format_error_lines(chain[0])
     for cause in chain[1:][-CAUSES_MAX:]:
-        lines += ["Caused by:", *_error_lines(cause)]
-    if any(type(error).__name__ == _NO_MANIFEST for error in _error_chain(exc)):
+        lines += ["Caused by:", *_format_error_lines(cause)]
+    if any(type(error).__name__ == _NO_MANIFEST for error in _list_error_chain(exc)):
         lines.append(
             "The dbt manifest is missing. Run `dbt parse` in the dbt project, and then run this command"
             " again."
@@ -352,7 +360,7 @@ def shown_traceback(exc: BaseException) -> list[str]:
     return lines
 
 
-def _error_chain(exc: BaseException) -> list[BaseException]:
+def _list_error_chain(exc: BaseException) -> list[BaseException]:
     """An error, its cause, the cause of that, and so on. `raise error from error` makes a circle, which ends here."""
     chain = [exc]
     while (cause := chain[-1].__cause__) is not None and not any(cause is error for error in chain):
@@ -360,16 +368,18 @@ def _error_chain(exc: BaseException) -> list[BaseException]:
     return chain
 
 
-def _error_lines(exc: BaseException) -> list[str]:
-    texts = traceback.format_list(_project_frames(exc)[-FRAMES_MAX:]) + traceback.format_exception_only(exc)
+def _format_error_lines(exc: BaseException) -> list[str]:
+    texts = traceback.format_list(
+        _extract_project_frames(exc)[-FRAMES_MAX:]
+    ) + traceback.format_exception_only(exc)
     return [line for text in texts for line in text.rstrip("\n").split("\n")]
 
 
-def _project_frames(exc: BaseException) -> list[traceback.FrameSummary]:
-    return [frame for frame in traceback.extract_tb(exc.__traceback__) if _in_project(frame.filename)]
+def _extract_project_frames(exc: BaseException) -> list[traceback.FrameSummary]:
+    return [frame for frame in traceback.extract_tb(exc.__traceback__) if _is_project_file(frame.filename)]
 
 
-def _in_project(file: str) -> bool:
+def _is_project_file(file: str) -> bool:
     """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     others.append(str(Path(__file__).parents[2]) + os.sep)

@@ -37,7 +37,7 @@ class SelectedJob:
     left_out: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
-def part_of(
+def build_selected_job(
     definitions: dg.Definitions, select: str, partition: str, instance: dg.DagsterInstance
 ) -> SelectedJob:
     """The part of a project that a selection names, without what needs a configuration or another partition.
@@ -49,29 +49,29 @@ def part_of(
         ProjectError: nothing is selected, or nothing of it can be made.
     """
     graph = definitions.resolve_asset_graph()
-    keys = _selected(graph, select)
+    keys = _select_materializable_assets(graph, select)
     whole = definitions.resolve_implicit_job_def_def_for_assets(sorted(keys))
     if whole is None:
         raise ProjectError(f"--materialize {select!r}: These assets cannot be materialized in a single run.")
     left: dict[dg.AssetKey, str] = {}
-    add_partition([graph.get(key).partitions_def for key in keys], partition, instance)
+    add_missing_dynamic_partition([graph.get(key).partitions_def for key in keys], partition, instance)
     for key in sorted(keys):
-        why = partition_lacking(graph.get(key).partitions_def, partition, instance)
+        why = explain_missing_partition(graph.get(key).partitions_def, partition, instance)
         if why:
             left[key] = why
     checks: dict[dg.AssetCheckKey, str] = {}
-    if configuration_lacking(whole):
-        for function in _functions(graph, keys):
+    if explain_missing_config(whole):
+        for function in _iter_related_definitions(graph, keys):
             its_checks = set(function.check_keys)
-            why = configuration_lacking(
+            why = explain_missing_config(
                 whole.get_subset(asset_selection=set(function.keys), asset_check_selection=its_checks)
             )
             if why:
                 left |= dict.fromkeys((function.keys & keys) - set(left), why)
                 checks |= dict.fromkeys(() if function.keys else its_checks, why)
     for key in sorted(left):
-        below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
-        for descendant in sorted(_with_required_neighbours(graph, below) & keys - set(left)):
+        below = _resolve_selection(dg.AssetSelection.assets(key).downstream(), graph)
+        for descendant in sorted(_add_required_neighbors(graph, below) & keys - set(left)):
             left[descendant] = f"it depends on {key.to_user_string()}"
     named = {key.to_user_string(): why for key, why in left.items()}
     rest = keys - set(left)
@@ -81,14 +81,18 @@ def part_of(
             f"--materialize {select!r}: None of the selected assets can be materialized. {first}:"
             f" {named[first]}"
         )
-    kept = {check for maker in _functions(graph, rest) for check in _checks_with(maker, rest)} - set(checks)
+    kept = {
+        check
+        for maker in _iter_related_definitions(graph, rest)
+        for check in _select_checks_to_run(maker, rest)
+    } - set(checks)
     named |= {
         f"check {check.name} on {check.asset_key.to_user_string()}": why for check, why in checks.items()
     }
     return SelectedJob(whole.get_subset(asset_selection=rest, asset_check_selection=kept), named)
 
 
-def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
+def _iter_related_definitions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
     """The functions that make or check any of these assets."""
     for function in graph.assets_defs:
         concerned = function.keys or {check.asset_key for check in function.check_keys}
@@ -96,7 +100,7 @@ def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefiniti
             yield function
 
 
-def _checks_with(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
+def _select_checks_to_run(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
     """The checks that a function makes in a run of these assets. Most functions make all of their checks, or none."""
     checks = set(function.check_keys)
     of_keys = {check for check in checks if check.asset_key in keys}
@@ -105,31 +109,33 @@ def _checks_with(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[d
     return checks if function.keys else set()
 
 
-def _resolved(selection: Any, graph: Any) -> set[dg.AssetKey]:
+def _resolve_selection(selection: Any, graph: Any) -> set[dg.AssetKey]:
     """The assets of a selection. Some types of it are unknown to Dagster itself."""
     return set(selection.resolve(graph))
 
 
-def _with_required_neighbours(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+def _add_required_neighbors(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """Assets with those that the same functions make, if a function cannot make one alone."""
-    return _resolved(dg.AssetSelection.assets(*keys).required_multi_asset_neighbors(), graph)
+    return _resolve_selection(dg.AssetSelection.assets(*keys).required_multi_asset_neighbors(), graph)
 
 
 # Why an asset is left out
 
 
-def add_partition(
+def add_missing_dynamic_partition(
     partitions: Iterable[dg.PartitionsDefinition[Any] | None], partition: str, instance: dg.DagsterInstance
 ) -> None:
     """Add a partition that none of these has to those that are dynamic: in a trial, no sensor has added any."""
-    reasons = (partition_lacking(kind, partition, instance) for kind in partitions if kind is not None)
+    reasons = (
+        explain_missing_partition(kind, partition, instance) for kind in partitions if kind is not None
+    )
     if all(reasons) and partition:
         for definition in partitions:
             if isinstance(definition, dg.DynamicPartitionsDefinition) and definition.name:
                 instance.add_dynamic_partitions(definition.name, [partition])
 
 
-def partition_lacking(
+def explain_missing_partition(
     partitions: dg.PartitionsDefinition[Any] | None, partition: str, instance: dg.DagsterInstance
 ) -> str:
     """The reason why a run cannot make an asset of these partitions; empty if it can."""
@@ -145,7 +151,7 @@ def partition_lacking(
     )
 
 
-def configuration_lacking(job: dg.JobDefinition) -> str:
+def explain_missing_config(job: dg.JobDefinition) -> str:
     """The reason why a job cannot run without a configuration; empty if it can."""
     try:
         dg.validate_run_config(job, {})
@@ -162,19 +168,20 @@ def configuration_lacking(job: dg.JobDefinition) -> str:
 # The selection
 
 
-def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
+def _select_materializable_assets(graph: Any, select: str) -> set[dg.AssetKey]:
     """The selected assets that the project makes. Raises `ProjectError` if one of the selections has none."""
     selected: set[dg.AssetKey] = set()
-    for text, keys in selections_of(graph, select):
+    for text, keys in iter_asset_selections(graph, select):
         if not keys & graph.materializable_asset_keys:
             raise ProjectError(
-                f"{text!r} does not match any asset that this project materializes.{_hint(graph, text)}"
+                f"{text!r} does not match any asset that this project"
+                f" materializes.{_format_name_suggestions(graph, text)}"
             )
         selected |= keys
-    return _with_required_neighbours(graph, selected & graph.materializable_asset_keys)
+    return _add_required_neighbors(graph, selected & graph.materializable_asset_keys)
 
 
-def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKey]]]:
+def iter_asset_selections(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKey]]]:
     """Yield each selection of a text, which has commas between them, with the assets that it names.
 
     Raises:
@@ -183,19 +190,21 @@ def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKe
     names = {key.to_user_string(): key for key in graph.get_all_asset_keys()}
     for text in [select] if select in names else map(str.strip, _COMMA.split(select)):
         try:
-            selection = _selection_of(text, names)
+            selection = _parse_selection(text, names)
         except dg.DagsterError:
-            raise ProjectError(f"{text!r} is not a valid asset selection.{_hint(graph, text)}") from None
+            raise ProjectError(
+                f"{text!r} is not a valid asset selection.{_format_name_suggestions(graph, text)}"
+            ) from None
         try:
-            keys = _resolved(selection, graph)
+            keys = _resolve_selection(selection, graph)
         except dg.DagsterError:
             keys = set[dg.AssetKey]()
         if not keys:
-            raise ProjectError(f"{text!r} does not match any asset.{_hint(graph, text)}")
+            raise ProjectError(f"{text!r} does not match any asset.{_format_name_suggestions(graph, text)}")
         yield text, keys
 
 
-def _selection_of(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelection:
+def _parse_selection(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelection:
     """The selection that a text means: a name, perhaps with signs for its neighbours, or Dagster's own syntax."""
     term = _TERM.fullmatch(text)
     key = names.get(term["name"].strip('"')) if term is not None else None
@@ -207,22 +216,22 @@ def _selection_of(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelect
     asset = dg.AssetSelection.assets(key)
     selection: dg.AssetSelection = asset
     if term["up"]:
-        selection |= asset.upstream(depth=_depth(term["up"]))
+        selection |= asset.upstream(depth=_parse_depth(term["up"]))
     if term["down"]:
-        selection |= asset.downstream(depth=_depth(term["down"]))
+        selection |= asset.downstream(depth=_parse_depth(term["down"]))
     return selection
 
 
-def _depth(sign: str) -> int | None:
+def _parse_depth(sign: str) -> int | None:
     digits = sign.strip("+*")
     return int(digits) if digits else None
 
 
-def _hint(graph: Any, text: str) -> str:
+def _format_name_suggestions(graph: Any, text: str) -> str:
     """The names that a selection may have meant, to append to a sentence."""
     names = sorted(key.to_user_string() for key in graph.materializable_asset_keys)
     groups = sorted({f"group:{graph.get(key).group_name}" for key in graph.materializable_asset_keys})
-    near = list(dict.fromkeys(_nearest(text, names, groups)))[:NEAR_MAX]
+    near = list(dict.fromkeys(_find_similar_names(text, names, groups)))[:NEAR_MAX]
     if near:
         return f" Similar names: {', '.join(near)}"
     if not names:
@@ -231,7 +240,7 @@ def _hint(graph: Any, text: str) -> str:
     return f" Available assets: {', '.join(names[:LISTED_MAX])}{more}"
 
 
-def _nearest(text: str, names: list[str], groups: list[str]) -> Iterator[str]:
+def _find_similar_names(text: str, names: list[str], groups: list[str]) -> Iterator[str]:
     if text.startswith("group:"):
         yield from difflib.get_close_matches(text, groups, NEAR_MAX)
         return

@@ -20,20 +20,20 @@ from comity.dagster_bridge.introspection.column_facts import (
     COLUMN_LINEAGE,
     COLUMN_SCHEMA,
     DBT_ID,
-    column_notes,
-    schema_columns,
+    build_column_annotations,
+    get_schema_columns,
 )
 from comity.dagster_bridge.introspection.export_detection import (
-    dbt_folder,
+    describe_io_manager,
     find_dbt_writes,
+    get_dbt_folder,
     get_dbt_manifest,
     get_dbt_node,
     get_dbt_schema,
     is_published,
-    store_words,
 )
-from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
-from comity.dagster_bridge.introspection.return_types import syntax_of
+from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
+from comity.dagster_bridge.introspection.return_types import parse_function
 from comity.node.client.export_detection import ProjectAsset
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NO_ROWS
@@ -53,31 +53,33 @@ _NOT_COLUMNS: Final = re.compile(
 """Comments in the SQL of a dbt model, and calls that name other things than columns."""
 
 
-def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[ProjectAsset]:
+def discover_tables(
+    definitions: dg.Definitions, instance: dg.DagsterInstance | None = None
+) -> list[ProjectAsset]:
     """The tables that a project makes, sorted by name. `instance` knows the columns of earlier versions."""
     graph, tables = definitions.resolve_asset_graph(), dict[str, ProjectAsset]()
     shared: Mapping[str, Any] = definitions.resources or {}
-    for assets in assets_defs_of(definitions):
-        code = _texts_of(assets)
+    for assets in iter_executable_assets(definitions):
+        code = _scan_code_for_columns(assets)
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = assets.resource_defs.get(manager_key, shared.get(manager_key))
-            declared, complete = _declared_columns(assets, output, node.metadata)
+            declared, complete = _get_declared_columns(assets, output, node.metadata)
             written = code[0] if len(assets.keys_by_output_name) == 1 else []
-            columns = (declared if complete else []) or written or _last_columns(instance, key)
+            columns = (declared if complete else []) or written or _fetch_latest_columns(instance, key)
             tables[path] = ProjectAsset(
                 path,
                 node.group_name or "",
                 columns,
-                () if columns else sorted({*declared, *(_words_in_sql(node.metadata) or code[1])}),
+                () if columns else sorted({*declared, *(_extract_sql_identifiers(node.metadata) or code[1])}),
                 is_published(manager, path),
                 bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
-                store_words(manager_key, manager),
+                describe_io_manager(manager_key, manager),
                 sorted("/".join(parent.path) for parent in node.parent_keys),
-                bool(_words_in_sql(node.metadata)) or COLUMN_LINEAGE in node.metadata,
-                _gives_no_table(assets, output, node.metadata),
-                dbt_folder(node.metadata),
+                bool(_extract_sql_identifiers(node.metadata)) or COLUMN_LINEAGE in node.metadata,
+                _is_non_tabular_output(assets, output, node.metadata),
+                get_dbt_folder(node.metadata),
                 get_dbt_schema(node.metadata),
                 [write.call for write in find_dbt_writes(node.metadata)],
             )
@@ -97,9 +99,11 @@ def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -
             inputs = {ref["name"]: by_model.get(ref["name"], ()) for ref in model.get("refs", ())}
             selected = find_selected_columns(model.get("raw_code") or "", dialect, inputs)
             if "*" in selected:
-                selected = list(dict.fromkeys([*selected, *_columns_in(metadata.get(COLUMN_SCHEMA))]))
+                selected = list(
+                    dict.fromkeys([*selected, *_extract_schema_columns(metadata.get(COLUMN_SCHEMA))])
+                )
             by_model[model["name"]] = table.columns or selected
-        sources = {note.name: note.sources for note in column_notes(metadata)}
+        sources = {note.name: note.sources for note in build_column_annotations(metadata)}
         by_name[table.asset] = replace(table, selected=selected, sources=sources)
     return list(by_name.values())
 
@@ -107,26 +111,26 @@ def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -
 # Columns
 
 
-def _declared_columns(
+def _get_declared_columns(
     assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]
 ) -> tuple[Sequence[str], bool]:
     """The columns that a definition declares, and whether these are all."""
-    columns = _columns_in(metadata.get(COLUMN_SCHEMA))
+    columns = _extract_schema_columns(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
         # dbt describes the columns that somebody wanted to explain. Only a contract names all.
         node = get_dbt_node(metadata)
-        if node.get("resource_type") == "seed" and (header := _seed_columns(node)):
+        if node.get("resource_type") == "seed" and (header := _read_seed_columns(node)):
             return header, True
         contract: Any = node.get("config", {}).get("contract") or {}
         return columns, bool(contract.get("enforced"))
     if not columns:
         # A type for tables, such as that of dagster-pandera, has them, too.
         kind: Any = assets.node_def.output_def_named(output).dagster_type
-        columns = _columns_in(*kind.metadata.values())
+        columns = _extract_schema_columns(*kind.metadata.values())
     return columns, True
 
 
-def _seed_columns(seed: Mapping[str, Any]) -> list[str]:
+def _read_seed_columns(seed: Mapping[str, Any]) -> list[str]:
     """The columns of a seed of dbt, from the first line of its file; empty if it cannot be read."""
     try:
         with Path(seed["root_path"], seed["original_file_path"]).open(
@@ -139,28 +143,32 @@ def _seed_columns(seed: Mapping[str, Any]) -> list[str]:
     return names if all(name == name.strip().lower() for name in names) else []
 
 
-def _columns_in(*metadata: object) -> list[str]:
+def _extract_schema_columns(*metadata: object) -> list[str]:
     """The columns of the first schema that has any."""
     for entry in metadata:
-        if columns := schema_columns({COLUMN_SCHEMA: entry}):
+        if columns := get_schema_columns({COLUMN_SCHEMA: entry}):
             return [column.name for column in columns]
     return []
 
 
-def _last_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[str]:
+def _fetch_latest_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[str]:
     """The columns of the newest version, if the IO manager has told them to Dagster."""
     event = instance.get_latest_materialization_event(key) if instance is not None else None
     newest = event.asset_materialization if event is not None else None
-    return _columns_in(*(newest.metadata.get(name) for name in _COLUMNS)) if newest is not None else []
+    return (
+        _extract_schema_columns(*(newest.metadata.get(name) for name in _COLUMNS))
+        if newest is not None
+        else []
+    )
 
 
-def _words_in_sql(metadata: Mapping[str, Any]) -> set[str]:
+def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
     """The words of a dbt model that may be columns."""
     code: str = get_dbt_node(metadata).get("raw_code") or ""
     return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
 
 
-def _gives_no_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
+def _is_non_tabular_output(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
     """Whether dbt builds an asset without a query, or its type or its code shows that its value is not a table."""
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)
@@ -168,12 +176,12 @@ def _gives_no_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[
     kind: Any = assets.node_def.output_def_named(output).dagster_type
     if kind.is_nothing or (isinstance(kind.typing_type, type) and issubclass(kind.typing_type, NO_ROWS)):
         return True
-    nodes = _nodes_of(assets)
+    nodes = _list_ast_nodes(assets)
     values = (node.value for node in nodes if isinstance(node, ast.Return | ast.Yield | ast.YieldFrom))
-    return bool(nodes) and all(map(_is_no_table, values))
+    return bool(nodes) and all(map(_is_non_tabular_expression, values))
 
 
-def _is_no_table(value: ast.expr | None) -> bool:
+def _is_non_tabular_expression(value: ast.expr | None) -> bool:
     match value:
         case ast.Call(func=ast.Attribute(attr="MaterializeResult") | ast.Name(id="MaterializeResult")):
             return all(keyword.arg not in ("value", None) for keyword in value.keywords)
@@ -181,49 +189,53 @@ def _is_no_table(value: ast.expr | None) -> bool:
             return value is None or isinstance(value, ast.Constant | ast.JoinedStr)
 
 
-def _nodes_of(assets: dg.AssetsDefinition) -> list[ast.AST]:
+def _list_ast_nodes(assets: dg.AssetsDefinition) -> list[ast.AST]:
     """The code of an asset's function; empty if it cannot be read."""
     op = assets.node_def
-    function = syntax_of(function_of(op)) if isinstance(op, dg.OpDefinition) else None
+    function = parse_function(get_op_function(op)) if isinstance(op, dg.OpDefinition) else None
     if function is None:
         return []
     # Without the decorators, which hold names of other things.
     return [node for statement in function.body for node in ast.walk(statement)]
 
 
-def _texts_of(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
+def _scan_code_for_columns(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
     """The columns that a function certainly returns, and all short texts in its code."""
-    nodes = _nodes_of(assets)
+    nodes = _list_ast_nodes(assets)
     texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
     several = any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Lambda) for node in nodes)
-    known = _columns_of(returned[0], nodes) if len(returned) == 1 and not several else []
+    known = _infer_expression_columns(returned[0], nodes) if len(returned) == 1 and not several else []
     return known, {text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text}
 
 
-def _columns_of(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
+def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
     """The columns of a table that the code writes out: `DataFrame({"a": ...})` or `table[["a", "b"]]`; else nothing."""
     match value:
         case ast.Name(id=name):
             uses = [node for node in nodes if isinstance(node, ast.Name) and node.id == name]
             bound = [node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses]
             # With any other use, the table could have been changed.
-            return _columns_of(bound[0], nodes) if len(bound) == 1 and len(uses) == len(bound) + 1 else []
+            return (
+                _infer_expression_columns(bound[0], nodes)
+                if len(bound) == 1 and len(uses) == len(bound) + 1
+                else []
+            )
         case ast.Subscript(slice=ast.List(elts=columns)):
-            return _names(columns)
+            return _extract_string_literals(columns)
         case ast.Call(func=ast.Attribute(value=table, attr=method)) if method in _SAME_COLUMNS:
-            return _columns_of(table, nodes)
+            return _infer_expression_columns(table, nodes)
         case ast.Call(func=ast.Attribute(attr=called) | ast.Name(id=called)) if called in _TABLES:
             named = [keyword.value for keyword in value.keywords if keyword.arg == "columns"]
             if named:
-                return _names(named[0].elts) if isinstance(named[0], ast.List) else []
+                return _extract_string_literals(named[0].elts) if isinstance(named[0], ast.List) else []
             first = value.args[0] if value.args else None
-            return _names(first.keys) if isinstance(first, ast.Dict) else []
+            return _extract_string_literals(first.keys) if isinstance(first, ast.Dict) else []
         case _:
             return []
 
 
-def _names(values: Sequence[ast.expr | None]) -> list[str]:
+def _extract_string_literals(values: Sequence[ast.expr | None]) -> list[str]:
     """The texts of a list; nothing if one of its entries is something else."""
     texts = [node.value for node in values if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     return texts if len(texts) == len(values) else []

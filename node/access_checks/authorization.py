@@ -21,8 +21,8 @@ from comity.node.access_checks.request import (
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.worker_thread import running_call
-from comity.node.derived_state.permit_use import unused_permit
+from comity.node.core.worker_thread import get_current_call_token
+from comity.node.derived_state.permit_use import find_unused_permit
 from comity.node.derived_state.results import VersionRecord
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError
@@ -50,11 +50,11 @@ class AccessGrant(Generic[U_co]):
                 "a clearance can be created only by `clear`, the function that checks whether an operation"
                 " is allowed"
             )
-        self._request, self._call = request, running_call()
+        self._request, self._call = request, get_current_call_token()
 
     @property
     def request(self) -> AccessRequest[U_co]:
-        if self._call is not running_call():
+        if self._call is not get_current_call_token():
             raise LocalProtocolError(
                 "a clearance was used outside the call that created it; the permission check must be"
                 " repeated in each call"
@@ -67,11 +67,11 @@ class AccessDeniedError(RequestRefusedError):
 
     def __init__(self, unmet: Sequence[UnmetCondition]) -> None:
         first = unmet[0]
-        super().__init__(first.cause.code, first.cause.in_words(), first.status, first.hint)
+        super().__init__(first.cause.code, first.cause.describe(), first.status, first.hint)
         self.unmet = unmet
 
 
-def unmet_by(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The conditions that a request does not meet, in the order of the table.
 
     Raises:
@@ -82,41 +82,47 @@ def unmet_by(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
             yield from (replace(unmet, remedy=row.remedy) for unmet in row.condition(request))
 
 
-def clear(request: AccessRequest[U]) -> AccessGrant[U]:
+def authorize_access(request: AccessRequest[U]) -> AccessGrant[U]:
     """Raises: NotCleared: a condition is not met. Refused: as `unmet_by`."""
-    if unmet := list(unmet_by(request)):
+    if unmet := list(iter_unmet_conditions(request)):
         raise AccessDeniedError(unmet)
     return AccessGrant(request, _SEAL)
 
 
-def why_not_read(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
+def find_read_blockers(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
     """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
     try:
-        causes = [unmet.cause for unmet in unmet_by(AccessRequest("read", core, [(core, version)]))]
+        causes = [
+            unmet.cause for unmet in iter_unmet_conditions(AccessRequest("read", core, [(core, version)]))
+        ]
     except RequestRefusedError:
         return []
     return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
 
 
-def may_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
-    return not any(unmet_by(AccessRequest("rollback", core, [(core, earlier)])))
+def can_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
+    return not any(iter_unmet_conditions(AccessRequest("rollback", core, [(core, earlier)])))
 
 
 def needs_new_decision(held: CoalitionPermit) -> bool:
     """Whether no work can begin under a permit any more, so that the members have to be asked again."""
     return any(
         unmet.remedy is Remedy.NEW_DECISION
-        for unmet in unmet_by(AccessRequest("start", held.core, permits=[held]))
+        for unmet in iter_unmet_conditions(AccessRequest("start", held.core, permits=[held]))
     )
 
 
-def why_not_begun(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
+def find_start_blockers(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
     """The codes for which an unused permit needs a new decision before its time. Missing records are no cause."""
-    permit = unused_permit(core, intent)
+    permit = find_unused_permit(core, intent)
     if permit is None:
         return set()
     try:
-        unmet = list(unmet_by(AccessRequest("start", core, permits=[CoalitionPermit(core, intent, permit)])))
+        unmet = list(
+            iter_unmet_conditions(
+                AccessRequest("start", core, permits=[CoalitionPermit(core, intent, permit)])
+            )
+        )
     except RequestRefusedError:
         return set()
     return {condition.cause.code for condition in unmet if condition.remedy is Remedy.NEW_DECISION}

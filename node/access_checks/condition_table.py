@@ -38,19 +38,19 @@ class ConditionRow:
     exempt: Exemptions
 
 
-def _because(reason: str, *uses: AccessKind) -> Exemptions:
+def _exempt_uses(reason: str, *uses: AccessKind) -> Exemptions:
     return dict.fromkeys(uses, reason)
 
 
-def _all_but(*uses: AccessKind) -> tuple[AccessKind, ...]:
+def _list_uses_except(*uses: AccessKind) -> tuple[AccessKind, ...]:
     return tuple(use for use in get_args(AccessKind) if use not in uses)
 
 
-_NO_VERSION: Final = _because(
+_NO_VERSION: Final = _exempt_uses(
     "It names no version. Inputs count against its permit.", "values", "start", "finish"
 )
 _NO_RESULT: Final[Exemptions] = {
-    **_because("Nothing reaches a partner.", *_all_but("copy", "partner_key", "fetch", "look")),
+    **_exempt_uses("Nothing reaches a partner.", *_list_uses_except("copy", "partner_key", "fetch", "look")),
     "voucher": "It gives no data. The members check the owners' agreement to the crossing themselves.",
 }
 _NO_RECEIVER: Final[Exemptions] = {
@@ -58,91 +58,92 @@ _NO_RECEIVER: Final[Exemptions] = {
     "look": "The officer looks at a result that may not leave yet.",
 }
 _NO_PERMIT: Final[Exemptions] = {
-    **_because("It needs no permit.", "check", "look", "voucher", "rollback"),
+    **_exempt_uses("It needs no permit.", "check", "look", "voucher", "rollback"),
     "read": "The reader has the bytes, or asks for their key. Its start and its record need the permit.",
     "copy": "The work is finished. The end of its permit stops no copy.",
 }
-_NO_SHARE: Final = _because("The node sends no file of a share.", *_all_but("fetch"))
+_NO_SHARE: Final = _exempt_uses("The node sends no file of a share.", *_list_uses_except("fetch"))
 _BEGUN: Final[Exemptions] = {**_NO_PERMIT, "finish": "Work that has begun under a permit may end under it."}
 
 # fmt: off
 TABLE: Final = (
     # The node
-    ConditionRow(version_conditions.node_may_sign, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.check_node_may_sign, Remedy.OPERATOR, {
         "read": "Nothing is signed.",
         "check": "Its read signs nothing. Its key and its result fail when they are signed.",
     }),
-    ConditionRow(version_conditions.coalitions_are_open, Remedy.OPERATOR, _because(
+    ConditionRow(version_conditions.check_coalitions_available, Remedy.OPERATOR, _exempt_uses(
         "It names no version. The API holds back all requests about its intent.", "values", "start", "finish",
     )),
-    ConditionRow(receiver_conditions.receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
-    ConditionRow(receiver_conditions.asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
-    ConditionRow(receiver_conditions.share_is_confirmed, Remedy.OPERATOR, _NO_SHARE),
+    ConditionRow(receiver_conditions.check_receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.check_asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
+    ConditionRow(receiver_conditions.check_share_confirmed_after_restore, Remedy.OPERATOR, _NO_SHARE),
 
     # The permit
-    ConditionRow(permit_conditions.permit_is_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
-    ConditionRow(permit_conditions.work_may_go_on, Remedy.NEW_DECISION, {
-        **_because("The row before is stricter.", *_all_but("values")), **_BEGUN,
+    ConditionRow(permit_conditions.check_permit_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
+    ConditionRow(permit_conditions.check_work_may_continue, Remedy.NEW_DECISION, {
+        **_exempt_uses("The row before is stricter.", *_list_uses_except("values")), **_BEGUN,
     }),
-    ConditionRow(permit_conditions.permit_is_of_this_epoch, Remedy.NEW_DECISION, _BEGUN),
-    ConditionRow(permit_conditions.owners_have_the_same_rules, Remedy.NEW_DECISION, _BEGUN),
-    ConditionRow(permit_conditions.permit_has_its_certificate, Remedy.NEW_DECISION, {
-        **_because("This node has tallied the votes itself.", *_all_but("partner_key", "fetch")), **_NO_PERMIT,
+    ConditionRow(permit_conditions.check_permit_epoch_is_current, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.check_owner_policies_unchanged, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.check_permit_certificate, Remedy.NEW_DECISION, {
+        **_exempt_uses("This node has tallied the votes itself.", *_list_uses_except("partner_key", "fetch")), **_NO_PERMIT,
     }),
-    ConditionRow(permit_conditions.nothing_is_adverse, Remedy.NEW_DECISION, _NO_PERMIT),
-    ConditionRow(permit_conditions.quorum_stands, Remedy.NEW_DECISION, _BEGUN),
-    ConditionRow(permit_conditions.nothing_leaves_by_restored_rules, Remedy.OPERATOR, {
-        **_because("Only a start lets an export be written.", *_all_but("start")), **_NO_PERMIT,
+    ConditionRow(permit_conditions.check_no_adverse_records, Remedy.NEW_DECISION, _NO_PERMIT),
+    ConditionRow(permit_conditions.check_permit_still_has_quorum, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.check_no_export_under_restored_rules, Remedy.OPERATOR, {
+        **_exempt_uses("Only a start lets an export be written.", *_list_uses_except("start")), **_NO_PERMIT,
     }),
-    ConditionRow(permit_conditions.named_lists_are_current, Remedy.OPERATOR, {
-        **_because("It gives no list, and no rows that a list filters.", *_all_but("values", "extract")), **_NO_PERMIT,
+    ConditionRow(permit_conditions.check_permit_filter_lists_current, Remedy.OPERATOR, {
+        **_exempt_uses("It gives no list, and no rows that a list filters.", *_list_uses_except("values", "extract")), **_NO_PERMIT,
     }),
 
     # The version, in each of its coalitions
-    ConditionRow(version_conditions.lineage_holds, Remedy.NEW_VERSION, _NO_VERSION),
-    ConditionRow(version_conditions.is_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
-    ConditionRow(version_conditions.is_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
-    ConditionRow(version_conditions.no_check_has_failed, Remedy.NEW_VERSION, {**_NO_VERSION, "check": "A failed check may run again."}),
-    ConditionRow(version_conditions.rules_withhold_no_more, Remedy.NEW_VERSION, {
+    ConditionRow(version_conditions.check_lineage_is_valid, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.check_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.check_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
+    ConditionRow(version_conditions.check_no_failed_asset_checks, Remedy.NEW_VERSION, {**_NO_VERSION, "check": "A failed check may run again."}),
+    ConditionRow(version_conditions.check_current_rules_not_stricter, Remedy.NEW_VERSION, {
         **_NO_VERSION,
-        **_because("The step's own decision has applied today's rules.", "read", "own_key", "extract"),
+        **_exempt_uses("The step's own decision has applied today's rules.", "read", "own_key", "extract"),
         "check": "It passes no data on.",
         "voucher": "The carrier's result is a version of its own, and needs its own clearance.",
     }),
-    ConditionRow(version_conditions.no_coalition_is_skipped, Remedy.NEW_VERSION, {
+    ConditionRow(version_conditions.check_no_coalition_skipped, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The rows stay in the organization.",
     }),
-    ConditionRow(version_conditions.applied_lists_are_current, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.check_applied_filter_lists_current, Remedy.OPERATOR, {
         **_NO_VERSION,
-        **_because("The step that makes a list again may read a table that the list has filtered.", "read", "own_key"),
-        **_because("The data stay in the organization.", "check", "extract", "rollback"),
+        **_exempt_uses("The step that makes a list again may read a table that the list has"
+                       " filtered.", "read", "own_key"),
+        **_exempt_uses("The data stay in the organization.", "check", "extract", "rollback"),
     }),
-    ConditionRow(version_conditions.restore_is_confirmed, Remedy.OPERATOR, {
+    ConditionRow(version_conditions.check_restore_is_confirmed, Remedy.OPERATOR, {
         **_NO_RECEIVER, "look": "A restore outdates each result, by a row below.",
     }),
-    ConditionRow(version_conditions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because(
-        "No file leaves the store.", *_all_but("copy", "fetch"),
+    ConditionRow(version_conditions.check_sealed_if_required, Remedy.OPERATOR, _exempt_uses(
+        "No file leaves the store.", *_list_uses_except("copy", "fetch"),
     )),
 
     # A result: a version that needs an approval of its own
-    ConditionRow(receiver_conditions.result_is_not_declined, Remedy.NEW_VERSION, {
+    ConditionRow(receiver_conditions.check_result_not_declined, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The officer may look again after a decline.",
     }),
-    ConditionRow(receiver_conditions.result_is_current, Remedy.NEW_VERSION, {
+    ConditionRow(receiver_conditions.check_result_is_current, Remedy.NEW_VERSION, {
         **_NO_RESULT,
-        **_because("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
+        **_exempt_uses("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
     }),
-    ConditionRow(receiver_conditions.result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
-    ConditionRow(receiver_conditions.result_is_approved, Remedy.AGREEMENT, {
+    ConditionRow(receiver_conditions.check_result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
+    ConditionRow(receiver_conditions.check_result_is_approved, Remedy.AGREEMENT, {
         **_NO_RECEIVER,
-        **_because("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),
+        **_exempt_uses("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),
     }),
 
     # The receiver
-    ConditionRow(receiver_conditions.answer_is_for_its_asker, Remedy.NEW_VERSION, _NO_RESULT),
-    ConditionRow(receiver_conditions.a_release_covers_it, Remedy.AGREEMENT, _NO_RECEIVER),
-    ConditionRow(receiver_conditions.asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
-    ConditionRow(receiver_conditions.owners_agree, Remedy.AGREEMENT, _NO_RECEIVER),
-    ConditionRow(receiver_conditions.no_crossing_is_withdrawn, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.check_query_response_receiver, Remedy.NEW_VERSION, _NO_RESULT),
+    ConditionRow(receiver_conditions.check_release_covers_version, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.check_asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.check_owner_consent, Remedy.AGREEMENT, _NO_RECEIVER),
+    ConditionRow(receiver_conditions.check_cross_coalition_consent, Remedy.AGREEMENT, _NO_RECEIVER),
 )
 # fmt: on

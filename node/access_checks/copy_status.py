@@ -12,59 +12,61 @@ from itertools import islice
 from typing import Literal
 
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
-from comity.attestation.state_machines.releases import ReleaseNeeds, recipients_waited_for
-from comity.node.access_checks.authorization import unmet_by
+from comity.attestation.state_machines.releases import ReleaseNeeds, list_recipients_awaiting_approval
+from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.request import AccessRequest, Remedy, UnmetCondition
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import named_here
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.results import (
     WAITING_MAX,
     VersionRecord,
+    find_last_copied_version,
     is_copied,
-    last_copied,
-    merged,
-    own_slots,
-    versions_in,
+    iter_heads_needing_approval,
+    iter_versions_from_head,
+    merge_release_blockers,
 )
-from comity.node.messages.copy_causes import OUT_OF_DATE_WORDS, copy_ended
+from comity.node.messages.copy_causes import OUT_OF_DATE_WORDS, explain_canceled_copy
 from comity.node.store.rows import Head
 
 
-def copy_request(
+def build_copy_request(
     core: CoalitionCore, record: VersionRecord, receiver: str, *, in_clear: bool = False
 ) -> AccessRequest[Literal["copy"]]:
     return AccessRequest("copy", core, [(core, record)], receiver=receiver, in_clear=in_clear)
 
 
-def _final_obstacle(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
+def _find_permanent_blocker(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
     """The condition for which a version will never be copied. A decline comes first."""
     endings = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
     return min(endings, key=lambda condition: condition.cause.code != "copy_declined", default=None)
 
 
-def reason_of(unmet: UnmetCondition) -> str:
+def describe_unmet_condition(unmet: UnmetCondition) -> str:
     """An unmet condition, in words about the version."""
     if unmet.cause.code == OUT_OF_DATE:
         return OUT_OF_DATE_WORDS
     if unmet.remedy is not Remedy.NEW_VERSION or unmet.cause.code.startswith("copy_"):
         return unmet.cause.message
-    return f"it is no longer valid ({unmet.cause.in_words()})"
+    return f"it is no longer valid ({unmet.cause.describe()})"
 
 
-def _state_after(ending: UnmetCondition) -> Literal["declined", "outdated"]:
+def _get_blocked_state(ending: UnmetCondition) -> Literal["declined", "outdated"]:
     return "declined" if ending.cause.code == "copy_declined" else "outdated"
 
 
-def copy_causes(
+def list_copy_blockers(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[CodedReason]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
     ((_, version),) = request.versions
-    if (ending := _final_obstacle(unmet)) is not None:
-        state, reason = _state_after(ending), reason_of(ending)
-        ended = copy_ended(version.body, request.receiver, state, reason, is_result=bool(request.results))
+    if (ending := _find_permanent_blocker(unmet)) is not None:
+        state, reason = _get_blocked_state(ending), describe_unmet_condition(ending)
+        ended = explain_canceled_copy(
+            version.body, request.receiver, state, reason, is_result=bool(request.results)
+        )
         return [replace(ended, message=reason) if has_copy else ended]
     hinted = ((condition.cause, condition.hint) for condition in unmet if condition.remedy is unmet[0].remedy)
     causes = (
@@ -94,76 +96,84 @@ class CopyStatus:
     last_approved: VersionRecord | None = None
 
 
-def all_results(core: CoalitionCore) -> Iterator[CopyStatus]:
+def iter_all_copy_statuses(core: CoalitionCore) -> Iterator[CopyStatus]:
     """The results of all partitions of own assets."""
-    for head in own_slots(core):
-        yield from results_in(core, head)
+    for head in iter_heads_needing_approval(core):
+        yield from iter_partition_copy_statuses(core, head)
 
 
-def results_in(core: CoalitionCore, head: Head) -> Iterator[CopyStatus]:
+def iter_partition_copy_statuses(core: CoalitionCore, head: Head) -> Iterator[CopyStatus]:
     """For each recipient: the results of a partition, the newest first, back to the one that was copied last.
 
     A result that can never leave is `declined` or `outdated`. It is `waiting` while any other condition of a copy is
     unmet, and otherwise `approved`.
     """
     lasts: dict[str, VersionRecord | None] = {}
-    for version in islice(versions_in(core, head), WAITING_MAX):
-        for to in recipients_waited_for(core.holdings, version):
+    for version in islice(iter_versions_from_head(core, head), WAITING_MAX):
+        for to in list_recipients_awaiting_approval(core.holdings, version):
             if to not in lasts:
-                last = lasts[to] = last_copied(core, version, to)
+                last = lasts[to] = find_last_copied_version(core, version, to)
                 if last is not None:
                     yield CopyStatus(last, to, "copied", ReleaseNeeds(), last_approved=last)
             if (last := lasts[to]) is None or last.body.generation < version.body.generation:
-                yield _uncopied(core, version, to, last)
+                yield _build_uncopied_status(core, version, to, last)
         if lasts and all(last and last.body.generation >= version.body.generation for last in lasts.values()):
             return
 
 
-def results_of(core: CoalitionCore, record: VersionRecord) -> list[CopyStatus]:
+def list_version_copy_statuses(core: CoalitionCore, record: VersionRecord) -> list[CopyStatus]:
     """The result for each recipient of an own version.
 
     Raises:
         Refused: `not_found`: the version is not a result of this organization.
     """
-    recipients = recipients_waited_for(core.holdings, record) if record.member == core.identity.member else []
+    recipients = (
+        list_recipients_awaiting_approval(core.holdings, record)
+        if record.member == core.identity.member
+        else []
+    )
     if not recipients:
         text = (
-            f"Version {record.body.generation} of {named_here(core, record.body.asset)} was never held for"
+            f"Version {record.body.generation} of {format_local_asset_name(core, record.body.asset)} was never held for"
             " approval."
         )
         raise RequestRefusedError(
             "not_found", text, 404, "To see which results are awaiting approval, run `comity release list`."
         )
-    return [result_of(core, record, to) for to in recipients]
+    return [get_copy_status(core, record, to) for to in recipients]
 
 
-def result_of(core: CoalitionCore, record: VersionRecord, to: str) -> CopyStatus:
-    last = last_copied(core, record, to)
+def get_copy_status(core: CoalitionCore, record: VersionRecord, to: str) -> CopyStatus:
+    last = find_last_copied_version(core, record, to)
     if is_copied(core, record, to):
         return CopyStatus(record, to, "copied", ReleaseNeeds(), last_approved=last)
-    return _uncopied(core, record, to, last)
+    return _build_uncopied_status(core, record, to, last)
 
 
-def _uncopied(core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None) -> CopyStatus:
-    request = copy_request(core, version, to)
-    unmet = list(unmet_by(request))
-    lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
-    causes = copy_causes(request, unmet)
-    if (ending := _final_obstacle(unmet)) is not None:
-        return CopyStatus(version, to, _state_after(ending), lacks, causes, reason_of(ending), last)
+def _build_uncopied_status(
+    core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None
+) -> CopyStatus:
+    request = build_copy_request(core, version, to)
+    unmet = list(iter_unmet_conditions(request))
+    lacks = merge_release_blockers(lack.lacking for lack in request.missing_releases if lack.core is core)
+    causes = list_copy_blockers(request, unmet)
+    if (ending := _find_permanent_blocker(unmet)) is not None:
+        return CopyStatus(
+            version, to, _get_blocked_state(ending), lacks, causes, describe_unmet_condition(ending), last
+        )
     return CopyStatus(version, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
 
 
-def look_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
+def build_view_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
     """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
     requests = [
         AccessRequest("look", core, [(core, version)], receiver=result.to)
-        for result in results_of(core, version)
+        for result in list_version_copy_statuses(core, version)
     ]
-    return min(requests, key=lambda request: any(unmet_by(request)))
+    return min(requests, key=lambda request: any(iter_unmet_conditions(request)))
 
 
-def why_no_look(core: CoalitionCore, version: VersionRecord) -> str:
+def explain_view_denial(core: CoalitionCore, version: VersionRecord) -> str:
     """The reason why nobody may see the rows of a result now; empty if an approver may."""
-    unmet = next(unmet_by(look_request(core, version)), None)
-    return "" if unmet is None else reason_of(unmet)
+    unmet = next(iter_unmet_conditions(build_view_request(core, version)), None)
+    return "" if unmet is None else describe_unmet_condition(unmet)

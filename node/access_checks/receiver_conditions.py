@@ -8,45 +8,64 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from comity.attestation.policy.releases import EVERYBODY
-from comity.attestation.state_machines.pooling import is_withdrawn, offer_behind, question_behind
+from comity.attestation.state_machines.pooling import (
+    find_originating_offer,
+    find_originating_query,
+    is_withdrawn,
+)
 from comity.attestation.state_machines.releases import (
     COPY_DECLINED,
     ReleaseNeeds,
-    copy_answers,
-    copy_record_id,
-    release_needs,
+    find_copy_record_id,
+    find_release_needs,
+    iter_copy_decisions,
 )
 from comity.node.access_checks.request import AccessKind, AccessRequest, MissingReleases, UnmetCondition
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.voucher_state import owners_withdrawn
-from comity.node.derived_state.approvers import credential_of
-from comity.node.derived_state.assets import governance_in
-from comity.node.derived_state.pooled_queries import why_not_taken
+from comity.node.core.voucher_state import find_owners_without_consent
+from comity.node.derived_state.approvers import get_signing_credential
+from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.pooled_queries import explain_query_declined
 from comity.node.derived_state.recipient_lists import find_exclusions
-from comity.node.derived_state.results import VersionRecord, sharing, why_outdated, why_replaced
-from comity.node.derived_state.unconfirmed_restore import approvers_waiting, restore_refusal
-from comity.node.derived_state.versions import with_twins
-from comity.node.messages.copy_causes import copy_lacks, crossing_ended, explain_exclusion, not_shared
-from comity.node.messages.escaping import named
-from comity.protocol.pooling.records import is_answer
+from comity.node.derived_state.results import (
+    VersionRecord,
+    explain_outdated_result,
+    explain_superseded_result,
+    list_shareable_records,
+)
+from comity.node.derived_state.unconfirmed_restore import (
+    build_unconfirmed_restore_error,
+    list_unconfirmed_approver_causes,
+)
+from comity.node.derived_state.versions import list_records_across_coalitions
+from comity.node.messages.copy_causes import (
+    explain_exclusion,
+    explain_missing_permissions,
+    explain_missing_transfer_consent,
+    explain_no_common_coalition,
+)
+from comity.node.messages.escaping import quote_if_needed
+from comity.protocol.pooling.records import is_site_response_asset
 
 
-def receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed.
 
     Exactly one coalition must have both: several are refused like none.
     """
     for core, version in request.versions:
-        asset, shared = version.body.asset, sharing(core, version, request.receiver)
+        asset, shared = version.body.asset, list_shareable_records(core, version, request.receiver)
         if len(shared) != 1:
             yield UnmetCondition(
-                not_shared(asset, request.receiver, [holder.name for holder, _ in shared]), None, asset
+                explain_no_common_coalition(asset, request.receiver, [holder.name for holder, _ in shared]),
+                None,
+                asset,
             )
-        for holder, _ in core.coalitions.versions_in(
+        for holder, _ in core.coalitions.find_versions_in_slot(
             (version.member, asset, version.body.partition, version.body.generation)
         ):
-            if core.coalitions.has_dismissed(holder):
+            if core.coalitions.has_unconfirmed_dismissal(holder):
                 text = (
                     f"{asset} was decided by the coalition {holder.name}, which has since removed your"
                     " organization"
@@ -60,7 +79,7 @@ def receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCond
                 )
 
 
-def asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The operator shares the asset with the receiver, in the coalition of the request."""
     core = request.core
     for asset in sorted({version.body.asset for _, version in request.versions}):
@@ -70,55 +89,57 @@ def asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetConditi
             yield UnmetCondition(CodedReason("asset_not_shared", message=text), core, asset)
 
 
-def share_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
-    if request.core.restored.unconfirmed() is not None:
-        yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since then"))
+    if request.core.restored.find_unconfirmed_restore() is not None:
+        yield UnmetCondition.from_refusal(
+            build_unconfirmed_restore_error(request.core, "a share may have been stopped since then")
+        )
 
 
-def _unmet_releases(
+def _iter_unmet_release_conditions(
     request: AccessRequest[AccessKind], part: Callable[[ReleaseNeeds], ReleaseNeeds]
 ) -> Iterator[UnmetCondition]:
-    for core, version, reader, lacks in request.lacks:
-        for cause in copy_lacks(
-            version.body.asset, reader, part(lacks), _coalition_name_for_hint(request, core, version)
+    for core, version, reader, lacks in request.missing_releases:
+        for cause in explain_missing_permissions(
+            version.body.asset, reader, part(lacks), _get_coalition_name_for_hint(request, core, version)
         ):
             yield UnmetCondition(cause, core, version.body.asset)
 
 
-def _coalition_name_for_hint(
+def _get_coalition_name_for_hint(
     request: AccessRequest[AccessKind], core: CoalitionCore, version: VersionRecord
 ) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
-    shared = [holder for holder, _ in sharing(core, version, request.receiver)]
-    others = (holder for holder, _ in with_twins(core, version) if holder not in shared)
+    shared = [holder for holder, _ in list_shareable_records(core, version, request.receiver)]
+    others = (holder for holder, _ in list_records_across_coalitions(core, version) if holder not in shared)
     is_named = any(bundle.policy.releases for holder in others for bundle in holder.policies)
     return core.name if is_named else ""
 
 
-def a_release_covers_it(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    return _unmet_releases(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
+def check_release_covers_version(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+    return _iter_unmet_release_conditions(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
 
 
-def asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The approvals that cover all versions of an asset are in force."""
 
-    def of_asset(lacks: ReleaseNeeds) -> ReleaseNeeds:
+    def select_asset_approvals(lacks: ReleaseNeeds) -> ReleaseNeeds:
         return ReleaseNeeds(
             approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version)
         )
 
-    yield from _unmet_releases(request, of_asset)
-    for core, version, _, lacks in request.lacks:
-        for cause in approvers_waiting(core, lacks.approvals):
+    yield from _iter_unmet_release_conditions(request, select_asset_approvals)
+    for core, version, _, lacks in request.missing_releases:
+        for cause in list_unconfirmed_approver_causes(core, lacks.approvals):
             yield UnmetCondition(cause, None, version.body.asset)
 
 
-def owners_agree(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_owner_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
-    yield from _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
+    yield from _iter_unmet_release_conditions(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
     for held in request.versions:
-        for core, version in sharing(*held, request.receiver):
+        for core, version in list_shareable_records(*held, request.receiver):
             partners = sorted(core.holdings.epoch.members.keys() - {core.identity.member})
             for reader in partners if request.receiver == EVERYBODY else [request.receiver]:
                 yield from _check_recipient_lists(core, version, reader)
@@ -134,106 +155,115 @@ def _check_recipient_lists(
         yield UnmetCondition(cause, origin if source else None, asset)
 
 
-def no_crossing_is_withdrawn(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The owners behind a crossing into the receiver's coalition still agree to it."""
     for version in request.versions:
-        for core, twin in sharing(*version, request.receiver):
-            for owner in owners_withdrawn(core, twin, request.receiver):
+        for core, twin in list_shareable_records(*version, request.receiver):
+            for owner in find_owners_without_consent(core, twin, request.receiver):
                 # The owner may be a member of another coalition only, so a partner is not told.
                 yield UnmetCondition(
-                    crossing_ended(twin.body, request.receiver, owner), None, twin.body.asset
+                    explain_missing_transfer_consent(twin.body, request.receiver, owner),
+                    None,
+                    twin.body.asset,
                 )
 
 
-def answer_is_for_its_asker(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_query_response_receiver(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
     for core, answer in request.versions:
-        if not is_answer(answer.body.asset):
+        if not is_site_response_asset(answer.body.asset):
             continue
-        reason = _why_answer_is_withheld(core, answer, request.receiver) or why_outdated(
+        reason = _explain_withheld_response(core, answer, request.receiver) or explain_outdated_result(
             core, answer, request.receiver
         )
         if reason:
             yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, answer.body.asset)
 
 
-def _why_answer_is_withheld(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
-    for holder, twin in with_twins(core, answer):
-        question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
+def _explain_withheld_response(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
+    for holder, twin in list_records_across_coalitions(core, answer):
+        question, offer = (
+            find_originating_query(holder.holdings, twin),
+            find_originating_offer(holder.holdings, twin),
+        )
         if question is None or offer is None:
             continue
         if receiver != question.member:
             return f"only {question.member}, which submitted the query, can receive it"
         if is_withdrawn(holder.holdings, offer):
             return "the offer it was based on was withdrawn or replaced"
-        return why_not_taken(holder, question)
+        return explain_query_declined(holder, question)
     return "this node does not have the query and offer that it was based on"
 
 
 # Results
 
 
-def _version_needs(lacks: ReleaseNeeds) -> ReleaseNeeds:
+def _select_version_approvals(lacks: ReleaseNeeds) -> ReleaseNeeds:
     unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
     return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
 
 
-def result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    return _unmet_releases(request, _version_needs)
+def check_result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+    return _iter_unmet_release_conditions(request, _select_version_approvals)
 
 
-def result_is_not_declined(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
     if not request.results:
         return
-    for core, result, reader, lacks in request.lacks:
-        for answer, classes in copy_answers(
-            core.holdings, governance_in(core), result, reader, core.clock.now()
+    for core, result, reader, lacks in request.missing_releases:
+        for answer, classes in iter_copy_decisions(
+            core.holdings, require_governance(core), result, reader, core.clock.now()
         ):
             if answer.body.claim != COPY_DECLINED:
                 continue
             if set(classes).isdisjoint(lacks.each_version):
                 continue
-            person = getattr(credential_of(core, answer), "subject", "")
-            text = f"{person} declined it: {named(str(answer.body.parameters.get('reason', '')))}"
+            person = getattr(get_signing_credential(core, answer), "subject", "")
+            text = f"{person} declined it: {quote_if_needed(str(answer.body.parameters.get('reason', '')))}"
             yield UnmetCondition(CodedReason("copy_declined", message=text), core, result.body.asset)
 
 
-def result_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_result_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
     for core, result in request.results:
-        reason = why_replaced(core, result, request.receiver) or why_outdated(core, result, request.receiver)
+        reason = explain_superseded_result(core, result, request.receiver) or explain_outdated_result(
+            core, result, request.receiver
+        )
         if reason:
             yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, result.body.asset)
 
 
-def result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
+def check_result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The receiver got the result, under approvals that stood then and were not taken back."""
     for core, result in request.results:
-        if not _times_copied(core, result, request.receiver):
+        if not _list_copy_times(core, result, request.receiver):
             text = f"this version was not copied to {request.receiver}"
             yield UnmetCondition(CodedReason("copy_not_approved", message=text), core, result.body.asset)
     if not request.results:
         return
-    for lack in request.lacks:
-        unapproved = _version_needs(lack.lacking)
+    for lack in request.missing_releases:
+        unapproved = _select_version_approvals(lack.lacking)
         if unapproved and not _was_approved_when_copied(lack):
-            for cause in copy_lacks(lack.made.body.asset, lack.reader, unapproved):
+            for cause in explain_missing_permissions(lack.made.body.asset, lack.reader, unapproved):
                 yield UnmetCondition(cause, lack.core, lack.made.body.asset)
 
 
-def _times_copied(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
+def _list_copy_times(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
     copies = (
-        holder.holdings.get(copy_record_id(holder.holdings, twin, receiver))
-        for holder, twin in with_twins(core, version)
+        holder.holdings.get(find_copy_record_id(holder.holdings, twin, receiver))
+        for holder, twin in list_records_across_coalitions(core, version)
     )
     return [copy.header.at for copy in copies if copy is not None]
 
 
 def _was_approved_when_copied(lack: MissingReleases) -> bool:
     core, result, reader, _ = lack
-    times = _times_copied(core, result, reader)
+    times = _list_copy_times(core, result, reader)
     return any(
-        not _version_needs(release_needs(core.holdings, governance_in(core), result, reader, at))
+        not _select_version_approvals(
+            find_release_needs(core.holdings, require_governance(core), result, reader, at)
+        )
         for at in times
     )

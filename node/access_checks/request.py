@@ -13,9 +13,14 @@ from comity.attestation.state_machines.releases import ReleaseNeeds
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.derived_state.results import VersionRecord, is_result, lacking_for, merged
-from comity.node.derived_state.versions import findings_against, with_twins
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.results import (
+    VersionRecord,
+    find_release_blockers,
+    is_subject_to_version_approval,
+    merge_release_blockers,
+)
+from comity.node.derived_state.versions import list_adverse_findings, list_records_across_coalitions
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -34,13 +39,16 @@ class CoalitionPermit(NamedTuple):
     permit: VerifiedRecord[Permit]
 
 
-def permits_of(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
+def list_step_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
     """The permits of an own step, in all of its coalitions."""
-    tracked_intents = ((holder, holder.requester.tracked(own)) for holder, own in together(core, intent))
+    tracked_intents = (
+        (holder, holder.requester.get_tracked_intent(own))
+        for holder, own in list_linked_intents(core, intent)
+    )
     return [
-        CoalitionPermit(holder, tracked.intent, tracked.standing_permit)
+        CoalitionPermit(holder, tracked.intent, tracked.current_permit)
         for holder, tracked in tracked_intents
-        if tracked is not None and tracked.standing_permit is not None
+        if tracked is not None and tracked.current_permit is not None
     ]
 
 
@@ -71,7 +79,7 @@ class UnmetCondition:
     remedy: Remedy = Remedy.OPERATOR
 
     @classmethod
-    def of(cls, refusal: RequestRefusedError, asset: str = "") -> UnmetCondition:
+    def from_refusal(cls, refusal: RequestRefusedError, asset: str = "") -> UnmetCondition:
         cause = CodedReason(refusal.code, message=format_clause(refusal.message))
         return cls(cause, None, asset, refusal.hint, refusal.status)
 
@@ -105,28 +113,30 @@ class AccessRequest(Generic[U_co]):
     @cached_property
     def records(self) -> list[CoalitionVersion]:
         """The records of the versions in all of their coalitions."""
-        twins = (twin for version in self.versions for twin in with_twins(*version))
+        twins = (twin for version in self.versions for twin in list_records_across_coalitions(*version))
         return list({record.id: (core, record) for core, record in twins}.values())
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
         """The reports that count against the records."""
-        return [(record, finding) for record in self.records for finding in findings_against(*record)]
+        return [(record, finding) for record in self.records for finding in list_adverse_findings(*record)]
 
     @cached_property
     def results(self) -> list[CoalitionVersion]:
         """The versions that reach the receiver only with an approval of their own."""
-        return [version for version in self.versions if is_result(*version, self.receiver)]
+        return [
+            version for version in self.versions if is_subject_to_version_approval(*version, self.receiver)
+        ]
 
     @cached_property
-    def lacks(self) -> list[MissingReleases]:
-        return [lack for version in self.versions for lack in self._lacks_of(version)]
+    def missing_releases(self) -> list[MissingReleases]:
+        return [lack for version in self.versions for lack in self._iter_missing_releases(version)]
 
-    def _lacks_of(self, version: CoalitionVersion) -> Iterator[MissingReleases]:
-        is_one_approval = is_result(*version, self.receiver)
-        for core, twin in with_twins(*version):
-            by_reader = lacking_for(core, twin, self.receiver)
+    def _iter_missing_releases(self, version: CoalitionVersion) -> Iterator[MissingReleases]:
+        is_one_approval = is_subject_to_version_approval(*version, self.receiver)
+        for core, twin in list_records_across_coalitions(*version):
+            by_reader = find_release_blockers(core, twin, self.receiver)
             if is_one_approval:
                 # One approval of a version serves all readers of a shared location.
-                by_reader = {self.receiver: merged(by_reader.values())}
+                by_reader = {self.receiver: merge_release_blockers(by_reader.values())}
             yield from (MissingReleases(core, twin, reader, lacking) for reader, lacking in by_reader.items())

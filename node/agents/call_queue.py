@@ -25,7 +25,7 @@ class AgentCallQueue:
         self._waits: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
 
     @asynccontextmanager
-    async def turn(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
+    async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
         """A turn in the thread. Agents queue here, so a vote waits for one of their turns at most."""
         if is_counted:
             async with self._thread:
@@ -42,7 +42,7 @@ class AgentCallQueue:
                     self._paid_at[agent] = max(self._paid_at[agent], began) + used_s / SHARE
 
     @asynccontextmanager
-    async def waiting(self, request: str) -> AsyncGenerator[None]:
+    async def register_sole_waiter(self, request: str) -> AsyncGenerator[None]:
         """Be the one call that waits for a request. It cancels an earlier call, and a later one cancels it."""
         while (earlier := self._waits.get(request)) is not None:
             earlier[0].cancel()

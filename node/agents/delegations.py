@@ -6,25 +6,25 @@ import base64
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.verification import verify
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.authority.verification import verify_record
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.node.client.agent_schemas import ROWS_MAX, ToolCallRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.agents import requests_of, start_of_day, suspended_until
-from comity.node.derived_state.automation_credentials import realm_under
-from comity.node.derived_state.revocations import credential_state
-from comity.node.derived_state.unconfirmed_restore import require_confirmed
+from comity.node.derived_state.agents import get_active_suspension_end, get_agent_requests, get_start_of_day
+from comity.node.derived_state.automation_credentials import get_credential_environment
+from comity.node.derived_state.revocations import compute_credential_state
+from comity.node.derived_state.unconfirmed_restore import require_confirmed_credential
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.extracts import extract_of
-from comity.protocol.decision_inputs.launch_tickets import tickets_in
+from comity.protocol.decision_inputs.extracts import build_extract_id
+from comity.protocol.decision_inputs.launch_tickets import decode_ticket_records
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.toml_values import date_of
-from comity.protocol.serialization.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 TICKET_AGE_S: Final = 300
 """How far the time of a call's ticket may be from the node's: as far as the clocks of members."""
@@ -41,55 +41,57 @@ class Agent:
         return next(iter(self.credentials))
 
     @property
-    def first(self) -> VerifiedRecord[Credential]:
+    def first_credential(self) -> VerifiedRecord[Credential]:
         return self.credentials[self.core]
 
     @property
     def subject(self) -> str:
-        return self.first.body.subject
+        return self.first_credential.body.subject
 
     @property
     def realm(self) -> str:
-        return realm_under(self.first.body)
+        return get_credential_environment(self.first_credential.body)
 
-    def patterns(self) -> list[str]:
+    def list_asset_patterns(self) -> list[str]:
         return sorted({pattern for record in self.credentials.values() for pattern in record.body.assets})
 
     def covers(self, asset: str) -> bool:
-        return any(pattern_matches(pattern, asset) for pattern in self.patterns())
+        return any(matches_pattern(pattern, asset) for pattern in self.list_asset_patterns())
 
-    def reads(self, asset: str) -> bool:
-        return self.covers(extract_of(self.first.member, asset))
+    def can_read(self, asset: str) -> bool:
+        return self.covers(build_extract_id(self.first_credential.member, asset))
 
-    def may_know(self, core: CoalitionCore, asset: str) -> bool:
+    def can_access_asset(self, core: CoalitionCore, asset: str) -> bool:
         """Whether its credential in one coalition lets it read or make an asset."""
         patterns = self.credentials[core].body.assets if core in self.credentials else ()
-        names = asset, extract_of(self.first.member, asset)
-        return any(pattern_matches(pattern, name) for pattern in patterns for name in names)
+        names = asset, build_extract_id(self.first_credential.member, asset)
+        return any(matches_pattern(pattern, name) for pattern in patterns for name in names)
 
-    def links(self) -> list[Credential]:
+    def list_credential_chain(self) -> list[Credential]:
         """Its credentials, and all above them."""
         return [
-            link.body for core, own in self.credentials.items() for link in chain_of(own.id, core.holdings)
+            link.body
+            for core, own in self.credentials.items()
+            for link in get_credential_chain(own.id, core.holdings)
         ]
 
-    def rows_max(self) -> int:
-        return min((ROWS_MAX, *(link.rows_max for link in self.links() if link.rows_max)))
+    def get_row_limit(self) -> int:
+        return min((ROWS_MAX, *(link.rows_max for link in self.list_credential_chain() if link.rows_max)))
 
-    def requests_left(self) -> int | None:
+    def count_remaining_requests(self) -> int | None:
         """The requests that it may still make today. Those of a delegate count for its delegators, too."""
-        today, requests = start_of_day(self.core), requests_of(self.core)
-        limited = (link for link in self.links() if link.requests_max)
+        today, requests = get_start_of_day(self.core), get_agent_requests(self.core)
+        limited = (link for link in self.list_credential_chain() if link.requests_max)
         left = (max(0, link.requests_max - requests.count(link.subject, today)) for link in limited)
         return min(left, default=None)
 
-    def require_in_force(self) -> None:
+    def require_active_credentials(self) -> None:
         """Raises: Refused: `agent_suspended`, `credential_ended`, `restore_unconfirmed`, `store_set_back`."""
         for core, credential in self.credentials.items():
-            state = credential_state(core, credential, {}, core.clock.now())["state"]
+            state = compute_credential_state(core, credential, {}, core.clock.now())["state"]
             if state == "suspended":
-                until = suspended_until(core, credential)
-                ends = f"until {date_of(until)}" if until else "or its credential was narrowed"
+                until = get_active_suspension_end(core, credential)
+                ends = f"until {format_utc_timestamp(until)}" if until else "or its credential was narrowed"
                 hint = (
                     "Try again after the suspension ends."
                     if until
@@ -106,33 +108,33 @@ class Agent:
                     403,
                     hint,
                 )
-            core.require_signing()
-            require_confirmed(core, credential.id)
+            core.require_can_sign()
+            require_confirmed_credential(core, credential.id)
 
-    def count(self, request: AgentRequest) -> None:
+    def count_request(self, request: AgentRequest) -> None:
         """Count a request against the limits of the chain.
 
         Raises:
             Refused: `requests_used`.
         """
-        if self.requests_left() == 0:
-            hint = f"Try again after {date_of(start_of_day(self.core) + DAY_S)}."
+        if self.count_remaining_requests() == 0:
+            hint = f"Try again after {format_utc_timestamp(get_start_of_day(self.core) + DAY_S)}."
             raise RequestRefusedError(
                 "requests_used", f"{self.subject} has reached its daily request limit.", 429, hint
             )
-        request.chain = sorted({link.subject for link in self.links()})
-        requests_of(self.core).save(request)
+        request.chain = sorted({link.subject for link in self.list_credential_chain()})
+        get_agent_requests(self.core).save(request)
 
 
-def agent_of(core: CoalitionCore, form: ToolCallRequest) -> Agent:
+def authenticate_agent_call(core: CoalitionCore, form: ToolCallRequest) -> Agent:
     """The agent whose key has signed this call, just now and for the first time.
 
     Raises:
         Refused: `ticket_unverified`, `ticket_used`.
     """
     try:
-        agent, tickets = agent_under(core, form.tickets)
-        run = form.run()
+        agent, tickets = verify_agent_tickets(core, form.tickets)
+        run = form.compute_run_id()
     except (ValueError, DecodeError, VerificationError) as exc:
         raise RequestRefusedError(
             "ticket_unverified", f"Cannot verify the tickets for this call: {exc}", 403
@@ -144,12 +146,12 @@ def agent_of(core: CoalitionCore, form: ToolCallRequest) -> Agent:
                 f" than {TICKET_AGE_S} s."
             )
             raise RequestRefusedError("ticket_unverified", text, 403)
-    if requests_of(core).get(run) is not None:
+    if get_agent_requests(core).get(run) is not None:
         raise RequestRefusedError("ticket_used", "This ticket was already used for an earlier call.")
     return agent
 
 
-def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
+def verify_agent_tickets(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
     """The agent that has signed some tickets, and the tickets.
 
     Raises:
@@ -158,11 +160,11 @@ def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRec
     cores = {other.coalition: other for other in core.coalitions}
     credentials: dict[CoalitionCore, VerifiedRecord[Credential]] = {}
     tickets: list[VerifiedRecord[LaunchTicket]] = []
-    for record in tickets_in(base64.b64decode(text, validate=True))[: len(cores)]:
+    for record in decode_ticket_records(base64.b64decode(text, validate=True))[: len(cores)]:
         there = cores.get(record.header.coalition or b"", core)
         held = there.holdings.get(record.header.authority, Credential)
-        ticket = verify(record, there.holdings.directory)
-        if held is None or not is_a(ticket, LaunchTicket):
+        ticket = verify_record(record, there.holdings.directory)
+        if held is None or not has_body_type(ticket, LaunchTicket):
             raise ValueError(
                 "one of the submitted records is not a launch ticket signed with a known credential"
             )

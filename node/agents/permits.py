@@ -12,12 +12,12 @@ from typing import Any, Final, Literal, TypeVar
 
 import trio
 
-from comity.attestation.evaluation.claims import permitted_classes
+from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.state_machines.tracked_intent import TrackedIntent, decisive
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
-from comity.node.access_checks.request import AccessRequest, Remedy, permits_of
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.state_machines.tracked_intent import TrackedIntent, extract_decisive_fields
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
+from comity.node.access_checks.request import AccessRequest, Remedy, list_step_permits
 from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.agents.delegations import Agent
@@ -26,21 +26,21 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import PermittedStep
 from comity.node.client.step_schemas import StepMeasurement, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
+from comity.node.core.crossings import list_linked_intents
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.agents import requests_of
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.sealing import inputs_permitted
+from comity.node.derived_state.agents import get_agent_requests
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED
 from comity.node.intents.deciding import decisions, intent_submission
 from comity.node.intents.drafting import coalition_drafts
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.drafting.deciding_coalitions import newest_version
-from comity.node.intents.drafting.drafts import IntentDraft, case_of
-from comity.node.intents.drafting.filter_lists import with_lists
+from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
+from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluation_context
+from comity.node.intents.drafting.filter_lists import add_filter_list_inputs
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.contradictions import VersionSlot
-from comity.protocol.decision_inputs.code_reviews import sql_source
+from comity.protocol.decision_inputs.code_reviews import compute_sql_source_digest
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import ASK_AGE_S_MAX
 
@@ -67,32 +67,32 @@ class PermittedCall:
     outdated: list[str] = field(default_factory=list[str])
     """Intents of earlier requests that this call has found to serve no further query."""
 
-    async def _in_core(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _call_on_worker_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the thread that votes. A cancelled call ends here, unless it has made its version."""
         with trio.CancelScope(shield=bool(self.request.version)):
-            async with self.calls.turn(self.agent.subject, is_counted=self.is_counted):
+            async with self.calls.acquire_worker_thread(self.agent.subject, is_counted=self.is_counted):
                 return await self.service.call(function, *arguments)
         raise AssertionError("unreachable code: nothing cancels this scope")
 
-    def _lists(self, tables: list[QueryTable], asset: str) -> object:
+    def _get_filter_list_versions(self, tables: list[QueryTable], asset: str) -> object:
         """The newest versions of the lists that can apply to the extract of some tables, and to a result."""
-        step = catalogue.step_of(self.request, [], None)
-        steps = [catalogue.extract_step(step, tables, self.agent.first.member)]
-        steps += [catalogue.result_step(step, asset, None)] if asset else []
-        return [_newest_lists(self.service.core, form, self.agent.realm) for form in steps]
+        step = catalogue.build_base_step(self.request, [], None)
+        steps = [catalogue.build_extract_step(step, tables, self.agent.first_credential.member)]
+        steps += [catalogue.build_result_step(step, asset, None)] if asset else []
+        return [_find_latest_filter_lists(self.service.core, form, self.agent.realm) for form in steps]
 
-    def _is_current(self, step: StepRequest, intent: str) -> bool:
+    def _matches_existing_intent(self, step: StepRequest, intent: str) -> bool:
         """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
         core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
         try:
-            parts = coalition_drafts.drafted(core, with_lists(core, step), defaults)
+            parts = coalition_drafts.draft_step_intents(core, add_filter_list_inputs(core, step), defaults)
         except RequestRefusedError:
             return False
-        rows = {holder: holder.store.intent(own) for holder, own in together(core, intent_id)}
+        rows = {holder: holder.store.get_intent(own) for holder, own in list_linked_intents(core, intent_id)}
         filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
         return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
-    async def _require_standing(self, decided: PermittedStep, *, may_have_waited: bool) -> None:
+    async def _require_unchanged_decision(self, decided: PermittedStep, *, may_have_waited: bool) -> None:
         """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
 
         Raises:
@@ -100,33 +100,42 @@ class PermittedCall:
         """
         before = decided.answer
         if before.intent and (
-            (may_have_waited and not await self._in_core(self._is_current, decided.form, before.intent))
+            (
+                may_have_waited
+                and not await self._call_on_worker_thread(
+                    self._matches_existing_intent, decided.form, before.intent
+                )
+            )
             or (await self._await_votes(before, None)).outputs != before.outputs
         ):
             raise StaleDecisionError
 
-    async def _extract(
+    async def _obtain_extract_decision(
         self, tables: list[QueryTable], context: StepMeasurement | None, ends: float | None
     ) -> tuple[PermittedStep, list[QueryTable]]:
         """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
-        request, member = self.request, self.agent.first.member
+        request, member = self.request, self.agent.first_credential.member
         if not tables:
-            return PermittedStep(catalogue.step_of(request, [], context), StepResponse("", "execute")), []
-        for earlier in await self._in_core(self._reusable_requests):
-            reopened = await self._in_core(self._reopened, earlier, tables, context)
+            return PermittedStep(
+                catalogue.build_base_step(request, [], context), StepResponse("", "execute")
+            ), []
+        for earlier in await self._call_on_worker_thread(self._find_reusable_requests):
+            reopened = await self._call_on_worker_thread(
+                self._find_reusable_decision, earlier, tables, context
+            )
             if reopened is not None and reopened[0].answer.outcome in PERMITTED:
                 answer = await self._await_votes(reopened[0].answer, None)
                 if answer.outcome in PERMITTED:
                     request.intents, request.opens = [answer.intent], earlier.id == request.id
                     return PermittedStep(reopened[0].form, answer), reopened[1]
             self.outdated.append(earlier.intents[0])
-        step = await self._in_core(
-            catalogue.extract_step, catalogue.step_of(request, tables, context), tables, member
+        step = await self._call_on_worker_thread(
+            catalogue.build_extract_step, catalogue.build_base_step(request, tables, context), tables, member
         )
         request.intents, request.opens = [], True
-        return PermittedStep(step, await self._submitted(step, ends)), tables
+        return PermittedStep(step, await self._submit_and_await_votes(step, ends)), tables
 
-    def _reusable_requests(self) -> list[AgentRequest]:
+    def _find_reusable_requests(self) -> list[AgentRequest]:
         """The earlier requests whose extracts have this request's versions, the smallest first.
 
         They need the same credential and purpose, and the same statement if either has reviews. A larger extract
@@ -135,7 +144,9 @@ class PermittedCall:
         request, now = self.request, self.service.core.clock.now()
         openings = [
             earlier
-            for earlier in requests_of(self.service.core).opening(request.agent, OPENINGS_MAX)
+            for earlier in get_agent_requests(self.service.core).list_with_reusable_permits(
+                request.agent, OPENINGS_MAX
+            )
             if (earlier.credential, earlier.purpose) == (request.credential, request.purpose)
             and earlier.intents
             and earlier.intents[0] not in self.outdated
@@ -146,7 +157,8 @@ class PermittedCall:
             )
             and now < earlier.at + ASK_AGE_S_MAX
             and (
-                earlier.statement == request.statement or not any(map(self._has_reviews, (earlier, request)))
+                earlier.statement == request.statement
+                or not any(map(self._has_code_statements, (earlier, request)))
             )
         ]
         self.outdated.extend(
@@ -157,34 +169,39 @@ class PermittedCall:
         covering = (earlier for earlier in openings if request.versions.items() <= earlier.versions.items())
         return sorted(covering, key=lambda opening: len(opening.versions))
 
-    def _has_reviews(self, request: AgentRequest) -> bool:
+    def _has_code_statements(self, request: AgentRequest) -> bool:
         """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
-        source = sql_source(request.statement) if request.statement is not None else b""
-        return any(core.holdings.about(source) for core in self.service.core.coalitions)
+        source = compute_sql_source_digest(request.statement) if request.statement is not None else b""
+        return any(core.holdings.list_by_subject(source) for core in self.service.core.coalitions)
 
-    def _reopened(
+    def _find_reusable_decision(
         self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
     ) -> tuple[PermittedStep, list[QueryTable]] | None:
         """The decision on an earlier request and its tables, if a new request for them would be the same."""
         known, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # A restored node continues no intent from before.
         with suppress(RequestRefusedError):
-            opened = [known.get(name) or catalogue.table_of(self.agent, name) for name in earlier.versions]
-            step = catalogue.step_of(earlier, opened, context)
-            step = catalogue.extract_step(step, opened, self.agent.first.member)
-            if self._is_current(step, intent):
-                return PermittedStep(step, decisions.answer(self.service.core, bytes.fromhex(intent))), opened
+            opened = [
+                known.get(name) or catalogue.require_queryable_table(self.agent, name)
+                for name in earlier.versions
+            ]
+            step = catalogue.build_base_step(earlier, opened, context)
+            step = catalogue.build_extract_step(step, opened, self.agent.first_credential.member)
+            if self._matches_existing_intent(step, intent):
+                return PermittedStep(
+                    step, decisions.resolve_step_decision(self.service.core, bytes.fromhex(intent))
+                ), opened
         return None
 
-    async def _submitted(self, step: StepRequest, ends: float | None) -> StepResponse:
-        def filed() -> StepResponse:
+    async def _submit_and_await_votes(self, step: StepRequest, ends: float | None) -> StepResponse:
+        def submit_and_save_request() -> StepResponse:
             core, request = self.service.core, self.request
-            answer = decisions.submit(core, step, self.defaults())
+            answer = decisions.submit_step(core, step, self.defaults())
             request.intents = [*request.intents, *filter(None, [answer.intent])]
-            requests_of(core).save(request)
+            get_agent_requests(core).save(request)
             return answer
 
-        return await self._await_votes(await self._in_core(filed), ends)
+        return await self._await_votes(await self._call_on_worker_thread(submit_and_save_request), ends)
 
     async def _await_votes(self, answer: StepResponse, ends: float | None) -> StepResponse:
         """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
@@ -192,69 +209,76 @@ class PermittedCall:
             return answer
         intent, first_ends = bytes.fromhex(answer.intent), trio.current_time() + VOTES_S
         while True:
-            answer = await self._in_core(_renewed_answer, self.service.core, intent)
+            answer = await self._call_on_worker_thread(_refresh_step_response, self.service.core, intent)
             is_voted = answer.outcome == "held" or bool(answer.needs or answer.causes)
             until = max(ends or 0.0, 0.0 if is_voted else first_ends)
-            if answer.outcome not in UNSETTLED or trio.current_time() >= until or answer.declined:
+            if answer.outcome not in UNSETTLED or trio.current_time() >= until or answer.declined_approvals:
                 return answer
             with trio.move_on_after(LOOK_S):
-                await self.service.changed(intent).wait()
+                await self.service.get_intent_change_event(intent).wait()
 
 
-def _newest_lists(core: CoalitionCore, step: StepRequest, realm: str) -> list[VersionSlot | None]:
+def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str) -> list[VersionSlot | None]:
     """The newest version of each list that rules can apply to the outputs of a step."""
-    names = (asset_id(core, entry.asset) for entry in with_lists(core, replace(step, inputs=[])).inputs)
-    versions = (newest_version(core.coalitions, name, "", realm) for name in names)
+    names = (
+        resolve_asset_id(core, entry.asset)
+        for entry in add_filter_list_inputs(core, replace(step, inputs=[])).inputs
+    )
+    versions = (find_latest_input_version(core.coalitions, name, "", realm) for name in names)
     return [version.slot if version is not None else None for version in versions]
 
 
-def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepResponse:
+def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
-    answer, is_stale = decisions.answer(core, intent), False
+    answer, is_stale = decisions.resolve_step_decision(core, intent), False
     if answer.outcome not in PERMITTED:
         return answer
-    for coalition, own in together(core, intent):
-        tracked = coalition.requester.tracked(own)
+    for coalition, own in list_linked_intents(core, intent):
+        tracked = coalition.requester.get_tracked_intent(own)
         if (
             tracked is None
             or tracked.permit is None
             or intent_submission.has_lapsed_permit(coalition, own)
-            or _is_judged_otherwise(coalition, tracked)
+            or _would_vote_differently(coalition, tracked)
         ):
-            coalition.ask_again(own)
+            coalition.retry_vote_request(own)
             is_stale = True
     return StepResponse(answer.intent, "defer") if is_stale else answer
 
 
-def _is_judged_otherwise(core: CoalitionCore, tracked: TrackedIntent) -> bool:
+def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     """Whether new records or the time have changed this node's own vote. Approvals end, and rules may read the hour."""
     own_vote = tracked.votes.get(core.identity.member)
     if own_vote is None:
         return False
     offered = tuple(offer.record for offer in tracked.offered)
-    judgement = judge(case_of(core, IntentDraft(tracked.intent.record, offered, b"", b"")))
-    return isinstance(judgement, EvaluationFault) or decisive(judgement.classes) != decisive(
-        own_vote.body.judgements
+    judgement = evaluate_vote_request(
+        build_draft_evaluation_context(core, IntentDraft(tracked.intent.record, offered, b"", b""))
     )
+    return isinstance(judgement, EvaluationFault) or extract_decisive_fields(
+        judgement.classes
+    ) != extract_decisive_fields(own_vote.body.judgements)
 
 
-def clear_extract(core: CoalitionCore, extract: StepResponse) -> AccessGrant[Literal["extract"]]:
+def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> AccessGrant[Literal["extract"]]:
     """Clear the rows of an extract for its agent.
 
     Raises:
         OutdatedError: the members have to decide again.
         NotCleared: they need not, and a condition is not met.
     """
-    permits = permits_of(core, bytes.fromhex(extract.intent)) if extract.intent else []
+    permits = list_step_permits(core, bytes.fromhex(extract.intent)) if extract.intent else []
     if extract.intent and not permits:
         raise StaleDecisionError
     versions = [
         version
         for holder, intent, permit in permits
-        for version in inputs_permitted(holder, intent, permitted_classes(intent.body, permit.body.claims))
+        for version in iter_permitted_inputs(
+            holder, intent, list_permitted_groups(intent.body, permit.body.claims)
+        )
     ]
     try:
-        return clear(AccessRequest("extract", core, versions, permits))
+        return authorize_access(AccessRequest("extract", core, versions, permits))
     except AccessDeniedError as refusal:
         if any(unmet.remedy is Remedy.NEW_DECISION for unmet in refusal.unmet):
             raise StaleDecisionError from refusal

@@ -14,15 +14,23 @@ from typing import Final, Literal
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.verification import verify
-from comity.attestation.state_machines.invalidation import versions_before
-from comity.attestation.state_machines.pooling import offer_behind, question_behind, terms_named
-from comity.attestation.state_machines.releases import copy_record_id
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
-from comity.node.access_checks.copy_status import look_request, reason_of, results_of
+from comity.attestation.authority.verification import verify_record
+from comity.attestation.state_machines.invalidation import iter_previous_versions
+from comity.attestation.state_machines.pooling import (
+    find_originating_offer,
+    find_originating_query,
+    find_terms_by_digest,
+)
+from comity.attestation.state_machines.releases import find_copy_record_id
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
+from comity.node.access_checks.copy_status import (
+    build_view_request,
+    describe_unmet_condition,
+    list_version_copy_statuses,
+)
 from comity.node.access_checks.request import AccessRequest
 from comity.node.agents.runners import RunnerManager
-from comity.node.client.pool_client import unsealed
+from comity.node.client.pool_client import decrypt_aggregates_file
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import (
     LOOKED,
@@ -33,28 +41,28 @@ from comity.node.client.result_preview_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.assets import governance_in
-from comity.node.derived_state.result_viewers import viewer_classes
+from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.result_viewers import list_viewer_authority_classes
 from comity.node.derived_state.sealing import is_sealed
-from comity.node.derived_state.shares import sharing_coalitions
-from comity.node.derived_state.versions import held_version, with_twins
-from comity.node.intents.execution.sealing_keys import give
+from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.derived_state.versions import get_version_record, list_records_across_coalitions
+from comity.node.intents.execution.sealing_keys import release_keys
 from comity.node.node_dir import pool_files, subject_indexes
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import SharedFileStore
-from comity.node.views.request_data import data_of
+from comity.node.views.request_data import summarize_data
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, ShareRelease
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.value_obligations import columns_of
+from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.exchange.sealing import heading_in
-from comity.protocol.pooling.display_tables import DisplayTable, cut_notes, figure_table
-from comity.protocol.pooling.merging import PooledResult, pool_answers
-from comity.protocol.pooling.records import is_answer
-from comity.protocol.pooling.response_validation import decode_answer_file
+from comity.protocol.exchange.sealing import parse_sealed_header
+from comity.protocol.pooling.display_tables import DisplayTable, build_display_table, iter_data_cut_notes
+from comity.protocol.pooling.merging import PooledResult, pool_responses
+from comity.protocol.pooling.records import is_site_response_asset
+from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.name_escaping import column_as_written
-from comity.protocol.serialization.verified import is_a
+from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.verified import has_body_type
 
 FRESH_S: Final = 60
 """Seconds between the time of a request and the node's clock. The page signs with the node's time."""
@@ -66,7 +74,7 @@ SETUP: Final = (
 )
 
 
-async def look(
+async def preview_result(
     service: CoalitionService, runners: RunnerManager, form: ResultPreviewRequest
 ) -> list[ResultPreviewSection]:
     """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
@@ -79,26 +87,28 @@ async def look(
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
-    parts = await service.call(_answer_parts, core, runners.home, record, now) or await _table_parts(
-        service, runners, record, now
-    )
+    parts = await service.call(
+        _build_site_response_preview, core, runners.home, record, now
+    ) or await _build_table_preview(service, runners, record, now)
 
-    def keep() -> None:
+    def record_preview_request() -> None:
         # A credential or a consent may have been withdrawn while the runner was reading.
-        _clear_look(core, record, now)
+        _authorize_preview(core, record, now)
         if not core.publish([record], (), durable=True).admitted:
             raise RequestRefusedError("look_refused", "The preview request could not be recorded.", 409)
 
-    await service.call(keep)
+    await service.call(record_preview_request)
     return parts
 
 
-async def _table_parts(
+async def _build_table_preview(
     service: CoalitionService, runners: RunnerManager, record: SignedRecord, now: int
 ) -> list[ResultPreviewSection]:
     core = service.core
     is_shared = await service.call(
-        lambda: bool(sharing_coalitions(core, held_version(core, record.header.subject[0]).body.asset))
+        lambda: bool(
+            list_sharing_coalitions(core, get_version_record(core, record.header.subject[0]).body.asset)
+        )
     )
     if not any((runners.has_data, is_shared)):
         raise RequestRefusedError(
@@ -108,9 +118,11 @@ async def _table_parts(
             f"To enable previews, {SETUP}.",
         )
     job = await service.call(
-        lambda: _look_job(_clear_look(core, record, now), runners.home, record.header.authority)
+        lambda: _build_preview_job(
+            _authorize_preview(core, record, now), runners.home, record.header.authority
+        )
     )
-    done = await runners.do(LOOKED, job)
+    done = await runners.run_job(LOOKED, job)
     if done.code:
         hint = (
             "Set `data` under [results] in node.toml to the store's directory, and make sure that the node"
@@ -122,19 +134,19 @@ async def _table_parts(
     return done.parts
 
 
-def _answer_parts(
+def _build_site_response_preview(
     core: CoalitionCore, home: NodeDirectory, record: SignedRecord, now: int
 ) -> list[ResultPreviewSection]:
     """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
-    cleared = _clear_look(core, record, now)
-    if not is_answer(cleared.request.versions[0][1].body.asset):
+    cleared = _authorize_preview(core, record, now)
+    if not is_site_response_asset(cleared.request.versions[0][1].body.asset):
         return []
     (person,) = core.holdings.get_all([record.header.authority], Credential)
-    figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
+    figures = read_aggregate_table(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
     notes = ["This is everything that would be sent to the requester.", *figures.notes]
     # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
-    bins = [[cell.text for cell in row] for row in figures.rows if figures.has_bins_in(row)]
+    bins = [[cell.text for cell in row] for row in figures.rows if figures.is_bins_row(row)]
     rows = [row for row in rows if row not in bins]
     parts = [
         ResultPreviewSection(
@@ -156,7 +168,7 @@ def _answer_parts(
     return parts
 
 
-def figures_in(
+def read_aggregate_table(
     cleared: AccessGrant[Literal["look", "check"]], home: NodeDirectory, giving: ShareRelease
 ) -> DisplayTable:
     """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
@@ -164,56 +176,64 @@ def figures_in(
     Raises:
         Refused: `data_unreadable`.
     """
-    for core, version in with_twins(*cleared.request.versions[0]):
-        kept, question = pool_files.figures_of(home, version.id), question_behind(core.holdings, version)
-        terms = terms_named(core.holdings, question.body.terms) if question is not None else None
+    for core, version in list_records_across_coalitions(*cleared.request.versions[0]):
+        kept, question = (
+            pool_files.load_statistics(home, version.id),
+            find_originating_query(core.holdings, version),
+        )
+        terms = find_terms_by_digest(core.holdings, question.body.terms) if question is not None else None
         if kept is None or terms is None:
             continue
         if (file := kept.file).digest != version.body.content.digest:
             continue
         try:
             if file.is_sealed:
-                file = unsealed(
-                    file, give(cleared, home, giving, same_bytes=False).get(heading_in(file.content))
+                file = decrypt_aggregates_file(
+                    file,
+                    release_keys(cleared, home, giving, same_bytes=False).get(
+                        parse_sealed_header(file.content)
+                    ),
                 )
-            if is_answer(version.body.asset):
+            if is_site_response_asset(version.body.asset):
                 answers = [version]
-                pooled = pool_answers(terms, {version.member: decode_answer_file(file.content)})
+                pooled = pool_responses(terms, {version.member: decode_site_response(file.content)})
             else:
                 answers = list(core.holdings.get_all(version.body.inputs, MaterializationRecord))
                 pooled = msgspec.json.decode(file.content, type=PooledResult)
-            figures = figure_table(terms, pooled)
+            figures = build_display_table(terms, pooled)
         except (DecodeError, msgspec.DecodeError) as exc:
             raise RequestRefusedError("data_unreadable", "The file for this version is corrupted.") from exc
-        offers = filter(None, (offer_behind(core.holdings, answer) for answer in answers))
+        offers = filter(None, (find_originating_offer(core.holdings, answer) for answer in answers))
         cuts = {offer.member: offer.body.cut or 0 for offer in offers}
-        return replace(figures, notes=(*cut_notes(cuts), *figures.notes))
+        return replace(figures, notes=(*iter_data_cut_notes(cuts), *figures.notes))
     raise RequestRefusedError("data_unreadable", "This node has no stored aggregates for this version.")
 
 
-def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> AccessGrant[Literal["look"]]:
+def _authorize_preview(core: CoalitionCore, record: SignedRecord, now: int) -> AccessGrant[Literal["look"]]:
     """Clear the version that a request names. An approver must have signed it just now, for this content, once."""
     header = record.header
     try:
-        signed = verify(record, core.holdings.directory)
+        signed = verify_record(record, core.holdings.directory)
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("look_refused", f"Cannot verify the preview request: {exc}", 409) from exc
     credential = core.holdings.get(header.authority, Credential)
     observes_one = header.outcome == "observed" and len(header.subject) == 1
-    if not is_a(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
+    if not has_body_type(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
         raise RequestRefusedError(
             "look_refused", "The record is not a request to preview a single version.", 409
         )
-    version = held_version(core, header.subject[0])
-    may_look = credential is not None and viewer_classes(core, version, credential)
-    request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
-    count = len(core.store.about(version.id, "observation", member=version.member, limit=STATEMENTS_MAX))
+    version = get_version_record(core, header.subject[0])
+    may_look = credential is not None and list_viewer_authority_classes(core, version, credential)
+    request, is_fresh = build_view_request(core, version), abs(now - header.at) <= FRESH_S
+    count = len(
+        core.store.find_by_subject(version.id, "observation", member=version.member, limit=STATEMENTS_MAX)
+    )
     is_same_content = signed.body.shown == version.body.content.digest
     problems = {
         f"Only a person at {version.member} who can approve this result can view its rows.": not may_look,
         "The content hash in the request does not match the version.": not is_same_content,
         f"The request's timestamp differs from the node's clock by more than {FRESH_S} s.": not is_fresh,
-        "This request was already used. Sign a new one.": bool(core.store.holds([record.id])),
+        "This request was already used. Sign a new one.": bool(core.store.find_existing_ids([record.id])),
         (
             f"This version already has {count} recorded previews, approvals, and declines, which is the"
             " limit. Materialize it again."
@@ -222,71 +242,78 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> AccessGr
     if problem := next((words for words, holds in problems.items() if holds), ""):
         raise RequestRefusedError("look_refused", problem, 409)
     try:
-        return clear(request)
+        return authorize_access(request)
     except AccessDeniedError as refusal:
         raise RequestRefusedError(
-            "look_refused", f"The rows can no longer be viewed: {reason_of(refusal.unmet[0])}", 409
+            "look_refused",
+            f"The rows can no longer be viewed: {describe_unmet_condition(refusal.unmet[0])}",
+            409,
         ) from None
 
 
-def _look_job(
+def _build_preview_job(
     cleared: AccessGrant[Literal["look"]], home: NodeDirectory, credential: bytes | None
 ) -> ResultPreviewJob:
     ((core, version),) = cleared.request.versions
-    governance, body, state = governance_in(core), version.body, version.header.governance
-    results, stored = results_of(core, version), _stored(body, home)
+    governance, body, state = require_governance(core), version.body, version.header.governance
+    results, stored = list_version_copy_statuses(core, version), _describe_stored_version(body, home)
     earlier = chain(
         (result.last_approved for result in results if result.last_approved is not None),
         (
             old
-            for old in versions_before(core.holdings, version)
+            for old in iter_previous_versions(core.holdings, version)
             for result in results
-            if copy_record_id(core.holdings, old, result.to)
+            if find_copy_record_id(core.holdings, old, result.to)
         ),
     )
     before = next((old for old in earlier if old.body.generation < body.generation), None)
     classes: dict[str, list[str]] = {}
     if state:
-        for column, name in data_of(governance, body.asset, state, body.content.columns).columns:
-            classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
+        for column, name in summarize_data(governance, body.asset, state, body.content.columns).columns:
+            classes.setdefault(unescape_column_name(column), []).extend(filter(None, [name]))
     terms = [
         term.parameters for term in (state.restrictions if state else ()) if term.code == "min_group_rows"
     ]
-    rows_by = (rule.rows_by for rule in governance.rules_for(body.asset))
-    grouped_by = _columns_among(stored, *rows_by, *(term.get("column") for term in terms))[:1]
-    several = (_columns_among(stored, *columns_of(term)) for term in terms if "columns" in term)
+    rows_by = (rule.rows_by for rule in governance.list_asset_rules(body.asset))
+    grouped_by = _match_column_names(stored, *rows_by, *(term.get("column") for term in terms))[:1]
+    several = (
+        _match_column_names(stored, *resolve_obligation_columns(term)) for term in terms if "columns" in term
+    )
     grouped_by = max(several, key=len, default=list[str]()) or grouped_by
-    indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
-    persons = _columns_among(stored, *(term.get("distinct") for term in terms), indexed)
+    indexed = subject_indexes.read_index_column(home, body.subjects) if body.subjects else ""
+    persons = _match_column_names(stored, *(term.get("distinct") for term in terms), indexed)
     grouped_by = grouped_by or [
         name for name in stored.columns if "quasi_identifier" in classes.get(name, ())
     ]
     (person,) = core.holdings.get_all([credential], Credential)
     giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
-    keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
-    old, person_column = _stored(before.body, home) if before is not None else None, next(iter(persons), "")
+    keys = release_keys(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
+    old, person_column = (
+        _describe_stored_version(before.body, home) if before is not None else None,
+        next(iter(persons), ""),
+    )
     if before is not None:
         try:
-            compared = clear(AccessRequest("check", core, [(core, before)]))
-            keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
+            compared = authorize_access(AccessRequest("check", core, [(core, before)]))
+            keys |= release_keys(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
         except AccessDeniedError:
             # Only its record is compared, and not its rows.
-            old = msgspec.structs.replace(_stored(before.body, home), media_type="")
+            old = msgspec.structs.replace(_describe_stored_version(before.body, home), media_type="")
     return ResultPreviewJob(
         body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
     )
 
 
-def _columns_among(version: VersionContent, *names: object) -> list[str]:
+def _match_column_names(version: VersionContent, *names: object) -> list[str]:
     """Those of some columns that a version has, as it spells them."""
     wanted = (str(name).casefold() for name in names if name)
     return [column for name in wanted for column in version.columns if column.casefold() == name]
 
 
-def _stored(version: MaterializationRecord, home: NodeDirectory) -> VersionContent:
+def _describe_stored_version(version: MaterializationRecord, home: NodeDirectory) -> VersionContent:
     file = version.content
-    columns = list(map(column_as_written, file.columns))
-    shared = str(SharedFileStore(home.shared_files.absolute(), 0).path_of(version))
+    columns = list(map(unescape_column_name, file.columns))
+    shared = str(SharedFileStore(home.shared_files.absolute(), 0).get_version_path(version))
     return VersionContent(
         version.generation, file.digest.hex(), file.size, file.media_type, file.rows, columns, shared
     )

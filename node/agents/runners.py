@@ -25,7 +25,7 @@ from comity.node.client.runner_pipe import (
     JobProcessError,
     JobResult,
     RunnerSettings,
-    sealed_extracts_folder,
+    get_sealed_extracts_folder,
 )
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -50,8 +50,8 @@ def _delete_extract_folders(extracts: Path, name: str = "") -> None:
     """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
-        shutil.rmtree(sealed_extracts_folder(extracts, make=False) / name, ignore_errors=True)
-        sealed_extracts_folder(extracts, make=False).rmdir()
+        shutil.rmtree(get_sealed_extracts_folder(extracts, make=False) / name, ignore_errors=True)
+        get_sealed_extracts_folder(extracts, make=False).rmdir()
 
 
 @dataclass(slots=True)
@@ -67,28 +67,28 @@ class _Runner:
         folder = Path(self.settings.folder)
         _delete_extract_folders(folder.parent, folder.name)
 
-    def ask(self, job: Job) -> JobResult:
+    def run_job(self, job: Job) -> JobResult:
         """Have the program do a job, in a thread of trio. The program is told if the task is cancelled."""
         stops_at: float | None = None
 
-        def is_stopped() -> bool:
+        def should_stop_waiting() -> bool:
             nonlocal stops_at
             try:
                 trio.from_thread.check_cancelled()
             except trio.Cancelled:
                 if stops_at is None:
                     stops_at = time.monotonic() + STOP_S
-                    self.settings.cancelled.touch()
+                    self.settings.cancel_marker_path.touch()
             return stops_at is not None and time.monotonic() >= stops_at
 
         try:
-            done = self.program.ask(job, JOB_S + self.settings.seconds, is_stopped)
+            done = self.program.run_job(job, JOB_S + self.settings.seconds, should_stop_waiting)
             if done.worn:
                 self.close()
-                done = self.program.ask(job, JOB_S + self.settings.seconds, is_stopped)
+                done = self.program.run_job(job, JOB_S + self.settings.seconds, should_stop_waiting)
         finally:
             if stops_at is not None:
-                self.settings.cancelled.unlink(missing_ok=True)
+                self.settings.cancel_marker_path.unlink(missing_ok=True)
         return done
 
 
@@ -116,17 +116,17 @@ class RunnerManager:
                 # A thread may still read its answer.
                 runner.program.kill() if runner.turn.locked() else runner.close()
 
-    async def do(self, credential: str, job: Job) -> JobResult:
+    async def run_job(self, credential: str, job: Job) -> JobResult:
         """Have the runner of a credential do a job, after those that it has. A made version is always returned.
 
         Raises:
             Refused: `agents_off`, `busy`.
         """
-        runner = self._runners.pop(credential, None) or self._new_runner(credential)
+        runner = self._runners.pop(credential, None) or self._create_runner(credential)
         self._runners[credential] = runner
         async with runner.turn:
             try:
-                done = await trio.to_thread.run_sync(runner.ask, job)
+                done = await trio.to_thread.run_sync(runner.run_job, job)
             except JobProcessError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -156,7 +156,7 @@ class RunnerManager:
     def is_busy(self, credential: str) -> bool:
         return credential in self._runners and self._runners[credential].turn.locked()
 
-    def end(self, credential: str) -> None:
+    def stop_idle_runner(self, credential: str) -> None:
         """End the runner of a credential and delete its extracts, unless it is at work."""
         if credential in self._runners and not self.is_busy(credential):
             self._runners.pop(credential).close()
@@ -165,9 +165,9 @@ class RunnerManager:
         """End all runners. One that is at work ends after its job."""
         for credential, runner in list(self._runners.items()):
             runner.is_stale = True
-            self.end(credential)
+            self.stop_idle_runner(credential)
 
-    def _new_runner(self, credential: str) -> _Runner:
+    def _create_runner(self, credential: str) -> _Runner:
         config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
         places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
         if not (places or config.agents_results or is_pool or is_look):
@@ -179,17 +179,17 @@ class RunnerManager:
                 raise RequestRefusedError(
                     "busy", f"All {RUNNERS_MAX} query runners are busy.", 503, "Try again in a minute."
                 )
-            self.end(idle)
+            self.stop_idle_runner(idle)
         folder = self._folder / credential[:16]
-        data = [self._absolute(place) for place in dict.fromkeys(places)]
+        data = [self._resolve_path(place) for place in dict.fromkeys(places)]
         python, limits = config.agents_python, (config.agents_seconds, config.agents_memory_mb)
         if is_look:
             python = config.results_python or python
             limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]
         settings = RunnerSettings(
-            str(self._home), str(folder), data, self._absolute(config.agents_results), *limits
+            str(self._home), str(folder), data, self._resolve_path(config.agents_results), *limits
         )
-        python = self._absolute(python) or sys.executable
+        python = self._resolve_path(python) or sys.executable
         # A project reads its settings from the environment, and has to find this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
         if is_pool:
@@ -199,5 +199,5 @@ class RunnerManager:
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
         return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
 
-    def _absolute(self, path: str) -> str:
+    def _resolve_path(self, path: str) -> str:
         return str(self._home / Path(path).expanduser()) if path else ""

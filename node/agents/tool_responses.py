@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from comity.attestation.evaluation.claims import causes_in, read_version
+from comity.attestation.evaluation.claims import collect_outcome_causes, find_permitted_partition
 from comity.node.agents.delegations import Agent
-from comity.node.agents.tables import QueryTable, sql_name, versions_of
+from comity.node.agents.tables import QueryTable, find_agent_table, format_sql_table_name
 from comity.node.client.agent_schemas import (
     BYTES_MAX,
     BYTES_USUAL,
@@ -31,20 +31,20 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import JobResult
 from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import classes_held
-from comity.node.derived_state.assets import asset_id, named_here
-from comity.node.derived_state.cause_display import causes_shown
-from comity.node.derived_state.revocations import credential_state
+from comity.node.derived_state.approvers import expand_authority_classes
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.cause_display import select_causes_to_display
+from comity.node.derived_state.revocations import compute_credential_state
 from comity.node.intents.drafting.deciding_coalitions import InputVersion
-from comity.node.messages.catalog import page_for
+from comity.node.messages.catalog import find_catalog_entry
 from comity.node.views import lineage as ancestry
 from comity.node.views.agents import IN_FORCE
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import OutcomeKind
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.serialization.identifiers import member_of, pattern_matches
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.serialization.identifiers import get_member_id, matches_pattern
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 ASSETS_MAX: Final = 200
 """Assets in one answer: more than a language model compares at once."""
@@ -54,88 +54,100 @@ _NOTICE: Final = (
 )
 
 
-def outcome_of(answer: StepResponse | ExplainResponse) -> ToolOutcome:
+def to_tool_outcome(answer: StepResponse | ExplainResponse) -> ToolOutcome:
     if answer.outcome == "ungoverned":
         return "refuse"
     return "defer" if answer.outcome == "held" else answer.outcome
 
 
-def because(answer: StepResponse | ExplainResponse) -> list[AgentReason]:
+def list_decision_reasons(answer: StepResponse | ExplainResponse) -> list[AgentReason]:
     """The causes of a decision, and the obligations by which rows are left out."""
     terms = [*answer.causes, *(term for output in answer.outputs for term in output.obligations)]
     if answer.outcome == "ungoverned":
         terms = [CodedReason("ungoverned", message="this is not covered by a policy or is in audit mode")]
-    return [AgentReason(*pair) for pair in dict.fromkeys((term.code, term.in_words()) for term in terms)]
+    return [AgentReason(*pair) for pair in dict.fromkeys((term.code, term.describe()) for term in terms)]
 
 
-def needs(agent: Agent, answer: StepResponse | ExplainResponse, assets: Sequence[str]) -> list[AgentReason]:
+def list_unmet_requirements(
+    agent: Agent, answer: StepResponse | ExplainResponse, assets: Sequence[str]
+) -> list[AgentReason]:
     """The things that are missing for some outputs, each with those who can give it."""
     reasons = [
-        AgentReason(need.code, need.in_words(), _who_can_give(agent, need, assets)) for need in answer.needs
+        AgentReason(need.code, need.describe(), _find_who_can_resolve(agent, need, assets))
+        for need in answer.needs
     ]
     if answer.outcome == "held":
         reasons.append(AgentReason("no_quorum", "votes from members that are currently offline"))
     return reasons
 
 
-def _who_can_give(agent: Agent, need: CodedReason, assets: Sequence[str]) -> list[str]:
+def _find_who_can_resolve(agent: Agent, need: CodedReason, assets: Sequence[str]) -> list[str]:
     if need.code == "approval":
-        wanted, own = str(need.parameters.get("class")), {link.subject for link in agent.links()}
+        wanted, own = (
+            str(need.parameters.get("class")),
+            {link.subject for link in agent.list_credential_chain()},
+        )
         people = {
             held.body.subject
             for core in agent.credentials
-            for held in core.holdings.every(Credential)
+            for held in core.holdings.list_by_type(Credential)
             if "approve" in held.body.actions
             and held.body.subject not in own
-            and wanted in classes_held(core, held.body.classes)
-            and any(pattern_matches(pattern, asset) for pattern in held.body.assets for asset in assets)
-            and credential_state(core, held, {}, core.clock.now())["state"] in IN_FORCE
+            and wanted in expand_authority_classes(core, held.body.classes)
+            and any(matches_pattern(pattern, asset) for pattern in held.body.assets for asset in assets)
+            and compute_credential_state(core, held, {}, core.clock.now())["state"] in IN_FORCE
         }
         return sorted(people)[:PEOPLE_MAX] or [
             f"no one yet: an organization must issue a credential with the authority class {wanted}"
         ]
     if reviewers := need.parameters.get("reviewers"):
         return str(reviewers).split(",")
-    page = page_for(need.code, "need")
+    page = find_catalog_entry(need.code, "need")
     return [str(need.parameters.get("member") or (page.who if page is not None else "your node's operator"))]
 
 
-def table_shown(agent: Agent, table: QueryTable, answer: ExplainResponse, extract: str) -> AgentTable:
+def build_agent_table(agent: Agent, table: QueryTable, answer: ExplainResponse, extract: str) -> AgentTable:
     """A table with the columns that the agent would get, at once or when the missing things have come."""
     outputs = (*answer.outputs, *(output for lift in answer.lifted for output in lift))
-    columns = next((out.columns for out in outputs if source_of(out.asset) == table.asset), list[str]())
-    core, newest = table.newest()
-    states = [state for _, record in table.records() if (state := record.header.governance) is not None]
+    columns = next(
+        (out.columns for out in outputs if get_extract_source(out.asset) == table.asset), list[str]()
+    )
+    core, newest = table.get_latest_record()
+    states = [state for _, record in table.list_records() if (state := record.header.governance) is not None]
     return AgentTable(
-        asset=named_here(core, table.asset),
-        table=sql_name(core, table.asset),
-        outcome=outcome_of(answer),
-        columns=[AgentColumn(name, classes=classes) for name, classes in table.classes_of(columns).items()],
+        asset=format_local_asset_name(core, table.asset),
+        table=format_sql_table_name(core, table.asset),
+        outcome=to_tool_outcome(answer),
+        columns=[
+            AgentColumn(name, classes=classes) for name, classes in table.get_column_classes(columns).items()
+        ],
         classes=sorted({name for state in states for name in state.data_classes}),
         owners=sorted({name for state in states for name in state.owners}),
-        made_at=date_of(newest.header.at),
+        made_at=format_utc_timestamp(newest.header.at),
         age_s=max(0, core.clock.now() - newest.header.at),
-        needs=needs(agent, answer, [extract]),
+        needs=list_unmet_requirements(agent, answer, [extract]),
     )
 
 
-def with_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:
+def with_column_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:
     return replace(
         table, columns=[replace(column, type=types.get(column.name, "")) for column in table.columns]
     )
 
 
-def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
+def find_latest_accessible_version(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
     """The newest version of an asset that an agent may read or make, in a coalition in which it may.
 
     Raises:
         Refused: `table_unknown`.
     """
-    asset = asset_id(agent.core, name.strip('"'))
-    table = versions_of(agent, asset) if agent.reads(asset) or agent.covers(asset) else None
+    asset = resolve_asset_id(agent.core, name.strip('"'))
+    table = find_agent_table(agent, asset) if agent.can_read(asset) or agent.covers(asset) else None
     versions = table.versions.values() if table is not None else ()
     newest = max(versions, key=lambda version: next(iter(version.records.values())).header.at, default=None)
-    known = [core for core in (newest.records if newest is not None else ()) if agent.may_know(core, asset)]
+    known = [
+        core for core in (newest.records if newest is not None else ()) if agent.can_access_asset(core, asset)
+    ]
     if newest is None or not known:
         raise RequestRefusedError(
             "table_unknown",
@@ -146,30 +158,32 @@ def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
     return known[0], newest.records[known[0]].id
 
 
-def why_made(core: CoalitionCore, version: bytes) -> WhyToolResponse:
+def explain_version_decision(core: CoalitionCore, version: bytes) -> WhyToolResponse:
     """The votes under which a version was made, as far as they are held here."""
     record = core.holdings.get(version, MaterializationRecord)
-    permitted = read_version(record.body, core.holdings.get) if record is not None else None
+    permitted = find_permitted_partition(record.body, core.holdings.get) if record is not None else None
     if record is None or permitted is None:
         return WhyToolResponse(message="This node has not received the records for the decision.")
-    intent, outcomes = permitted.intent, permitted.outcomes(core.holdings.get)
-    causes = causes_shown(core, causes_in(outcomes.values()))
+    intent, outcomes = permitted.intent, permitted.get_vote_outcomes(core.holdings.get)
+    causes = select_causes_to_display(core, collect_outcome_causes(outcomes.values()))
     return WhyToolResponse(
         outcome="execute" if permitted.claim.mode is OutcomeKind.EXECUTE else "restrict",
         message=(
-            f"Materialized at {date_of(record.header.at)} by {intent.requester} for the purpose"
+            f"Materialized at {format_utc_timestamp(record.header.at)} by {intent.requester} for the purpose"
             f" {intent.purpose}."
         ),
-        because=[AgentReason(cause.code, cause.in_words()) for cause in causes],
+        because=[AgentReason(cause.code, cause.describe()) for cause in causes],
         votes={member: str(outcome.mode) for member, outcome in outcomes.items()},
     )
 
 
-def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageToolResponse:
+def build_agent_lineage(agent: Agent, core: CoalitionCore, version: bytes) -> LineageToolResponse:
     """The assets behind a version that an agent may read or make. The others are neither named nor counted."""
-    lineage = ancestry.lineage(core, version)
-    rows = [row for row in lineage["actuations"] if _may_know_version(agent, row["asset"], row["actuation"])]
-    names = {row["actuation"]: named_here(core, row["asset"]) for row in rows}
+    lineage = ancestry.build_lineage(core, version)
+    rows = [
+        row for row in lineage["actuations"] if _can_access_version(agent, row["asset"], row["actuation"])
+    ]
+    names = {row["actuation"]: format_local_asset_name(core, row["asset"]) for row in rows}
     origins: dict[str, AgentLineageEntry] = {}
     for row in sorted(rows, key=lambda row: (row["actuation"] != lineage["target"], -row["made_at"])):
         name, state = names[row["actuation"]], row.get("governance")
@@ -178,7 +192,7 @@ def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageTool
             facts = (state["purpose"], state["data_classes"], state["owners"])
             crossed = (source for crossing in row.get("crossings", ()) for source in crossing["actuations"])
             inputs = sorted({names[source] for source in (*row["inputs"], *crossed) if source in names})
-            origins[name] = AgentLineageEntry(name, date_of(row["made_at"]), by, *facts, inputs)
+            origins[name] = AgentLineageEntry(name, format_utc_timestamp(row["made_at"]), by, *facts, inputs)
     notes: list[str] = []
     if len(origins) > ASSETS_MAX or not lineage["complete"]:
         notes.append(
@@ -191,16 +205,18 @@ def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageTool
     )
 
 
-def _may_know_version(agent: Agent, asset: str, version: str) -> bool:
+def _can_access_version(agent: Agent, asset: str, version: str) -> bool:
     """Whether a version is recorded in a coalition in which an agent may know its asset."""
     version_id = bytes.fromhex(version)
-    holder = agent.core.coalitions.holder(version_id, agent.core)
+    holder = agent.core.coalitions.find_core_with_record(version_id, agent.core)
     record = holder.holdings.get(version_id, MaterializationRecord)
-    twins = agent.core.coalitions.twins(holder, record) if record is not None else ()
-    return any(agent.may_know(core, asset) for core in (holder, *(core for core, _ in twins)))
+    twins = agent.core.coalitions.find_counterpart_records(holder, record) if record is not None else ()
+    return any(agent.can_access_asset(core, asset) for core in (holder, *(core for core, _ in twins)))
 
 
-def result_of(agent: Agent, done: JobResult, tables: Sequence[QueryTable], asset: str) -> QueryToolResponse:
+def build_result_response(
+    agent: Agent, done: JobResult, tables: Sequence[QueryTable], asset: str
+) -> QueryToolResponse:
     """The answer to a query over some tables, or to a `make` of `asset`."""
     rows = [[Cell(**value) if isinstance(value, dict) else value for value in row] for row in done.rows]  # pyright: ignore[reportUnknownArgumentType]
     notes = [f"The result is truncated: {done.cut}."] if done.cut else []
@@ -209,38 +225,42 @@ def result_of(agent: Agent, done: JobResult, tables: Sequence[QueryTable], asset
     notes += filter(None, [done.message])
     # No request of the protocol lists the partitions of a partner.
     notes += [
-        f"{sql_name(agent.core, table.asset)} includes only the partitions that your node knows about. The"
+        f"{format_sql_table_name(agent.core, table.asset)} includes only the partitions that your node knows about. The"
         " member that writes it may have more."
         for table in tables
-        if "" not in table.versions and member_of(table.asset) != agent.first.member
+        if "" not in table.versions and get_member_id(table.asset) != agent.first_credential.member
     ]
     if any(isinstance(value, Cell) for row in rows for value in row):
         notes.append(_NOTICE)
     return QueryToolResponse(
         message=" ".join(notes),
-        columns=_columns_made(agent, done, asset) if asset else _columns_read(done, tables),
+        columns=_describe_materialized_columns(agent, done, asset)
+        if asset
+        else _describe_query_columns(done, tables),
         rows=rows,
         cut=bool(done.cut),
-        asset=named_here(agent.core, asset),
+        asset=format_local_asset_name(agent.core, asset),
         version=done.version,
         rows_made=done.rows_made,
     )
 
 
-def _columns_made(agent: Agent, done: JobResult, asset: str) -> list[AgentColumn]:
+def _describe_materialized_columns(agent: Agent, done: JobResult, asset: str) -> list[AgentColumn]:
     """The columns of a version, with the classes that its record gives them."""
     version = bytes.fromhex(done.version)
-    core = agent.core.coalitions.holder(version, agent.core)
+    core = agent.core.coalitions.find_core_with_record(version, agent.core)
     record, names = core.holdings.get(version, MaterializationRecord), [name for name, _ in done.columns]
     classes = (
-        QueryTable(asset, {"": InputVersion({core: record})}).classes_of(names) if record is not None else {}
+        QueryTable(asset, {"": InputVersion({core: record})}).get_column_classes(names)
+        if record is not None
+        else {}
     )
     return [AgentColumn(name, kind, classes.get(name, [])) for name, kind in done.columns]
 
 
-def _columns_read(done: JobResult, tables: Sequence[QueryTable]) -> list[AgentColumn]:
+def _describe_query_columns(done: JobResult, tables: Sequence[QueryTable]) -> list[AgentColumn]:
     """The columns of a result, each with the classes of the columns that it may be computed from."""
-    classes = [table.classes_of(table.columns()) for table in tables]
+    classes = [table.get_column_classes(table.list_columns()) for table in tables]
     folded = [(name.casefold(), labels) for by_name in classes for name, labels in by_name.items()]
     shown: list[AgentColumn] = []
     for (name, kind), note in zip(done.columns, done.notes, strict=False):

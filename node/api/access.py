@@ -83,21 +83,21 @@ class AccessControlMiddleware:
             await self._app(scope, receive, send)
             return
         if scope["type"] != "http":
-            await self._refuse_upgrade(scope, send)
+            await self._reject_websocket(scope, send)
             return
         began = time.monotonic()
         answered = 0
 
-        async def noting(message: Message) -> None:
+        async def capture_status_and_send(message: Message) -> None:
             nonlocal answered
             if message["type"] == "http.response.start":
                 answered = message["status"]
             await send(message)
 
-        caller = self.caller(_token_in(scope))
+        caller = self.authenticate_token(_extract_bearer_token(scope))
         known = caller if isinstance(caller, Caller) else Caller("")
         try:
-            await self._admit(caller, scope, receive, noting)
+            await self._check_limits_and_dispatch(caller, scope, receive, capture_status_and_send)
         finally:
             self._count(known.name, answered)
             # The path has ids and asset names. Bodies and tokens are never logged.
@@ -111,25 +111,25 @@ class AccessControlMiddleware:
                 worker="" if known.worker is None else known.worker.name,
             )
 
-    async def _refuse_upgrade(self, scope: Scope, send: Send) -> None:
+    async def _reject_websocket(self, scope: Scope, send: Send) -> None:
         """Refuse a WebSocket. Without a token the client does not even learn that there is none."""
-        caller = self.caller(_token_in(scope))
+        caller = self.authenticate_token(_extract_bearer_token(scope))
         if isinstance(caller, ErrorResponse):
             status, problem = 401, caller
         else:
             status, problem = 404, ErrorResponse("not_found", "This API does not support WebSockets.")
         self._count(caller.name if isinstance(caller, Caller) else "", status)
-        await answer(send, status, problem, "websocket.http.response")
+        await send_problem_response(send, status, problem, "websocket.http.response")
 
-    async def _admit(
+    async def _check_limits_and_dispatch(
         self, caller: Caller | ErrorResponse, scope: Scope, receive: Receive, send: Send
     ) -> None:
         if isinstance(caller, ErrorResponse):
-            await answer(send, 401, caller)
+            await send_problem_response(send, 401, caller)
             return
         if self._open >= REQUESTS_MAX:
             message = f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
-            await answer(send, 503, ErrorResponse("busy", message))
+            await send_problem_response(send, 503, ErrorResponse("busy", message))
             return
         self._open += 1
         try:
@@ -139,14 +139,14 @@ class AccessControlMiddleware:
                     f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
                     f" {self._body_s:g} s."
                 )
-                await answer(send, 413, ErrorResponse("body_too_large", limits))
+                await send_problem_response(send, 413, ErrorResponse("body_too_large", limits))
                 return
             scope.setdefault("state", {}).update(role=caller.role, worker=caller.worker)
             await self._app(scope, BodyReplayReceiver(body, receive), send)
         finally:
             self._open -= 1
 
-    def caller(self, bearer: bytes) -> Caller | ErrorResponse:
+    def authenticate_token(self, bearer: bytes) -> Caller | ErrorResponse:
         """The caller with a token, or the reason why there is none. Every token is compared in constant time."""
         caller: Caller | ErrorResponse = _TOKEN_WRONG
         for role, token in self._tokens.items():
@@ -155,7 +155,7 @@ class AccessControlMiddleware:
         return caller
 
 
-def _token_in(scope: Scope) -> bytes:
+def _extract_bearer_token(scope: Scope) -> bytes:
     token = b""
     for name, value in scope["headers"]:
         if name == b"authorization" and value.startswith(_SCHEME):
@@ -200,7 +200,9 @@ async def read_body(receive: Receive, bytes_max: int, within_s: float, drained_m
     return None
 
 
-async def answer(send: Send, status: int, problem: ErrorResponse, how: str = "http.response") -> None:
+async def send_problem_response(
+    send: Send, status: int, problem: ErrorResponse, how: str = "http.response"
+) -> None:
     """Answer a request with a problem, without the application."""
     body = msgspec.json.encode(problem)
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]

@@ -10,7 +10,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.api.agent_tools import call_tool
-from comity.node.api.context import NodeContextParam, RecordId, Unsigned, id_of, json_answer, routes_for
+from comity.node.api.context import (
+    NodeContextParam,
+    RecordId,
+    Unsigned,
+    build_json_response,
+    create_role_routes,
+    parse_record_id,
+)
 from comity.node.client.agent_schemas import (
     AgentCredential,
     AgentDetails,
@@ -25,28 +32,28 @@ from comity.node.client.list_filters import LIMIT_MAX
 from comity.node.client.problems import RequestRefusedError
 from comity.node.views import agents as agent_views
 
-routes = routes_for("agent")
-reader_routes = routes_for("reader")
+routes = create_role_routes("agent")
+reader_routes = create_role_routes("reader")
 
 
 @routes.get("/agent-credentials/{key}", list[AgentCredential])
-async def credentials(at: NodeContextParam, key: RecordId) -> Response:
+async def list_agent_credentials(at: NodeContextParam, key: RecordId) -> Response:
     """List the credentials of one of your organization's agents, by public key."""
-    return await at.answer(agent_views.credentials, at.core, id_of(key).hex())
+    return await at.call_and_respond(agent_views.list_agent_credentials, at.core, parse_record_id(key).hex())
 
 
 @routes.post("/agent-calls", QueryToolResponse | AssetsToolResponse | WhyToolResponse | LineageToolResponse)
-async def call(at: NodeContextParam, form: ToolCallRequest, request: Request) -> Response:
+async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: Request) -> Response:
     """Call a tool on behalf of an agent."""
     answer: object = RequestRefusedError("cancelled", "The caller closed the connection.")
 
-    async def until_gone() -> None:
+    async def cancel_on_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
             pass
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(until_gone)
+        nursery.start_soon(cancel_on_disconnect)
         try:
             answer = await call_tool(at, form)
         except Exception as exc:  # noqa: BLE001  # the nursery would wrap it in a group, which no handler knows
@@ -54,17 +61,17 @@ async def call(at: NodeContextParam, form: ToolCallRequest, request: Request) ->
         nursery.cancel_scope.cancel()
     if isinstance(answer, Exception):
         raise answer
-    return json_answer(answer)
+    return build_json_response(answer)
 
 
 @reader_routes.get("/agents", list[AgentSummary])
-async def agents(at: NodeContextParam) -> Response:
+async def list_agents(at: NodeContextParam) -> Response:
     """List agents and their delegations."""
-    return await at.answer(agent_views.agents, at.core)
+    return await at.call_and_respond(agent_views.list_agents, at.core)
 
 
 @reader_routes.get("/agents/{name:path}", AgentDetails)
-async def agent(
+async def get_agent(
     at: NodeContextParam,
     name: str,
     before: str = "",
@@ -72,4 +79,4 @@ async def agent(
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
 ) -> Response:
     """Get an agent and its requests."""
-    return await at.answer(agent_views.details, at.core, name, before, since, limit)
+    return await at.call_and_respond(agent_views.get_agent_details, at.core, name, before, since, limit)

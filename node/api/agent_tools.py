@@ -14,8 +14,13 @@ import trio
 from comity.node.access_checks.authorization import AccessGrant
 from comity.node.agents import tables as catalogue
 from comity.node.agents import tool_responses
-from comity.node.agents.delegations import agent_of, agent_under
-from comity.node.agents.permits import OF_STATEMENT, PermittedCall, StaleDecisionError, clear_extract
+from comity.node.agents.delegations import authenticate_agent_call, verify_agent_tickets
+from comity.node.agents.permits import (
+    OF_STATEMENT,
+    PermittedCall,
+    StaleDecisionError,
+    authorize_extract_access,
+)
 from comity.node.agents.tables import TABLES_MAX, QueryTable
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, fetch_lineage
@@ -44,17 +49,17 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
-from comity.node.derived_state.agents import read_and_write_patterns, requests_of
-from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.agents import get_agent_requests, split_read_write_patterns
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.step_responses import PERMITTED
 from comity.node.intents.deciding.explanations import explain_step
-from comity.node.intents.deciding.joint_decision import distinct
-from comity.node.messages.validation_errors import misfit
+from comity.node.intents.deciding.joint_decision import deduplicate_by_json
+from comity.node.messages.validation_errors import describe_validation_error
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.limits import INPUTS_MAX
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 SLOTS_ASKED_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
@@ -86,20 +91,27 @@ async def call_tool(at: RequestContext, form: ToolCallRequest) -> ToolResponse:
             "form_invalid", f"Unknown tool {form.tool!r:.40}. Available tools: {', '.join(forms.TOOLS)}.", 422
         )
 
-    def begun() -> _ToolCall:
-        agent = agent_of(at.core, form)
+    def start_tool_call() -> _ToolCall:
+        agent = authenticate_agent_call(at.core, form)
         kept = form.arguments if len(msgspec.json.encode(form.arguments)) <= ARGUMENTS_BYTES_MAX else {}
         request = AgentRequest(
-            form.run(), at.core.clock.now(), agent.subject, agent.first.id.hex(), form.tool, kept
+            form.compute_run_id(),
+            at.core.clock.now(),
+            agent.subject,
+            agent.first_credential.id.hex(),
+            form.tool,
+            kept,
         )
-        requests_of(at.core).save(request)
-        defaults = partial(step_requests.defaults_of, at.core, at.surroundings.config)
+        get_agent_requests(at.core).save(request)
+        defaults = partial(step_requests.get_step_defaults, at.core, at.surroundings.config)
         calls, is_counted = at.surroundings.runners.calls, form.tool in ("query", "make")
         return _ToolCall(at.service, calls, defaults, agent, request, is_counted, at=at, tickets=form.tickets)
 
-    async with at.surroundings.runners.calls.turn("", is_counted=True):
-        call = await at.service.call(begun)
-    return await call.kept(lambda: getattr(call, form.tool)(_parse_arguments(form.tool, form.arguments)))
+    async with at.surroundings.runners.calls.acquire_worker_thread("", is_counted=True):
+        call = await at.service.call(start_tool_call)
+    return await call.run_and_save_outcome(
+        lambda: getattr(call, form.tool)(_parse_arguments(form.tool, form.arguments))
+    )
 
 
 def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
@@ -108,7 +120,9 @@ def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
         return msgspec.convert(arguments, wanted, strict=False)
     except msgspec.ValidationError as exc:
         hint = f"{tool} accepts these arguments: {', '.join(wanted.__struct_fields__)}."
-        raise RequestRefusedError("arguments_wrong", misfit(exc, arguments), 422, hint) from exc
+        raise RequestRefusedError(
+            "arguments_wrong", describe_validation_error(exc, arguments), 422, hint
+        ) from exc
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,25 +132,25 @@ class _ToolCall(PermittedCall):
     at: RequestContext
     tickets: str
 
-    async def _require_in_force(self) -> None:
+    async def _require_active_credential(self) -> None:
         try:
-            await self._in_core(self.agent.require_in_force)
+            await self._call_on_worker_thread(self.agent.require_active_credentials)
         except RequestRefusedError:
-            self.at.surroundings.runners.end(self.request.credential)
+            self.at.surroundings.runners.stop_idle_runner(self.request.credential)
             raise
 
-    async def kept(self, tool: Callable[[], Any]) -> ToolResponse:
+    async def run_and_save_outcome(self, tool: Callable[[], Any]) -> ToolResponse:
         """Run a tool if the agent's credential is in force, before and after. Store the request's outcome."""
         request = self.request
         request.detail = ""
         try:
-            await self._require_in_force()
+            await self._require_active_credential()
             try:
                 answer: ToolResponse = await tool()
             finally:
                 # Also an error may quote data. A version that was recorded in time stands.
                 if not request.version:
-                    await self._require_in_force()
+                    await self._require_active_credential()
         except RequestRefusedError as exc:
             detail = Cell(exc.done.detail) if isinstance(exc, _JobError) and exc.done.detail else None
             request.detail = exc.done.private or exc.message if isinstance(exc, _JobError) else exc.message
@@ -145,12 +159,12 @@ class _ToolCall(PermittedCall):
         except trio.Cancelled:
             # A deferred request goes on waiting, for the next call of `wait`.
             if request.outcome != "defer":
-                await self._save(ToolResponse(outcome="error", code="cancelled"))
+                await self._save_outcome(ToolResponse(outcome="error", code="cancelled"))
             raise
-        await self._save(answer)
+        await self._save_outcome(answer)
         return replace(answer, request=answer.request or request.id)
 
-    async def _save(self, answer: ToolResponse) -> None:
+    async def _save_outcome(self, answer: ToolResponse) -> None:
         request = self.request
         request.outcome = answer.outcome
         request.code = answer.code or (
@@ -158,40 +172,45 @@ class _ToolCall(PermittedCall):
         )
         request.rows = len(answer.rows) or answer.rows_made if isinstance(answer, QueryToolResponse) else 0
         request.tickets = request.tickets if request.opens or answer.outcome == "defer" else ""
-        await self.at.service.call(requests_of(self.at.core).save, request)
+        await self.at.service.call(get_agent_requests(self.at.core).save, request)
 
     async def _run_job(self, job: Job, hint: str = "") -> JobResult:
-        done = await self.at.surroundings.runners.do(self.request.credential, job)
+        done = await self.at.surroundings.runners.run_job(self.request.credential, job)
         if done.code:
             raise _JobError(done, hint if done.code == "sql_wrong" else "")
         return done
 
     def _set_purpose(self, named: str) -> None:
-        purposes = self.agent.first.body.purposes
+        purposes = self.agent.first_credential.body.purposes
         self.request.purpose = named or (purposes[0] if len(purposes) == 1 else "")
 
     # Looking
 
     async def assets(self, wanted: forms.AssetsArguments) -> ToolResponse:
-        agent, member = self.agent, self.agent.first.member
+        agent, member = self.agent, self.agent.first_credential.member
         self._set_purpose(wanted.purpose)
-        for service in self.at.service.all():
-            await step_requests.fetch_partner_heads(service)
+        for service in self.at.service.list_all_services():
+            await step_requests.fetch_latest_partner_versions(service)
         shown: list[forms.AgentTable] = []
         described: list[TableToDescribe] = []
-        after, size, cut = wanted.after and asset_id(agent.core, wanted.after), 0, False
-        for name in await self._in_core(catalogue.asset_names, agent):
-            if name > after and wanted.containing.lower() in named_here(agent.core, name).lower():
-                listed, readable = await self._in_core(self._catalogue_entry, name)
+        after, size, cut = wanted.after and resolve_asset_id(agent.core, wanted.after), 0, False
+        for name in await self._call_on_worker_thread(catalogue.list_readable_assets, agent):
+            if (
+                name > after
+                and wanted.containing.lower() in format_local_asset_name(agent.core, name).lower()
+            ):
+                listed, readable = await self._call_on_worker_thread(self._build_catalog_entry, name)
                 size += len(msgspec.json.encode(listed))
                 size += sum(len(table.columns) for table in listed) * TYPE_BYTES
                 if cut := bool(shown and listed) and size > forms.BYTES_USUAL:
                     break
                 shown, described = shown + listed, described + readable
-        types = await self._column_types(described)
+        types = await self._read_column_types(described)
         return AssetsToolResponse(
             tables=[
-                tool_responses.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
+                tool_responses.with_column_types(
+                    table, types.get(resolve_asset_id(agent.core, table.asset), {})
+                )
                 for table in shown
             ],
             cut=cut,
@@ -201,27 +220,27 @@ class _ToolCall(PermittedCall):
             else "",
             may_make=[
                 pattern.removeprefix(f"{member}/")
-                for pattern in read_and_write_patterns(member, agent.patterns())[1]
+                for pattern in split_read_write_patterns(member, agent.list_asset_patterns())[1]
             ],
-            purposes=list(agent.first.body.purposes),
-            rows_max=await self._in_core(agent.rows_max),
-            requests_left=await self._in_core(agent.requests_left),
+            purposes=list(agent.first_credential.body.purposes),
+            rows_max=await self._call_on_worker_thread(agent.get_row_limit),
+            requests_left=await self._call_on_worker_thread(agent.count_remaining_requests),
         )
 
-    def _catalogue_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
+    def _build_catalog_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
         """A table as it is listed, unless it would be refused. Its types are read only if it would be permitted."""
         try:
-            table = catalogue.table_of(self.agent, asset)
+            table = catalogue.require_queryable_table(self.agent, asset)
             explanation, shown = self._explain_tables([table], None)
         except RequestRefusedError as exc:
             if exc.code.startswith("purpose_"):
                 raise
             return [], []
         outputs = explanation.outputs if explanation.outcome in PERMITTED else []
-        described = (table.described(output, self.agent.realm) for output in outputs)
+        described = (table.build_type_lookup(output, self.agent.realm) for output in outputs)
         return [entry for entry in shown if entry.outcome != "refuse"], list(filter(None, described))
 
-    async def _column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
+    async def _read_column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
         """The types of columns by asset, if the runner is free and can read them."""
         if tables and not self.at.surroundings.runners.is_busy(self.request.credential):
             with suppress(RequestRefusedError):
@@ -231,52 +250,65 @@ class _ToolCall(PermittedCall):
     def _explain_tables(
         self, tables: Sequence[QueryTable], context: StepMeasurement | None
     ) -> tuple[ExplainResponse, list[Any]]:
-        member = self.agent.first.member
-        step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
+        member = self.agent.first_credential.member
+        step = catalogue.build_extract_step(
+            catalogue.build_base_step(self.request, tables, context), tables, member
+        )
         explanation = self._explain_step(step)
         return explanation, [
-            tool_responses.table_shown(self.agent, table, explanation, extract_of(member, table.asset))
+            tool_responses.build_agent_table(
+                self.agent, table, explanation, build_extract_id(member, table.asset)
+            )
             for table in tables
         ]
 
     def _explain_step(self, step: StepRequest) -> ExplainResponse:
-        return explain_step(self.at.core, step, self.defaults(), self.at.service.reachable())
+        return explain_step(self.at.core, step, self.defaults(), self.at.service.get_reachable_members())
 
     async def explain(self, wanted: forms.ExplainArguments) -> ToolResponse:
         self._set_purpose(wanted.purpose)
         parsed, _, tables = await self._parse_and_find_tables(wanted.sql)
 
-        def explained() -> ToolResponse:
-            self.request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
+        def build_explanation() -> ToolResponse:
+            self.request.statement = catalogue.build_salted_statement(self.at.surroundings.home, wanted.sql)
             agent, parts, shown = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
             if tables:
                 answer, shown = self._explain_tables(tables, parsed.context)
-                parts.append((answer, [extract_of(agent.first.member, table.asset) for table in tables]))
+                parts.append(
+                    (
+                        answer,
+                        [build_extract_id(agent.first_credential.member, table.asset) for table in tables],
+                    )
+                )
             if wanted.asset:
-                asset = catalogue.asset_to_make(agent, wanted.asset)
-                step = catalogue.step_of(self.request, tables, parsed.context)
-                parts.append((self._explain_step(catalogue.result_step(step, asset, None)), [asset]))
-            outcomes = {"execute", *(tool_responses.outcome_of(part) for part, _ in parts)}
+                asset = catalogue.resolve_writable_asset(agent, wanted.asset)
+                step = catalogue.build_base_step(self.request, tables, parsed.context)
+                parts.append((self._explain_step(catalogue.build_result_step(step, asset, None)), [asset]))
+            outcomes = {"execute", *(tool_responses.to_tool_outcome(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsToolResponse(
                 outcome=next(outcome for outcome in order if outcome in outcomes),
                 tables=shown,
-                because=distinct(r for part, _ in parts for r in tool_responses.because(part)),
-                needs=distinct(r for part in parts for r in tool_responses.needs(agent, *part)),
-                rows_max=agent.rows_max(),
-                requests_left=agent.requests_left(),
+                because=deduplicate_by_json(
+                    r for part, _ in parts for r in tool_responses.list_decision_reasons(part)
+                ),
+                needs=deduplicate_by_json(
+                    r for part in parts for r in tool_responses.list_unmet_requirements(agent, *part)
+                ),
+                rows_max=agent.get_row_limit(),
+                requests_left=agent.count_remaining_requests(),
             )
 
-        return await self._in_core(explained)
+        return await self._call_on_worker_thread(build_explanation)
 
     async def why(self, wanted: forms.WhyArguments) -> ToolResponse:
         if bool(wanted.request) == bool(wanted.asset):
             raise RequestRefusedError("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
         if wanted.asset:
-            return await self._in_core(
-                tool_responses.why_made, *await self._fetch_newest_version(wanted.asset)
+            return await self._call_on_worker_thread(
+                tool_responses.explain_version_decision, *await self._fetch_latest_version(wanted.asset)
             )
-        earlier = await self._own_earlier_request(wanted.request)
+        earlier = await self._require_own_request(wanted.request)
         if not earlier.intents:
             return forms.WhyToolResponse(
                 message=(
@@ -284,36 +316,42 @@ class _ToolCall(PermittedCall):
                     f" {earlier.code or earlier.outcome}."
                 )
             )
-        decision = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
-        return await self._in_core(self._with_decision, forms.WhyToolResponse(votes=decision.votes), decision)
-
-    async def lineage(self, wanted: forms.LineageArguments) -> ToolResponse:
-        return await self._in_core(
-            tool_responses.lineage_of, self.agent, *await self._fetch_newest_version(wanted.asset)
+        decision = await step_requests.wait_for_decision(
+            self.at.service, bytes.fromhex(earlier.intents[-1]), 0
+        )
+        return await self._call_on_worker_thread(
+            self._add_decision_to_response, forms.WhyToolResponse(votes=decision.votes), decision
         )
 
-    async def _fetch_newest_version(self, name: str) -> tuple[Any, bytes]:
-        core, version = await self._in_core(tool_responses.newest_of, self.agent, name)
-        return core, await fetch_lineage(self.at.service.of(core), version.hex())
+    async def lineage(self, wanted: forms.LineageArguments) -> ToolResponse:
+        return await self._call_on_worker_thread(
+            tool_responses.build_agent_lineage, self.agent, *await self._fetch_latest_version(wanted.asset)
+        )
 
-    async def _own_earlier_request(self, request: str) -> AgentRequest:
-        earlier = await self._in_core(requests_of(self.at.core).get, request)
+    async def _fetch_latest_version(self, name: str) -> tuple[Any, bytes]:
+        core, version = await self._call_on_worker_thread(
+            tool_responses.find_latest_accessible_version, self.agent, name
+        )
+        return core, await fetch_lineage(self.at.service.get_service_for_core(core), version.hex())
+
+    async def _require_own_request(self, request: str) -> AgentRequest:
+        earlier = await self._call_on_worker_thread(get_agent_requests(self.at.core).get, request)
         if earlier is None or earlier.agent != self.agent.subject:
             raise RequestRefusedError("request_unknown", f"You have no request with the ID {request!r}.", 404)
         return earlier
 
-    def _with_decision(self, answer: ToolResponse, step_answer: StepResponse) -> ToolResponse:
+    def _add_decision_to_response(self, answer: ToolResponse, step_answer: StepResponse) -> ToolResponse:
         core, intent = self.at.core, bytes.fromhex(step_answer.intent)
-        asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
+        asked = core.coalitions.find_core_with_record(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
-        outcome = tool_responses.outcome_of(step_answer)
+        outcome = tool_responses.to_tool_outcome(step_answer)
         hint = "Call `wait` with this request ID." if outcome == "defer" else ""
         return replace(
             answer,
             outcome=outcome,
-            because=tool_responses.because(step_answer),
-            needs=tool_responses.needs(self.agent, step_answer, assets),
-            hint=_DECLINED if step_answer.declined else hint,
+            because=tool_responses.list_decision_reasons(step_answer),
+            needs=tool_responses.list_unmet_requirements(self.agent, step_answer, assets),
+            hint=_DECLINED if step_answer.declined_approvals else hint,
         )
 
     # Working
@@ -322,22 +360,22 @@ class _ToolCall(PermittedCall):
         request = self.request
         self._set_purpose(wanted.purpose)
 
-        def counted() -> None:
-            request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
+        def prepare_and_count_request() -> None:
+            request.statement = catalogue.build_salted_statement(self.at.surroundings.home, wanted.sql)
             request.tickets = self.tickets
-            self.agent.count(request)
+            self.agent.count_request(request)
 
-        await self._in_core(counted)
-        return await self._work(wanted, None)
+        await self._call_on_worker_thread(prepare_and_count_request)
+        return await self._execute_with_retries(wanted, None)
 
     make = query
 
     async def wait(self, wanted: forms.WaitArguments) -> ToolResponse:
         # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
-        await self._own_earlier_request(wanted.request)
+        await self._require_own_request(wanted.request)
         ends = trio.current_time() + wanted.seconds
-        async with self.at.surroundings.runners.calls.waiting(wanted.request):
-            earlier = await self._own_earlier_request(wanted.request)
+        async with self.at.surroundings.runners.calls.register_sole_waiter(wanted.request):
+            earlier = await self._require_own_request(wanted.request)
             if earlier.outcome != "defer" or earlier.statement is None:
                 message = f"This request is not pending. Its outcome was {earlier.code or earlier.outcome}."
                 raise RequestRefusedError(
@@ -346,11 +384,13 @@ class _ToolCall(PermittedCall):
                     409,
                     "If you did not receive the result, submit the request again.",
                 )
-            agent = (await self._in_core(agent_under, self.at.core, earlier.tickets))[0]
+            agent = (await self._call_on_worker_thread(verify_agent_tickets, self.at.core, earlier.tickets))[
+                0
+            ]
             call = replace(
                 self, agent=agent, request=earlier, tickets=earlier.tickets, is_counted=False, outdated=[]
             )
-            answer = await call.resumed(ends)
+            answer = await call.resume_deferred_request(ends)
             self.request.version = earlier.version
             return answer
         raise RequestRefusedError(
@@ -360,10 +400,10 @@ class _ToolCall(PermittedCall):
             "Use the result of that call.",
         )
 
-    async def resumed(self, ends: float) -> ToolResponse:
+    async def resume_deferred_request(self, ends: float) -> ToolResponse:
         """Go on with a deferred request."""
         wanted = _parse_arguments(self.request.tool, self.request.arguments)
-        return await self.kept(partial(self._work, wanted, ends))
+        return await self.run_and_save_outcome(partial(self._execute_with_retries, wanted, ends))
 
     async def _parse_and_find_tables(
         self, sql: str
@@ -376,32 +416,39 @@ class _ToolCall(PermittedCall):
                 "arguments_wrong", f"The statement references more than {TABLES_MAX} tables.", 422
             )
 
-        def named() -> tuple[list[tuple[list[str], str]], StepRequest]:
-            names = list(catalogue.assets_named(agent, parsed.names))
-            assets = {asset for _, asset in names if agent.reads(asset)}
+        def resolve_table_names() -> tuple[list[tuple[list[str], str]], StepRequest]:
+            names = list(catalogue.resolve_sql_table_names(agent, parsed.names))
+            assets = {asset for _, asset in names if agent.can_read(asset)}
             slots = [
                 InputSpec(asset, key)
                 for asset in assets
-                if agent.core.identity.member != member_of(asset)
-                for key in catalogue.partitions_of(agent, asset) or [""]
+                if agent.core.identity.member != get_member_id(asset)
+                for key in catalogue.list_agent_partitions(agent, asset) or [""]
             ]
             most = SLOTS_ASKED_MAX if self.request.tool == "explain" else INPUTS_MAX
-            return names, replace(catalogue.step_of(self.request, [], None), inputs=slots[-most:])
+            return names, replace(catalogue.build_base_step(self.request, [], None), inputs=slots[-most:])
 
-        names, probe = await self._in_core(named)
-        await step_requests.prepare(self.at.service, probe)
+        names, probe = await self._call_on_worker_thread(resolve_table_names)
+        await step_requests.prefetch_step_inputs(self.at.service, probe)
         assets = sorted({asset for _, asset in names})
-        tables = [await self._in_core(catalogue.table_of, agent, asset) for asset in assets]
-        self.request.versions = await self._in_core(lambda: {table.asset: table.ids() for table in tables})
+        tables = [
+            await self._call_on_worker_thread(catalogue.require_queryable_table, agent, asset)
+            for asset in assets
+        ]
+        self.request.versions = await self._call_on_worker_thread(
+            lambda: {table.asset: table.list_version_ids() for table in tables}
+        )
         return parsed, names, tables
 
-    async def _work(
+    async def _execute_with_retries(
         self, wanted: forms.QueryArguments | forms.MakeArguments, ends: float | None
     ) -> ToolResponse:
         """Go on with a query or a make as far as it is permitted. It waits for a deferral until `ends`."""
         asset = ""
         if isinstance(wanted, forms.MakeArguments):
-            asset = await self._in_core(catalogue.asset_to_make, self.agent, wanted.asset)
+            asset = await self._call_on_worker_thread(
+                catalogue.resolve_writable_asset, self.agent, wanted.asset
+            )
         if asset and not self.at.surroundings.config.agents_results:
             raise RequestRefusedError(
                 "agents_off",
@@ -411,7 +458,7 @@ class _ToolCall(PermittedCall):
             )
         for _ in range(TRIES_MAX):
             with suppress(StaleDecisionError):
-                return await self._try_work(wanted, asset, ends)
+                return await self._execute_statement(wanted, asset, ends)
         raise RequestRefusedError(
             "inputs_changed",
             "The call could not finish, because a policy decision or a list used to filter rows kept"
@@ -419,7 +466,7 @@ class _ToolCall(PermittedCall):
             hint="Try again.",
         )
 
-    async def _try_work(
+    async def _execute_statement(
         self, wanted: forms.QueryArguments | forms.MakeArguments, asset: str, ends: float | None
     ) -> ToolResponse:
         """Have the extract permitted, and run the statement. For `make`, have the result permitted, too.
@@ -428,20 +475,22 @@ class _ToolCall(PermittedCall):
         """
         request = self.request
         parsed, names, tables = await self._parse_and_find_tables(wanted.sql)
-        lists = await self._in_core(self._lists, tables, asset)
+        lists = await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset)
 
-        async def require_standing(*decided: PermittedStep, may_have_waited: bool) -> None:
+        async def require_unchanged_decisions(*decided: PermittedStep, may_have_waited: bool) -> None:
             for permit in decided:
-                await self._require_standing(permit, may_have_waited=may_have_waited)
-            if lists != await self._in_core(self._lists, tables, asset):
+                await self._require_unchanged_decision(permit, may_have_waited=may_have_waited)
+            if lists != await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset):
                 raise StaleDecisionError
 
-        extract, opened = await self._extract(tables, parsed.context, ends)
+        extract, opened = await self._obtain_extract_decision(tables, parsed.context, ends)
         if tables and extract.answer.outcome not in PERMITTED:
-            return await self._in_core(self._with_decision, QueryToolResponse(), extract.answer)
+            return await self._call_on_worker_thread(
+                self._add_decision_to_response, QueryToolResponse(), extract.answer
+            )
         if ends is not None:
-            await require_standing(extract, may_have_waited=True)
-        described = await self._in_core(lambda: [table.opened() for table in opened])
+            await require_unchanged_decisions(extract, may_have_waited=True)
+        described = await self._call_on_worker_thread(lambda: [table.to_runner_table() for table in opened])
         outdated = sorted({*self.outdated} - {extract.answer.intent})
         job = QueryJob(wanted.sql, extract, described, names, outdated=outdated)
         hint = (
@@ -450,7 +499,7 @@ class _ToolCall(PermittedCall):
             else ""
         )
         if isinstance(wanted, forms.QueryArguments):
-            rows = min(wanted.rows, await self._in_core(self.agent.rows_max))
+            rows = min(wanted.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
             size = forms.BYTES_MAX if wanted.rows > forms.ROWS_USUAL else forms.BYTES_USUAL
             job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
         try:
@@ -458,8 +507,8 @@ class _ToolCall(PermittedCall):
         except _JobError as exc:
             # An error of the database may quote data.
             if exc.done.detail:
-                await require_standing(extract, may_have_waited=False)
-                await self._in_core(clear_extract, self.at.core, extract.answer)
+                await require_unchanged_decisions(extract, may_have_waited=False)
+                await self._call_on_worker_thread(authorize_extract_access, self.at.core, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise StaleDecisionError from exc
             if len(opened) > len(tables) and exc.code not in OF_STATEMENT:
@@ -468,24 +517,32 @@ class _ToolCall(PermittedCall):
                 raise StaleDecisionError from exc
             raise
         if isinstance(wanted, forms.QueryArguments):
-            await require_standing(extract, may_have_waited=False)
-            return await self._in_core(
-                lambda: self._rows(clear_extract(self.at.core, extract.answer), done, tables, extract.answer)
+            await require_unchanged_decisions(extract, may_have_waited=False)
+            return await self._call_on_worker_thread(
+                lambda: self._build_authorized_rows_response(
+                    authorize_extract_access(self.at.core, extract.answer), done, tables, extract.answer
+                )
             )
-        step = catalogue.result_step(catalogue.step_of(request, tables, parsed.context), asset, done.notes)
-        decision = await self._submitted(step, ends)
+        step = catalogue.build_result_step(
+            catalogue.build_base_step(request, tables, parsed.context), asset, done.notes
+        )
+        decision = await self._submit_and_await_votes(step, ends)
         if decision.outcome not in PERMITTED:
-            return await self._in_core(self._with_decision, QueryToolResponse(), decision)
-        await require_standing(extract, PermittedStep(step, decision), may_have_waited=ends is not None)
+            return await self._call_on_worker_thread(
+                self._add_decision_to_response, QueryToolResponse(), decision
+            )
+        await require_unchanged_decisions(
+            extract, PermittedStep(step, decision), may_have_waited=ends is not None
+        )
         done = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
         request.version = done.version
         if extract.answer.outcome == "restrict":
             causes = [*extract.answer.causes, *decision.causes]
             outputs = [*extract.answer.outputs, *decision.outputs]
             decision = replace(decision, outcome="restrict", causes=causes, outputs=outputs)
-        return await self._in_core(self._result, done, tables, asset, decision)
+        return await self._call_on_worker_thread(self._build_result_response, done, tables, asset, decision)
 
-    def _rows(
+    def _build_authorized_rows_response(
         self,
         cleared: AccessGrant[Literal["extract"]],
         done: JobResult,
@@ -493,9 +550,11 @@ class _ToolCall(PermittedCall):
         extract: StepResponse,
     ) -> ToolResponse:
         del cleared
-        return self._result(done, tables, "", extract)
+        return self._build_result_response(done, tables, "", extract)
 
-    def _result(
+    def _build_result_response(
         self, done: JobResult, tables: list[QueryTable], asset: str, answer: StepResponse
     ) -> ToolResponse:
-        return self._with_decision(tool_responses.result_of(self.agent, done, tables, asset), answer)
+        return self._add_decision_to_response(
+            tool_responses.build_result_response(self.agent, done, tables, asset), answer
+        )

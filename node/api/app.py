@@ -35,8 +35,8 @@ from comity.node.api import (
     subject_routes,
 )
 from comity.node.api.access import AccessControlMiddleware
-from comity.node.api.context import RequestContext, json_answer
-from comity.node.api.openapi import CONVENTIONS, document
+from comity.node.api.context import RequestContext, build_json_response
+from comity.node.api.openapi import CONVENTIONS, build_openapi_document
 from comity.node.api.operations import Operation
 from comity.node.api.worker_port import WorkerAccessMiddleware
 from comity.node.client.problems import ErrorResponse, RequestRefusedError
@@ -70,58 +70,64 @@ _OPERATIONS: Final = (
 log = structlog.get_logger("comity.node.api")
 
 
-def api_document() -> dict[str, Any]:
-    return document({"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS)
+def build_api_document() -> dict[str, Any]:
+    return build_openapi_document(
+        {"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS
+    )
 
 
 def create_app(context: RequestContext) -> AccessControlMiddleware:
     """The application of the local API, behind its access control."""
 
-    async def described() -> Response:
-        return json_answer(api_document())
+    async def get_openapi_document() -> Response:
+        return build_json_response(build_api_document())
 
-    app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
+    app = build_starlette_app([*_OPERATIONS, Operation("GET", "/openapi.json", get_openapi_document)])
     app.state.desk = context
     return AccessControlMiddleware(app, context.surroundings.tokens, context.surroundings.facts.count_request)
 
 
 def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
-    app = application(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
+    app = build_starlette_app(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
     return WorkerAccessMiddleware(
         app, context.surroundings.home, context.core.clock, context.surroundings.facts
     )
 
 
-def application(operations: Iterable[Operation]) -> Starlette:
+def build_starlette_app(operations: Iterable[Operation]) -> Starlette:
     """Operations, with an answer for each kind of error."""
-    handlers = {HTTPException: _on_error, ComityError: _on_error, Exception: _on_fault}
+    handlers = {
+        HTTPException: _handle_known_error,
+        ComityError: _handle_known_error,
+        Exception: _handle_internal_error,
+    }
     return Starlette(routes=[operation.route for operation in operations], exception_handlers=handlers)
 
 
-def _problem(status: int, problem: ErrorResponse) -> Response:
+def _build_problem_response(status: int, problem: ErrorResponse) -> Response:
     return Response(msgspec.json.encode(problem), status_code=status, media_type="application/json")
 
 
-async def _on_error(request: Request, exc: Exception) -> Response:
+async def _handle_known_error(request: Request, exc: Exception) -> Response:
     if isinstance(exc, RequestRefusedError):
-        return _problem(exc.status, ErrorResponse(exc.code, exc.message, exc.hint))
+        return _build_problem_response(exc.status, ErrorResponse(exc.code, exc.message, exc.hint))
     if isinstance(exc, HTTPException):
-        return _problem(
+        return _build_problem_response(
             exc.status_code, ErrorResponse(HTTPStatus(exc.status_code).name.lower(), str(exc.detail))
         )
     if isinstance(exc, DecodeError | VerificationError):
-        return _problem(422, ErrorResponse("form_invalid", str(exc)))
+        return _build_problem_response(422, ErrorResponse("form_invalid", str(exc)))
     if isinstance(exc, TransportError):
-        return _problem(503, ErrorResponse("no_quorum", str(exc)))
-    return await _on_fault(request, exc)
+        return _build_problem_response(503, ErrorResponse("no_quorum", str(exc)))
+    return await _handle_internal_error(request, exc)
 
 
-async def _on_fault(request: Request, exc: Exception) -> Response:
+async def _handle_internal_error(request: Request, exc: Exception) -> Response:
     """Answer after a defect here. The error also goes to the server's log."""
     log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
-    return _problem(
+    return _build_problem_response(
         500,
         ErrorResponse(
             "node_fault",

@@ -14,8 +14,14 @@ import msgspec
 import trio
 from starlette.responses import Response
 
-from comity.attestation.authority.verification import verify
-from comity.node.api.context import CoalitionContextParam, Unsigned, id_of, json_answer, routes_for
+from comity.attestation.authority.verification import verify_record
+from comity.node.api.context import (
+    CoalitionContextParam,
+    Unsigned,
+    build_json_response,
+    create_role_routes,
+    parse_record_id,
+)
 from comity.node.client.audit_client import (
     FETCH_S,
     CheckpointResponse,
@@ -27,7 +33,7 @@ from comity.node.client.audit_client import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.record_dependencies import with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import collect_with_dependencies
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
     FetchFrame,
@@ -37,13 +43,13 @@ from comity.protocol.exchange.frames import (
     RecordsFrame,
     VoteHistoryFrame,
     VoteHistoryRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
 from comity.protocol.serialization.envelope import decode_record
 
-routes = routes_for("reader")
+routes = create_role_routes("reader")
 PageCursor = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 TOGETHER = 128
 """Records whose dependencies are followed together. Other work waits meanwhile."""
@@ -53,7 +59,7 @@ ASSETS_NAMED: Final = 5
 
 
 @routes.get("/members/{member}/votes", VoteComparisonResponse)
-async def votes(
+async def list_missing_intents(
     at: CoalitionContextParam,
     member: str,
     since: Unsigned = 0,
@@ -63,33 +69,35 @@ async def votes(
     """List the intents that another member voted on but that are missing from this node."""
     until, _, last = place.partition("-")
     wanted = HistoryCursor(int(until) if until else before, since, bytes.fromhex(last) or None)
-    return json_answer(await _check_votes(at.service, member, wanted))
+    return build_json_response(await _find_missing_intents(at.service, member, wanted))
 
 
 @routes.post("/fetches", FetchRecordsResponse)
-async def fetch(at: CoalitionContextParam, form: FetchRecordsRequest) -> Response:
+async def fetch_records(at: CoalitionContextParam, form: FetchRecordsRequest) -> Response:
     """Fetch records and their dependencies from other members."""
-    ids, missing = [id_of(text) for text in form.ids], 0
+    ids, missing = [parse_record_id(text) for text in form.ids], 0
     end = trio.current_time() + FETCH_S
     for first in range(0, len(ids), TOGETHER):
         part, left = ids[first : first + TOGETHER], max(0.0, end - trio.current_time())
-        missing += len(await at.service.bring(partial(_missing_records, at.core, part), left))
-    return json_answer({"missing": missing})
+        missing += len(
+            await at.service.fetch_missing_records(partial(_find_missing_records, at.core, part), left)
+        )
+    return build_json_response({"missing": missing})
 
 
 @routes.post("/checkpoints", CheckpointResponse)
-async def checkpoint(at: CoalitionContextParam) -> Response:
+async def refresh_checkpoint(at: CoalitionContextParam) -> Response:
     """Sign a checkpoint if the node's log has grown, and ask all witnesses to cosign the latest one."""
-    asked = await at.surroundings.witnessing.refresh()
+    asked = await at.surroundings.witnessing.refresh_cosignatures()
     problems = {name: problem for name, problem in asked.items() if problem}
-    return json_answer({"cosigned": sorted(asked.keys() - problems), "problems": problems})
+    return build_json_response({"cosigned": sorted(asked.keys() - problems), "problems": problems})
 
 
-def _missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
-    return with_dependencies(ids, core.holdings.get)[1]
+def _find_missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
+    return collect_with_dependencies(ids, core.holdings.get)[1]
 
 
-async def _check_votes(
+async def _find_missing_intents(
     service: CoalitionService, member: str, wanted: HistoryCursor
 ) -> VoteComparisonResponse:
     """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
@@ -97,18 +105,20 @@ async def _check_votes(
     An intent counts as missing only if the member shows it, with the signature of its author.
     """
     core = service.core
-    frame = await _ask_member(service, member, VoteHistoryRequestFrame(wanted))
+    frame = await _send_member_request(service, member, VoteHistoryRequestFrame(wanted))
     if not isinstance(frame, VoteHistoryFrame):
         problem = "its node runs a version of Comity that cannot list its votes"
         if frame is None:
             problem = "its node did not respond"
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
-    lacking = set(frame.intents) - await service.call(core.store.holds, frame.intents)
+    lacking = set(frame.intents) - await service.call(core.store.find_existing_ids, frame.intents)
     missing: list[MissingIntent] = []
     while lacking:
-        shown = await _ask_member(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
+        shown = await _send_member_request(
+            service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX]))
+        )
         records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
-        missing += await service.call(_take_intents, core, records, lacking)
+        missing += await service.call(_verify_missing_intents, core, records, lacking)
         if len(lacking) == count:
             break
     more = frame.more
@@ -121,19 +131,23 @@ async def _check_votes(
     }
 
 
-async def _ask_member(service: CoalitionService, member: str, request: PeerRequest) -> PeerResponse | None:
+async def _send_member_request(
+    service: CoalitionService, member: str, request: PeerRequest
+) -> PeerResponse | None:
     try:
-        return decode_answer(await service.answer_of(member, encode_frame(request)))
+        return decode_response(await service.request_from_member(member, encode_frame(request)))
     except DecodeError:
         return None
 
 
-def _take_intents(core: CoalitionCore, shown: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
+def _verify_missing_intents(
+    core: CoalitionCore, shown: Sequence[bytes], lacking: set[bytes]
+) -> list[MissingIntent]:
     """Describe the genuine intents among some records, and take them from those that are lacking."""
     missing: list[MissingIntent] = []
     for data in shown:
         try:
-            record = verify(decode_record(data), core.holdings.directory)
+            record = verify_record(decode_record(data), core.holdings.directory)
         except (DecodeError, VerificationError):
             continue
         header, body = record.header, record.body

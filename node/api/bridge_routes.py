@@ -17,13 +17,13 @@ from comity.node.api.context import (
     RecordId,
     RequestContext,
     Tier,
-    id_of,
-    in_turns,
-    json_answer,
-    routes_for,
+    build_json_response,
+    create_role_routes,
+    parse_record_id,
+    run_generator_incrementally,
 )
 from comity.node.api.partner_shares import list_partner_assets
-from comity.node.api.withdrawal_period_expiry import end_periods_within
+from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
 from comity.node.client.column_schemas import ComparedColumns, ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import (
@@ -37,7 +37,7 @@ from comity.node.client.governance_schemas import (
 )
 from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.permit_values import PermitValues, PermitValuesRequest
-from comity.node.client.problems import RequestRefusedError, format_clause, id_in_form
+from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
 from comity.node.client.step_schemas import (
     CheckRequest,
     CheckResponse,
@@ -64,15 +64,22 @@ from comity.node.client.step_schemas import (
     TableReadResponse,
 )
 from comity.node.derived_state import published_assets
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.compared_columns import compared_columns
-from comity.node.derived_state.shares import sharing_coalitions
-from comity.node.derived_state.table_reads import undeclared_assets
-from comity.node.derived_state.unclassified_assets import check_new_version
-from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
-from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
-from comity.node.intents.deciding.returned_column_tracking import note_returned, track_readers
-from comity.node.intents.drafting.coalition_drafts import audit_mode_shares, is_step_in_audit_mode
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.compared_columns import collect_columns_to_compare
+from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.derived_state.table_reads import find_undeclared_assets
+from comity.node.derived_state.unclassified_assets import check_new_version_classified
+from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
+from comity.node.intents.deciding.export_checks import (
+    block_ungoverned_exports,
+    iter_open_export_warnings,
+    list_possible_exports,
+)
+from comity.node.intents.deciding.returned_column_tracking import (
+    record_downstream_readers,
+    record_returned_columns,
+)
+from comity.node.intents.drafting.coalition_drafts import is_step_in_audit_mode, split_audit_mode_request
 from comity.node.intents.execution import (
     copies,
     materializations,
@@ -83,288 +90,322 @@ from comity.node.intents.execution import (
     verifications,
     withdrawal_periods,
 )
-from comity.node.intents.execution.permit_values import values_of
-from comity.node.intents.runs.audit_mode_counting import note_contact_columns
-from comity.node.maintenance.audit_mode_signing import follow_audit_mode
-from comity.node.node_dir.subject_indexes import require_kept
+from comity.node.intents.execution.permit_values import build_permit_values
+from comity.node.intents.runs.audit_mode_counting import record_contact_columns
+from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
-from comity.node.views.expiry_warnings import ending_warnings
+from comity.node.views.expiry_warnings import list_expiry_warnings
 from comity.protocol.errors import StoreError
 
 PREPARE_S: Final = 1.0
 """How long partners are asked for the newest versions of the inputs of an observed step. The step waits meanwhile."""
 
 log = structlog.get_logger("comity.node.api")
-routes = routes_for("bridge")
+routes = create_role_routes("bridge")
 
 
 @routes.post("/steps", StepResponse)
-async def submit(at: NodeContextParam, form: StepRequest) -> Response:
+async def submit_step(at: NodeContextParam, form: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
-    await at.admit(form)
+    await at.authorize_request(form)
     if form.follows:
-        await at.admit(id_in_form(form.follows, "follows"))
+        await at.authorize_request(parse_hex_id(form.follows, "follows"))
 
     config = at.surroundings.config
 
-    def checked() -> tuple[bool, list[str], list[CodedReason]]:
-        follow_audit_mode(at.core)
+    def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
+        sync_audit_mode(at.core)
         is_observed = is_step_in_audit_mode(at.core, form)
         is_strict = config.require_published_rules and not is_observed
-        warnings, causes = at.project_rules.check(at.core, form, is_strict=is_strict)
+        warnings, causes = at.project_rules.check_step(at.core, form, is_strict=is_strict)
         if form.follows:
             return is_observed, warnings, causes
-        track_readers(at.core, form)
-        warnings += open_exports(at.core, form)
-        return is_observed, warnings, causes if is_observed or causes else stop_unmatched(at.core, form)
+        record_downstream_readers(at.core, form)
+        warnings += iter_open_export_warnings(at.core, form)
+        return (
+            is_observed,
+            warnings,
+            causes if is_observed or causes else block_ungoverned_exports(at.core, form),
+        )
 
-    is_observed, warnings, causes = await at.service.call(checked)
+    is_observed, warnings, causes = await at.service.call(run_pre_submit_checks)
     form = replace(form, policies=[])
     if causes:
         assets, cause = sorted({output.asset for output in form.outputs}), causes[0]
         refused = RefusalRequest(form.run, form.step, assets, f"Comity: {cause.message}", [cause.code])
-        await at.service.call(reported_refusals.note_everywhere, at.core, refused, at.sent_since())
+        await at.service.call(
+            reported_refusals.remember_refusal_in_coalitions, at.core, refused, at.compute_first_sent_time()
+        )
         answer = StepResponse(intent="", outcome="refuse", causes=causes)
     elif is_observed:
-        answer = await _observe(at, form)
+        answer = await _evaluate_in_audit_mode(at, form)
     else:
-        answer = await api_steps.submit(at.service, config, form)
-        warnings += await at.service.call(ending_warnings, at.core, answer.intent, at.worker)
+        answer = await api_steps.submit_and_wait(at.service, config, form)
+        warnings += await at.service.call(list_expiry_warnings, at.core, answer.intent, at.worker)
     if at.repeats_s is None:
-        warnings = at.project_rules.untold(form, warnings)
-    return json_answer(replace(answer, warnings=warnings))
+        warnings = at.project_rules.filter_new_warnings(form, warnings)
+    return build_json_response(replace(answer, warnings=warnings))
 
 
-async def _observe(at: RequestContext, form: StepRequest) -> StepResponse:
+async def _evaluate_in_audit_mode(at: RequestContext, form: StepRequest) -> StepResponse:
     """Note how a step would have been decided, and let it run as before, whatever the outcome is."""
     core = at.core
     try:
         with trio.move_on_after(PREPARE_S):
-            await api_steps.prepare(at.service, form)
-        defaults = await at.service.call(api_steps.defaults_of, core, at.surroundings.config)
-        for coalition, share in (await at.service.call(audit_mode_shares, core, form, defaults)).items():
-            note = at.of(coalition).observer.note
-            await at.service.call(note, coalition, share, defaults, at.service.reachable())
+            await api_steps.prefetch_step_inputs(at.service, form)
+        defaults = await at.service.call(api_steps.get_step_defaults, core, at.surroundings.config)
+        for coalition, share in (
+            await at.service.call(split_audit_mode_request, core, form, defaults)
+        ).items():
+            note = at.with_core(coalition).observer.record_step
+            await at.service.call(note, coalition, share, defaults, at.service.get_reachable_members())
     except StoreError:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
         log.warning("observation_failed", step=form.step, detail=str(exc))
-    exports = await at.service.call(exports_among, core, form)
+    exports = await at.service.call(list_possible_exports, core, form)
     return StepResponse(
         intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True, exports=exports
     )
 
 
 @routes.get("/steps/{intent}", StepResponse)
-async def step(
+async def get_step_status(
     at: NodeContextParam, intent: RecordId, wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = 0.0
 ) -> Response:
     """Get the status of an intent."""
-    await at.admit(id_of(intent))
+    await at.authorize_request(parse_record_id(intent))
     wait_s = min(wait_s, at.surroundings.config.wait_max_s)
-    answer = await api_steps.wait(at.service, id_of(intent), wait_s)
+    answer = await api_steps.wait_for_decision(at.service, parse_record_id(intent), wait_s)
     if answer.outcome in ("execute", "restrict"):
         # Only now is it known which approvals and reviews the step relies on.
         answer = replace(
-            answer, warnings=await at.service.call(ending_warnings, at.core, answer.intent, at.worker)
+            answer, warnings=await at.service.call(list_expiry_warnings, at.core, answer.intent, at.worker)
         )
-    return json_answer(answer)
+    return build_json_response(answer)
 
 
 @routes.get("/steps/{intent}/columns", ComparedColumns)
-async def columns(at: NodeContextParam, intent: RecordId) -> Response:
+async def get_compared_columns(at: NodeContextParam, intent: RecordId) -> Response:
     """Get the classified columns of a permitted step's inputs."""
-    await at.admit(id_of(intent))
-    return await at.answer(compared_columns, at.core, id_of(intent))
+    await at.authorize_request(parse_record_id(intent))
+    return await at.call_and_respond(collect_columns_to_compare, at.core, parse_record_id(intent))
 
 
 @routes.post("/contact-columns", ContactColumns)
-async def contact_columns(at: NodeContextParam, form: ContactColumns) -> Response:
+async def report_contact_columns(at: NodeContextParam, form: ContactColumns) -> Response:
     """Report which columns of an output in audit mode appear to contain personal data."""
     # A worker's token must cover the asset, as for a refusal.
-    await at.admit(RefusalRequest("", "", [form.asset], ""))
-    return await at.answer(note_contact_columns, at.core, form)
+    await at.authorize_request(RefusalRequest("", "", [form.asset], ""))
+    return await at.call_and_respond(record_contact_columns, at.core, form)
 
 
 @routes.post("/returned-columns", ReturnedColumns)
-async def returned_columns(at: NodeContextParam, form: ReturnedColumns) -> Response:
+async def report_returned_columns(at: NodeContextParam, form: ReturnedColumns) -> Response:
     """Report the columns that a step returned for an export."""
-    await at.admit(RefusalRequest("", "", [form.asset], ""))
-    return await at.answer(note_returned, at.core, form)
+    await at.authorize_request(RefusalRequest("", "", [form.asset], ""))
+    return await at.call_and_respond(record_returned_columns, at.core, form)
 
 
 @routes.post("/reads", ReadResponse)
-async def read(at: NodeContextParam, form: ReadRequest) -> Response:
+async def verify_input_read(at: NodeContextParam, form: ReadRequest) -> Response:
     """Check whether an input's bytes may be used."""
-    await at.admit(form)
-    return json_answer(await api_steps.read(at.service, form))
+    await at.authorize_request(form)
+    return build_json_response(await api_steps.verify_read(at.service, form))
 
 
 @routes.post("/table-reads", TableReadResponse)
-async def table_read(at: NodeContextParam, form: TableReadRequest) -> Response:
+async def check_undeclared_table_read(at: NodeContextParam, form: TableReadRequest) -> Response:
     """Find the governed assets stored in a table that a step reads without declaring it."""
-    return await at.answer(undeclared_assets, at.core, form)
+    return await at.call_and_respond(find_undeclared_assets, at.core, form)
 
 
 @routes.post("/starts", StartResponse)
-async def start(at: NodeContextParam, form: StartRequest) -> Response:
+async def start_output(at: NodeContextParam, form: StartRequest) -> Response:
     """Start work on an output."""
-    await at.admit(form)
-    return await at.answer(lambda: sealing_keys.start(at.core, at.surroundings.home, form, at.sent_since()))
+    await at.authorize_request(form)
+    return await at.call_and_respond(
+        lambda: sealing_keys.start_output(at.core, at.surroundings.home, form, at.compute_first_sent_time())
+    )
 
 
 @routes.post("/actuations", MaterializationResponse)
-async def actuate(at: NodeContextParam, form: MaterializationRequest) -> Response:
+async def record_materialization(at: NodeContextParam, form: MaterializationRequest) -> Response:
     """Record a materialized output."""
-    await at.admit(form)
-    home, sharing, asset = at.surroundings.home, at.surroundings.sharing, asset_id(at.core, form.asset)
+    await at.authorize_request(form)
+    home, sharing, asset = (
+        at.surroundings.home,
+        at.surroundings.sharing,
+        resolve_asset_id(at.core, form.asset),
+    )
 
     def is_shared() -> bool:
-        return any(asset in service.core.shares for service in at.service.all())
+        return any(asset in service.core.shares for service in at.service.list_all_services())
 
-    def recorded() -> MaterializationResponse:
+    def record_and_share_versions() -> MaterializationResponse:
         for output in (form, *form.also):
             if output.subjects:
-                salts = withdrawal_periods.index_salts(at.core, home, output.start, output.partition)
-                require_kept(home, output.subjects, salts)
-        answer = materializations.actuate(at.core, form, repeats=at.repeats_s is not None)
+                salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
+                require_index_uploaded(home, output.subjects, salts)
+        answer = materializations.record_materialization(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
-        lineage_outbox.note_places(at.core, form, answer)
-        answer = replace(answer, warnings=check_new_version(at.core, asset, bytes.fromhex(answer.actuation)))
+        lineage_outbox.save_dataset_locations(at.core, form, answer)
+        answer = replace(
+            answer, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(answer.actuation))
+        )
         if not is_shared():
             return answer
         versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]
         try:
-            for core in sharing_coalitions(at.core, asset):
-                shares.save_partitioning(core, at.of(core).surroundings.home, versions[0], form.partitioning)
-            return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
+            for core in list_sharing_coalitions(at.core, asset):
+                shares.save_partitioning(
+                    core, at.with_core(core).surroundings.home, versions[0], form.partitioning
+                )
+            return replace(answer, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
         except RequestRefusedError as refusal:
             # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
             cause = CodedReason(refusal.code, message=format_clause(refusal.message))
             return replace(answer, not_shared=[cause])
 
-    answer = await at.answer(recorded)
+    answer = await at.call_and_respond(record_and_share_versions)
     if is_shared():
         partitions = [output.partition for output in (form, *form.also)]
-        await at.service.unharmed("this node", partial(sharing.settle, at.service, asset, partitions))
+        await at.service.run_and_log_errors(
+            "this node", partial(sharing.reconcile_partitions, at.service, asset, partitions)
+        )
     if form.subjects and not form.partition:
         # The version may be a list whose withdrawal period is 0.
-        await end_periods_within(at.service, home)
+        await expire_withdrawal_periods(at.service, home)
     return answer
 
 
 @routes.post("/failures", FailureResponse)
-async def failure(at: NodeContextParam, form: FailureRequest) -> Response:
+async def report_step_failure(at: NodeContextParam, form: FailureRequest) -> Response:
     """Report that a step failed."""
-    await at.admit(form)
+    await at.authorize_request(form)
     if not at.surroundings.config.openlineage_url:
-        return json_answer(FailureResponse(0))
-    return await at.answer(lineage_outbox.note_failure, at.core, form)
+        return build_json_response(FailureResponse(0))
+    return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, form)
 
 
 @routes.post("/discards", DiscardResponse)
-async def discard(at: NodeContextParam, form: DiscardRequest) -> Response:
+async def record_discarded_result(at: NodeContextParam, form: DiscardRequest) -> Response:
     """Record a staged result that was discarded instead of committed."""
-    await at.admit(form)
-    return await at.answer(materializations.discard, at.core, form, repeats=at.repeats_s is not None)
+    await at.authorize_request(form)
+    return await at.call_and_respond(
+        materializations.record_discard, at.core, form, repeats=at.repeats_s is not None
+    )
 
 
 @routes.post("/refusals", RefusalResponse)
-async def refusal(at: NodeContextParam, form: RefusalRequest) -> Response:
+async def report_step_refusal(at: NodeContextParam, form: RefusalRequest) -> Response:
     """Report why the pipeline integration refused a step."""
-    await at.admit(form)
-    return await at.answer(reported_refusals.note_everywhere, at.core, form, at.sent_since())
+    await at.authorize_request(form)
+    return await at.call_and_respond(
+        reported_refusals.remember_refusal_in_coalitions, at.core, form, at.compute_first_sent_time()
+    )
 
 
 @routes.post("/publications", GovernanceSummary)
-async def publication(at: NodeContextParam, form: PublicationRequest) -> Response:
+async def record_publication(at: NodeContextParam, form: PublicationRequest) -> Response:
     """Record that a version is being copied to partners."""
-    await at.admit(form)
-    return await at.answer(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
+    await at.authorize_request(form)
+    return await at.call_and_respond(
+        copies.update_wildcard_copy, at.core, at.surroundings.home, parse_record_id(form.actuation), form
+    )
 
 
 @routes.post("/releases", ReleaseResponse)
-async def release(at: NodeContextParam, form: ReleaseRequest) -> Response:
+async def check_release(at: NodeContextParam, form: ReleaseRequest) -> Response:
     """Check whether a member may receive a copy of a version."""
-    await at.admit(form)
-    return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
+    await at.authorize_request(form)
+    return await at.call_and_respond(copies.authorize_copy, at.core, parse_record_id(form.actuation), form)
 
 
 @routes.get("/kept-results", list[RetainedVersions])
-async def kept_results(at: NodeContextParam) -> Response:
+async def list_retained_versions(at: NodeContextParam) -> Response:
     """List the versions that stores must retain for per-version approval. Workers see only their own assets."""
-    results = await in_turns(at.service, copies.all_results_to_keep(at.core))
-    return json_answer([kept for kept in results if at.worker is None or at.worker.covers(kept.asset)])
+    results = await run_generator_incrementally(at.service, copies.iter_versions_to_retain(at.core))
+    return build_json_response(
+        [kept for kept in results if at.worker is None or at.worker.covers(kept.asset)]
+    )
 
 
 @routes.get("/out-of-date", list[OutOfDateVersion])
-async def old(
+async def list_out_of_date_versions(
     at: NodeContextParam, place: Literal["exchange", "store"] = "store", after: str = ""
 ) -> Response:
     """List your organization's out-of-date versions, starting after an ID. Workers see only their own assets."""
-    while page := await in_turns(at.service, out_of_date_versions.old_versions(at.core, place, after)):
+    while page := await run_generator_incrementally(
+        at.service, out_of_date_versions.compute_out_of_date_page(at.core, place, after)
+    ):
         if covered := [version for version in page if at.worker is None or at.worker.covers(version.asset)]:
-            return json_answer(covered)
+            return build_json_response(covered)
         after = page[-1].actuation
-    return json_answer([])
+    return build_json_response([])
 
 
 @routes.post("/deletions", DeletionResponse)
-async def deletion(at: NodeContextParam, form: DeletionRequest) -> Response:
+async def record_version_deletion(at: NodeContextParam, form: DeletionRequest) -> Response:
     """Record that a store has deleted all files of an out-of-date version."""
     if at.worker is not None and form.place == "store":
         raise RequestRefusedError(
             "outside_of_token", "Only the operator can confirm that your organization's files were deleted."
         )
-    await at.admit(form)
+    await at.authorize_request(form)
     if form.place == "store":
         at.surroundings.runners.delete_extracts()
-    return await at.answer(out_of_date_versions.record_deletion, at.core, form)
+    return await at.call_and_respond(out_of_date_versions.record_deletion, at.core, form)
 
 
 @routes.post("/explanations", ExplainResponse)
-async def explain(at: NodeContextParam, form: StepRequest, tier: Tier | None = None) -> Response:
+async def predict_step_decision(
+    at: NodeContextParam, form: StepRequest, tier: Tier | None = None
+) -> Response:
     """Predict the decision on a step without submitting it."""
-    await at.admit(form)
-    await api_steps.prepare(at.service, with_possible_inputs(form))
-    reachable = at.service.reachable()
+    await at.authorize_request(form)
+    await api_steps.prefetch_step_inputs(at.service, add_candidate_input_partitions(form))
+    reachable = at.service.get_reachable_members()
 
-    def explained() -> ExplainResponse:
-        defaults = api_steps.defaults_of(at.core, at.surroundings.config)
+    def build_explanation() -> ExplainResponse:
+        defaults = api_steps.get_step_defaults(at.core, at.surroundings.config)
         return explain_step(at.core, form, defaults, reachable, tier)
 
-    return await at.answer(explained)
+    return await at.call_and_respond(build_explanation)
 
 
 @routes.get("/governed-assets", GovernedAssetsResponse)
-async def governed_assets(at: NodeContextParam) -> Response:
+async def list_governed_assets(at: NodeContextParam) -> Response:
     """List the assets covered by a signed policy and those in audit mode. Audit mode changes are signed first."""
-    await at.service.call(follow_audit_mode, at.core)
-    return await at.answer(node_state.governed_form, at.core)
+    await at.service.call(sync_audit_mode, at.core)
+    return await at.call_and_respond(node_state.build_governed_assets_response, at.core)
 
 
 @routes.get("/partner-assets", list[PartnerAsset])
-async def partner_assets(
+async def get_partner_assets(
     at: NodeContextParam, *, out_of_date: bool = False, complete: bool = False
 ) -> Response:
     """List the assets that partners publish or share. `out_of_date` and `complete` include unreadable versions."""
-    answer = json_answer(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
-    if left_out := await at.service.call(published_assets.slots_left_out, at.core):
+    answer = build_json_response(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
+    if left_out := await at.service.call(published_assets.count_omitted_partner_versions, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer
 
 
 @routes.post("/checks", CheckResponse)
-async def check(at: NodeContextParam, form: CheckRequest) -> Response:
+async def record_check_result(at: NodeContextParam, form: CheckRequest) -> Response:
     """Record the result of a check on a version."""
-    await at.admit(form)
-    return await at.answer(lambda: verifications.record_check_everywhere(at.core, form, at.sent_since()))
+    await at.authorize_request(form)
+    return await at.call_and_respond(
+        lambda: verifications.record_check_in_coalitions(at.core, form, at.compute_first_sent_time())
+    )
 
 
 @routes.post("/values", PermitValues)
-async def values(at: NodeContextParam, form: PermitValuesRequest) -> Response:
+async def get_obligation_keys_and_lists(at: NodeContextParam, form: PermitValuesRequest) -> Response:
     """Get the keys and lists that a permit's obligations require."""
-    intent = id_in_form(form.intent, "intent")
-    await at.admit(intent)
-    return await at.answer(values_of, at.core, at.surroundings.home, intent)
+    intent = parse_hex_id(form.intent, "intent")
+    await at.authorize_request(intent)
+    return await at.call_and_respond(build_permit_values, at.core, at.surroundings.home, intent)

@@ -17,14 +17,14 @@ from starlette.responses import Response
 
 from comity.node.agents.runners import RunnerManager
 from comity.node.api.operations import FromRequest, OperationGroup
-from comity.node.api.request_coalition import core_knowing, core_named
+from comity.node.api.request_coalition import select_core_by_name, select_core_by_subject
 from comity.node.api.share_service import ShareService
-from comity.node.api.unavailable_coalitions import require_none_out
+from comity.node.api.unavailable_coalitions import require_coalitions_available
 from comity.node.api.unpublished_rules import ProjectPolicyChecker
-from comity.node.api.worker_scope import require_within
+from comity.node.api.worker_scope import require_within_token_scope
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.coalition.invitations import InvitationServer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
@@ -127,19 +127,19 @@ class RequestContext:
         """The core. Only use it in the worker's thread, through `answer` or the service."""
         return self.service.core
 
-    async def admit(self, asked: object) -> None:
+    async def authorize_request(self, asked: object) -> None:
         """Hold a worker to the bounds of its token. `asked` is the form of the request, or what a path names.
 
         Raises:
             Refused: `outside_of_token`; `governance_missing`: the request needs a coalition that is out.
         """
         if self.core.coalitions.out:
-            await self.service.call(require_none_out, self.core, asked)
+            await self.service.call(require_coalitions_available, self.core, asked)
         if self.worker is not None:
             for core in self.core.coalitions:
-                await self.service.call(require_within, core, self.worker, asked)
+                await self.service.call(require_within_token_scope, core, self.worker, asked)
 
-    def of(self, core: CoalitionCore) -> RequestContext:
+    def with_core(self, core: CoalitionCore) -> RequestContext:
         """The same request, in another coalition. Refused with `starting` while the node opens that coalition."""
         if core is self.core:
             return self
@@ -150,38 +150,46 @@ class RequestContext:
             )
         return replace(context, worker=self.worker, repeats_s=self.repeats_s)
 
-    async def named(self, coalition: str) -> RequestContext:
+    async def select_coalition_by_name(self, coalition: str) -> RequestContext:
         """The same request, in the coalition with a name or an id. Raises as `core_named`."""
         await self.surroundings.open_joined()
-        return self.of(await self.service.call(core_named, self.core, coalition))
+        return self.with_core(await self.service.call(select_core_by_name, self.core, coalition))
 
-    async def about(self, subject: str = "") -> RequestContext:
+    async def select_coalition_by_subject(self, subject: str = "") -> RequestContext:
         """The same request, in the coalition that knows a record, an asset or a run. Raises as `core_knowing`."""
-        if not self.core.coalitions.are_several:
+        if not self.core.coalitions.has_multiple:
             return self
-        return self.of(await self.service.call(core_knowing, self.core, subject))
+        return self.with_core(await self.service.call(select_core_by_subject, self.core, subject))
 
-    async def meant(self, request: Request, subject: str = "") -> RequestContext:
+    async def select_request_coalition(self, request: Request, subject: str = "") -> RequestContext:
         """The same request, in the coalition that it names, or else as `about` finds it."""
         named = request.headers.get(COALITION)
-        return await (self.named(unquote(named)) if named else self.about(subject))
+        return await (
+            self.select_coalition_by_name(unquote(named))
+            if named
+            else self.select_coalition_by_subject(subject)
+        )
 
-    def sent_since(self) -> int | None:
+    def compute_first_sent_time(self) -> int | None:
         """The time since which the same request may have been answered before; None if it is no repetition."""
         return None if self.repeats_s is None else int(self.core.clock.now() - self.repeats_s) - 1
 
-    async def answer(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Response:
+    async def call_and_respond(
+        self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Response:
         """Call a function of the core in the worker's thread, and answer with its result."""
-        return json_answer(await self.service.call(function, *args, **kwargs))
+        return build_json_response(await self.service.call(function, *args, **kwargs))
 
-    async def held(self, record_id: bytes) -> bytes:
+    async def fetch_record_if_missing(self, record_id: bytes) -> bytes:
         """The same id. If the record is missing here, it is fetched from members that are online."""
         store = self.core.store
-        await self.service.bring(lambda: () if store.holds([record_id]) else (record_id,), FETCH_S)
+        await self.service.fetch_missing_records(
+            lambda: () if store.find_existing_ids([record_id]) else (record_id,), FETCH_S
+        )
         return record_id
 
 
-async def in_turns(service: CoalitionService, reading: Iterator[T | None]) -> T:
+async def run_generator_incrementally(service: CoalitionService, reading: Iterator[T | None]) -> T:
     """The answer of a generator of the core that yields None while it reads, so that other work gets its turn."""
     answer: T | None = None
     while answer is None:
@@ -192,23 +200,25 @@ async def in_turns(service: CoalitionService, reading: Iterator[T | None]) -> T:
 async def fetch_lineage(service: CoalitionService, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
-    target = await service.call(record_lookup.target_of, core, name, partition)
-    reading = ancestry.read_ahead(core, target)
+    target = await service.call(record_lookup.resolve_record_id, core, name, partition)
+    reading = ancestry.prefetch_dependencies(core, target)
     while await service.call(partial(next, reading, "end")) is None:
         pass
-    await service.bring(partial(ancestry.missing_ancestors, core, target), FETCH_S)
+    await service.fetch_missing_records(partial(ancestry.find_missing_ancestors, core, target), FETCH_S)
     return target
 
 
-async def _node_context(request: Request) -> RequestContext:
+async def _build_node_context(request: Request) -> RequestContext:
     context: RequestContext = request.app.state.desk
     worker, repeats = request.scope["state"].get("worker"), request.headers.get(REPEATS)
     if worker is None and repeats is None:
         return context
-    return replace(context, worker=worker, repeats_s=None if repeats is None else _repeats_seconds(repeats))
+    return replace(
+        context, worker=worker, repeats_s=None if repeats is None else _parse_retry_age_header(repeats)
+    )
 
 
-def _repeats_seconds(text: str) -> float:
+def _parse_retry_age_header(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -220,22 +230,22 @@ def _repeats_seconds(text: str) -> float:
     return value
 
 
-async def _coalition_context(request: Request) -> RequestContext:
+async def _build_coalition_context(request: Request) -> RequestContext:
     subject = next(iter(request.path_params.values()), "")
-    return await (await _node_context(request)).meant(request, subject)
+    return await (await _build_node_context(request)).select_request_coalition(request, subject)
 
 
-NodeContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_node_context)]
+NodeContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_build_node_context)]
 """The parameter by which a route gets the whole node. The context is that of the first coalition."""
-CoalitionContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_coalition_context)]
+CoalitionContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_build_coalition_context)]
 """The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 
-def routes_for(visitor: RouteRole, prefix: str = "/v1") -> OperationGroup:
+def create_role_routes(visitor: RouteRole, prefix: str = "/v1") -> OperationGroup:
     """Operations for a role. Another role is refused with `role_forbidden`."""
     roles = ADMITTED[visitor]
 
-    def check(request: Request) -> None:
+    def require_allowed_role(request: Request) -> None:
         role = request.scope["state"]["role"]
         if role not in roles:
             raise RequestRefusedError(
@@ -244,13 +254,13 @@ def routes_for(visitor: RouteRole, prefix: str = "/v1") -> OperationGroup:
                 403,
             )
 
-    return OperationGroup(prefix, check, visitor)
+    return OperationGroup(prefix, require_allowed_role, visitor)
 
 
-def json_answer(value: object) -> Response:
+def build_json_response(value: object) -> Response:
     return Response(msgspec.json.encode(value), media_type="application/json")
 
 
-def id_of(text: str) -> bytes:
+def parse_record_id(text: str) -> bytes:
     """The record id in a path or a form. Other text is refused with `form_invalid`."""
-    return id_in_form(text, "id")
+    return parse_hex_id(text, "id")

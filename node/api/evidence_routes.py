@@ -4,59 +4,63 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from comity.node.api.challenge_requests import challenges_of, recent_challenges
-from comity.node.api.context import NodeContextParam, json_answer, routes_for
+from comity.node.api.challenge_requests import ensure_recent_challenges, request_challenges
+from comity.node.api.context import NodeContextParam, build_json_response, create_role_routes
 from comity.node.client.evidence_schemas import (
     ChallengesRequest,
     CoalitionChallenges,
     EvidenceRequest,
     EvidenceResponse,
 )
-from comity.node.client.problems import id_in_form
-from comity.node.core.crossings import together
+from comity.node.client.problems import parse_hex_id
+from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state import evidence
-from comity.node.derived_state.step_responses import tracked_intent
+from comity.node.derived_state.step_responses import get_tracked_intent
 from comity.node.intents.deciding import intent_submission
 from comity.node.intents.drafting import attestations
 from comity.protocol.exchange.frames import ChallengeRequestFrame
 
-routes = routes_for("bridge")
+routes = create_role_routes("bridge")
 
 
 @routes.post("/challenges", list[CoalitionChallenges])
-async def challenges(at: NodeContextParam, form: ChallengesRequest) -> Response:
+async def get_step_challenges(at: NodeContextParam, form: ChallengesRequest) -> Response:
     """Get the challenges that a step's evidence must respond to."""
-    intent = id_in_form(form.intent, "intent")
-    await at.admit(intent)
-    await at.service.call(lambda: tracked_intent(at.core.coalitions.holder(intent, at.core), intent))
+    intent = parse_hex_id(form.intent, "intent")
+    await at.authorize_request(intent)
+    await at.service.call(
+        lambda: get_tracked_intent(at.core.coalitions.find_core_with_record(intent, at.core), intent)
+    )
     answers: list[CoalitionChallenges] = []
-    for core, share in await at.service.call(together, at.core, intent):
-        if not await at.service.call(evidence.appraises_devices, core):
+    for core, share in await at.service.call(list_linked_intents, at.core, intent):
+        if not await at.service.call(evidence.supports_device_evidence, core):
             continue
-        service, key = at.service.of(core), core.identity.author.signer.key_id.hex()
+        service, key = at.service.get_service_for_core(core), core.identity.author.signer.key_id.hex()
         if form.certificate:
-            records = await challenges_of(service, ChallengeRequestFrame(form.certificate, form.key))
+            records = await request_challenges(service, ChallengeRequestFrame(form.certificate, form.key))
             ids, wrapped = [record.id for record in records], [record.body.wrapped for record in records]
         else:
-            ids, wrapped = await recent_challenges(service), []
-        tracked = await at.service.call(tracked_intent, core, share)
-        sources = sorted(digest.hex() for digest in evidence.sources_named(tracked.intent.body.classes))
+            ids, wrapped = await ensure_recent_challenges(service), []
+        tracked = await at.service.call(get_tracked_intent, core, share)
+        sources = sorted(
+            digest.hex() for digest in evidence.collect_source_digests(tracked.intent.body.classes)
+        )
         answers.append(CoalitionChallenges(share.hex(), key, [id_.hex() for id_ in ids], wrapped, sources))
-    return json_answer(answers)
+    return build_json_response(answers)
 
 
 @routes.post("/evidence", EvidenceResponse)
-async def give(at: NodeContextParam, form: EvidenceRequest) -> Response:
+async def submit_evidence(at: NodeContextParam, form: EvidenceRequest) -> Response:
     """Submit new evidence for an intent."""
-    intent = id_in_form(form.intent, "intent")
-    await at.admit(intent)
+    intent = parse_hex_id(form.intent, "intent")
+    await at.authorize_request(intent)
 
-    def given() -> EvidenceResponse:
-        core = at.core.coalitions.holder(intent, at.core)
-        named = evidence.sources_named(tracked_intent(core, intent).intent.body.classes)
-        sources = named.intersection(id_in_form(text, "sources") for text in form.sources)
-        answered = [id_in_form(text, "challenges") for text in form.challenges]
-        written = attestations.attestation(
+    def record_evidence() -> EvidenceResponse:
+        core = at.core.coalitions.find_core_with_record(intent, at.core)
+        named = evidence.collect_source_digests(get_tracked_intent(core, intent).intent.body.classes)
+        sources = named.intersection(parse_hex_id(text, "sources") for text in form.sources)
+        answered = [parse_hex_id(text, "challenges") for text in form.challenges]
+        written = attestations.sign_attestation(
             core, intent, form.context, sources, answered, form.context_key, form.quoted
         )
         attestations.replace_evidence(
@@ -64,4 +68,4 @@ async def give(at: NodeContextParam, form: EvidenceRequest) -> Response:
         )
         return EvidenceResponse(written.id.hex())
 
-    return await at.answer(given)
+    return await at.call_and_respond(record_evidence)

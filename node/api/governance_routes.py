@@ -11,11 +11,11 @@ from comity.node.api.context import (
     CoalitionContextParam,
     NodeContextParam,
     Tier,
-    id_of,
-    json_answer,
-    routes_for,
+    build_json_response,
+    create_role_routes,
+    parse_record_id,
 )
-from comity.node.api.step_requests import defaults_of, prepare
+from comity.node.api.step_requests import get_step_defaults, prefetch_step_inputs
 from comity.node.client.governance_responses import EpochProposal, InvitationResponse
 from comity.node.client.governance_schemas import (
     DecisionTrialRequest,
@@ -27,46 +27,52 @@ from comity.node.client.governance_schemas import (
 )
 from comity.node.client.step_schemas import ExplainResponse
 from comity.node.coalition import epoch_proposals
-from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
-from comity.node.views.policy_trials import core_under, try_decisions
+from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
+from comity.node.views.policy_trials import copy_core_with_draft, replay_decisions
 
-trials = routes_for("reader")
-proposals = routes_for("operator")
+trials = create_role_routes("reader")
+proposals = create_role_routes("operator")
 
 
 @trials.post("/policy-trials/explanations", ExplainResponse)
-async def explain(at: CoalitionContextParam, form: StepTrialRequest, tier: Tier | None = None) -> Response:
+async def predict_trial_decision(
+    at: CoalitionContextParam, form: StepTrialRequest, tier: Tier | None = None
+) -> Response:
     """Predict the decision on a step under draft policies."""
-    await prepare(at.service, with_possible_inputs(form.step))
-    reachable = at.service.reachable()
+    await prefetch_step_inputs(at.service, add_candidate_input_partitions(form.step))
+    reachable = at.service.get_reachable_members()
 
-    def explained() -> ExplainResponse:
-        defaults = defaults_of(at.core, at.surroundings.config)
-        core = core_under(at.core, form.draft)
+    def build_explanation() -> ExplainResponse:
+        defaults = get_step_defaults(at.core, at.surroundings.config)
+        core = copy_core_with_draft(at.core, form.draft)
         return explain_step(core, form.step, defaults, reachable, tier, supposes_inputs=True)
 
-    return await at.answer(explained)
+    return await at.call_and_respond(build_explanation)
 
 
 @trials.post("/policy-trials/decisions", DecisionTrialResponse)
-async def decisions(at: CoalitionContextParam, form: DecisionTrialRequest) -> Response:
+async def reevaluate_past_decisions(at: CoalitionContextParam, form: DecisionTrialRequest) -> Response:
     """Re-evaluate past decisions under draft policies."""
-    return await at.answer(try_decisions, at.core, form)
+    return await at.call_and_respond(replay_decisions, at.core, form)
 
 
 @proposals.post("/proposals", EpochProposal)
-async def propose(at: CoalitionContextParam, form: ProposalRequest) -> Response:
+async def propose_epoch(at: CoalitionContextParam, form: ProposalRequest) -> Response:
     """Propose the next configuration version (epoch), or submit more signatures for it."""
-    return await at.answer(epoch_proposals.propose, at.core, form)
+    return await at.call_and_respond(epoch_proposals.propose_epoch, at.core, form)
 
 
 @proposals.post("/proposals/withdrawals", EpochProposal)
-async def withdraw(at: CoalitionContextParam, form: ProposalWithdrawalRequest) -> Response:
+async def withdraw_proposal(at: CoalitionContextParam, form: ProposalWithdrawalRequest) -> Response:
     """Withdraw a proposed configuration version, or decline another member's proposal."""
-    return await at.answer(epoch_proposals.withdraw, at.core, id_of(form.draft), form.reason)
+    return await at.call_and_respond(
+        epoch_proposals.withdraw_or_decline_proposal, at.core, parse_record_id(form.draft), form.reason
+    )
 
 
 @proposals.post("/invitations", InvitationResponse)
-async def invite(at: NodeContextParam, form: InvitationRequest) -> Response:
+async def open_invitation(at: NodeContextParam, form: InvitationRequest) -> Response:
     """Allow the holder of an invitation code to connect to this node. Used by `comity coalition invite`."""
-    return json_answer(await at.surroundings.invitations.open(id_of(form.key), form.until, form.coalition))
+    return build_json_response(
+        await at.surroundings.invitations.open(parse_record_id(form.key), form.until, form.coalition)
+    )

@@ -22,7 +22,7 @@ from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 
-from comity.node.node_dir.address import host_and_port
+from comity.node.node_dir.address import split_host_port
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 1_024
@@ -51,7 +51,7 @@ def open_socket(path: Path) -> socket.socket:
     Raises:
         ConfigError: a program answers on the socket, the path is something else, or the socket cannot be made.
     """
-    _remove_stale(path)
+    _remove_stale_socket(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
@@ -65,7 +65,7 @@ def open_socket(path: Path) -> socket.socket:
     return listener
 
 
-def _remove_stale(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     if not path.is_socket():
         if path.exists():
             raise ConfigError(f"{path} exists and is not a socket.")
@@ -90,7 +90,7 @@ def _remove_stale(path: Path) -> None:
 
 def open_port(where: str, setting: str) -> socket.socket:
     """Listen at a `host:port`. If that fails, a `ConfigError` names the `setting`."""
-    host, port = host_and_port(where)
+    host, port = split_host_port(where)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -138,7 +138,7 @@ async def serve(
     config.include_server_header = False
     config.ssl_handshake_timeout = HANDSHAKE_S
     connections = _OpenConnections(connections_max, ANSWER_S if answer_s is None else answer_s)
-    receive = partial(connections.receive, ASGIWrapper(app), config, WorkerContext(None))
+    receive = partial(connections.serve_connection, ASGIWrapper(app), config, WorkerContext(None))
     sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
     # With HTTPS nobody waits for the other end to say that it closes.
     acceptor: Any = sockets if tls is None else trio.SSLListener(sockets, tls, https_compatible=True)
@@ -169,25 +169,25 @@ class _Connection(TCPServer):
         with self._scope:
             await super().run()
 
-    async def end(self) -> None:
+    async def force_close(self) -> None:
         """Close the connection, free its place, and cancel the request."""
         self._scope.cancel()
-        self._connections.leave(self)
+        self._connections.remove_connection(self)
         await trio.aclose_forcefully(self.stream)
 
     async def protocol_send(self, event: Event) -> None:
         if isinstance(event, RawData):
-            await self._send_in_pieces(event.data)
+            await self._send_in_chunks(event.data)
             return
         if isinstance(event, Updated):
             self.idle = event.idle
-            if event.idle and self._connections.crowded():
+            if event.idle and self._connections.is_oversubscribed():
                 # The client may have sent many requests at once. Waiting connections go first.
-                await self.end()
+                await self.force_close()
                 return
         await super().protocol_send(event)
 
-    async def _send_in_pieces(self, data: bytes) -> None:
+    async def _send_in_chunks(self, data: bytes) -> None:
         whole = memoryview(data)
         async with self.send_lock:
             for begin in range(0, len(whole), PIECE_BYTES):
@@ -201,7 +201,7 @@ class _Connection(TCPServer):
                     except (trio.BrokenResourceError, trio.ClosedResourceError):
                         pass
                 if not taken:
-                    await self.end()
+                    await self.force_close()
                     return
 
 
@@ -215,7 +215,7 @@ class _OpenConnections:
         self._left = trio.Event()
         self._newcomers = 0
 
-    async def receive(
+    async def serve_connection(
         self, app: ASGIWrapper, config: ServerConfig, context: WorkerContext, stream: trio.SocketStream
     ) -> None:
         """Serve one connection to its end, as soon as there is a free place. If too many wait, close it."""
@@ -223,7 +223,7 @@ class _OpenConnections:
             return
         self._newcomers += 1
         try:
-            await self._wait_for_place()
+            await self._wait_for_free_slot()
         finally:
             self._newcomers -= 1
         connection = _Connection(app, config, context, stream, self)
@@ -231,24 +231,24 @@ class _OpenConnections:
         try:
             await connection.run()
         finally:
-            self.leave(connection)
+            self.remove_connection(connection)
 
-    def crowded(self) -> bool:
+    def is_oversubscribed(self) -> bool:
         """Whether more connections wait than there are free places."""
         return self._newcomers > self._most - len(self._open)
 
-    def leave(self, connection: _Connection) -> None:
+    def remove_connection(self, connection: _Connection) -> None:
         self._open.pop(connection, None)
         self._left.set()
         self._left = trio.Event()
 
-    async def _wait_for_place(self) -> None:
+    async def _wait_for_free_slot(self) -> None:
         while len(self._open) >= self._most:
             waiting = next((connection for connection in self._open if connection.idle), None)
             if waiting is None:
                 await self._left.wait()
             else:
-                await waiting.end()
+                await waiting.force_close()
 
 
 def remove_socket(path: Path) -> None:

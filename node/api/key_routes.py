@@ -9,67 +9,73 @@ from typing import Final
 
 from starlette.responses import Response
 
-from comity.node.api.context import NodeContextParam, json_answer, routes_for
+from comity.node.api.context import NodeContextParam, build_json_response, create_role_routes
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.key_transport import KeysRequest, KeysResponse, SealedVersions
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.sealing import must_be_sealed
 from comity.node.intents.execution import sealing_keys
-from comity.node.messages.escaping import visible
+from comity.node.messages.escaping import escape_invisible
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     KeysFrame,
     KeysRequestFrame,
     ProblemFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 ANSWER_S: Final = 20.0
 """The time that a writer gets for one request. It checks each version, and syncs a record."""
 _PASSING: Final = ("permit_expired", "governance_missing", "no_answer")
 """A writer may say these while it, or this node, has yet to learn of an epoch."""
 
-routes = routes_for("bridge")
-reader_routes = routes_for("reader")
+routes = create_role_routes("bridge")
+reader_routes = create_role_routes("reader")
 
 
 @routes.post("/keys", KeysResponse)
-async def input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
+async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
     """Get the keys for sealed inputs from the members that wrote them."""
     # A worker gets keys under its own intents, and checks only versions that it could copy.
-    await at.admit(ReleaseRequest(form.to_check, "") if form.to_check else id_in_form(form.intent, "intent"))
+    await at.authorize_request(
+        ReleaseRequest(form.to_check, "") if form.to_check else parse_hex_id(form.intent, "intent")
+    )
     home = at.surroundings.home
     if form.to_check:
         worker = at.worker.name if at.worker is not None else ""
-        return json_answer(
-            KeysResponse([await at.service.call(sealing_keys.for_check, at.core, home, form, worker)])
+        return build_json_response(
+            KeysResponse(
+                [await at.service.call(sealing_keys.release_key_for_check, at.core, home, form, worker)]
+            )
         )
-    wanted = await at.service.call(sealing_keys.for_step, at.core, home, form)
+    wanted = await at.service.call(sealing_keys.prepare_input_keys, at.core, home, form)
     answer = KeysResponse(wanted.wrapped)
     for core, writer, request in wanted.requests:
         if writer in answer.waits_for:
             continue
-        if wrapped := await _from_writer(at.service.of(core), writer, request):
+        if wrapped := await _fetch_keys_from_writer(at.service.get_service_for_core(core), writer, request):
             answer.wrapped.append(wrapped)
         else:
             answer.waits_for.append(writer)
-    return json_answer(answer)
+    return build_json_response(answer)
 
 
-async def _from_writer(service: CoalitionService, writer: str, request: KeysRequestFrame) -> bytes:
+async def _fetch_keys_from_writer(service: CoalitionService, writer: str, request: KeysRequestFrame) -> bytes:
     """The wrapped keys from any node of a writer; empty if it is worth asking again.
 
     Raises:
         Refused: `key_refused`, with the writer's reason.
     """
     problem = ProblemFrame("no_answer")
-    for name in sorted(node for node in service.connected_nodes() if member_of(node) == writer):
+    for name in sorted(node for node in service.get_connected_nodes() if get_member_id(node) == writer):
         try:
-            frame = decode_answer(await service.ask_peer(name, encode_frame(request), ANSWER_S) or b"")
+            frame = decode_response(
+                await service.send_peer_request(name, encode_frame(request), ANSWER_S) or b""
+            )
         except DecodeError:
             continue
         if isinstance(frame, KeysFrame):
@@ -78,21 +84,22 @@ async def _from_writer(service: CoalitionService, writer: str, request: KeysRequ
     if problem.code in _PASSING:
         return b""
     raise RequestRefusedError(
-        "key_refused", f"{writer} refused to provide the key: {visible(problem.detail or problem.code)}"
+        "key_refused",
+        f"{writer} refused to provide the key: {escape_invisible(problem.detail or problem.code)}",
     )
 
 
 @reader_routes.post("/sealed-versions", SealedVersions)
-async def sealed_versions(at: NodeContextParam, form: SealedVersions) -> Response:
+async def check_sealed_versions(at: NodeContextParam, form: SealedVersions) -> Response:
     """Check which of the given versions from your organization must be sealed."""
 
     def is_sealed(version: bytes) -> bool | None:
-        core = at.core.coalitions.holder(version, at.core)
+        core = at.core.coalitions.find_core_with_record(version, at.core)
         record = core.holdings.get(version, MaterializationRecord)
         if record is None:
             return None
         return record.member == core.identity.member and must_be_sealed(core, record)
 
-    sealed = {id_: await at.service.call(is_sealed, id_in_form(id_, "versions")) for id_ in form.versions}
+    sealed = {id_: await at.service.call(is_sealed, parse_hex_id(id_, "versions")) for id_ in form.versions}
     unknown = [id_ for id_ in sealed if sealed[id_] is None]
-    return json_answer(SealedVersions([id_ for id_ in sealed if sealed[id_]], unknown))
+    return build_json_response(SealedVersions([id_ for id_ in sealed if sealed[id_]], unknown))

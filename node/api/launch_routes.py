@@ -7,9 +7,9 @@ from itertools import islice
 import trio
 from starlette.responses import Response
 
-from comity.node.api.context import NodeContextParam, RequestContext, json_answer, routes_for
-from comity.node.api.step_requests import defaults_of, prepare, wait
-from comity.node.api.worker_scope import is_within
+from comity.node.api.context import NodeContextParam, RequestContext, build_json_response, create_role_routes
+from comity.node.api.step_requests import get_step_defaults, prefetch_step_inputs, wait_for_decision
+from comity.node.api.worker_scope import is_within_token_scope
 from comity.node.client.launch_schemas import (
     RUNS_ASKED_MAX,
     AbandonRunRequest,
@@ -23,96 +23,103 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
-from comity.node.derived_state.evidence import has_device
+from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import UNSETTLED
 from comity.node.intents.runs import held_run_updates, launches
 
-routes = routes_for("bridge")
+routes = create_role_routes("bridge")
 
 
 @routes.post("/launches", LaunchResponse)
-async def launch(at: NodeContextParam, form: LaunchRequest) -> Response:
+async def request_launch_decisions(at: NodeContextParam, form: LaunchRequest) -> Response:
     """Request decisions on a run's steps before the run is launched."""
-    await at.admit(form)
-    launches.require_bounds(form)
+    await at.authorize_request(form)
+    launches.validate_launch_size(form)
     service, core, config, repeats = at.service, at.core, at.surroundings.config, at.repeats
     try:
-        await prepare(service, *(launches.step_form(form, unit) for unit in (*form.steps, *form.later)))
+        await prefetch_step_inputs(
+            service, *(launches.build_step_request(form, unit) for unit in (*form.steps, *form.later))
+        )
     except RequestRefusedError as exc:
         if exc.code != "governance_missing":
             raise
-    defaults = await service.call(defaults_of, core, config)
+    defaults = await service.call(get_step_defaults, core, config)
     answers = [
-        await service.call(launches.submit_unit, core, form, unit, defaults, repeats) for unit in form.steps
+        await service.call(launches.submit_launched_step, core, form, unit, defaults, repeats)
+        for unit in form.steps
     ]
-    settled = await _wait_for_all(service, answers, min(form.wait_s, config.wait_max_s))
+    settled = await _wait_for_decisions(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
-            held_run_updates.at_launch(
-                core, answer, has_device=any(has_device(c, form.context) for c in core.coalitions)
+            held_run_updates.adjust_response_for_launch(
+                core, answer, has_device=any(has_device_evidence(c, form.context) for c in core.coalitions)
             )
             for answer in settled
         ]
     )
     pairs = list(zip(form.steps, decided, strict=True))
-    await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
-    held_already = await service.call(held_run_updates.remember, core, form, pairs)
-    reachable = service.reachable()
+    await service.call(launches.record_recurring_refusals, core, form, pairs, defaults, repeats)
+    held_already = await service.call(held_run_updates.update_held_run, core, form, pairs)
+    reachable = service.get_reachable_members()
     later = [
-        await service.call(launches.explain_unit, core, form, unit, defaults, reachable)
+        await service.call(launches.explain_launched_step, core, form, unit, defaults, reachable)
         for unit in form.later
     ]
-    return json_answer(LaunchResponse(decided, later, held_already))
+    return build_json_response(LaunchResponse(decided, later, held_already))
 
 
 @routes.post("/launches/standings", list[HeldRunStatus])
-async def standings(at: NodeContextParam, form: RunStatusRequest) -> Response:
+async def get_run_statuses(at: NodeContextParam, form: RunStatusRequest) -> Response:
     """Get the status of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
         raise RequestRefusedError(
             "form_invalid", f"The request field `runs` can have at most {RUNS_ASKED_MAX} entries.", 422
         )
-    return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
+    return build_json_response([await at.service.call(_get_run_status, at, run) for run in form.runs])
 
 
 @routes.get("/launches/held", list[str])
-async def held(at: NodeContextParam) -> Response:
+async def list_held_runs(at: NodeContextParam) -> Response:
     """List the runs that the node is tracking as held."""
-    return await at.answer(_held_runs_by_last_poll, at)
+    return await at.call_and_respond(_list_held_runs_by_last_poll, at)
 
 
 @routes.post("/launches/ended", AbandonRunResponse)
-async def ended(at: NodeContextParam, form: AbandonRunRequest) -> Response:
+async def abandon_held_run(at: NodeContextParam, form: AbandonRunRequest) -> Response:
     """End a held run, and withdraw any of its intents that no other run is waiting for."""
-    await at.admit(form)
-    return await at.answer(held_run_updates.end, at.core, form.run)
+    await at.authorize_request(form)
+    return await at.call_and_respond(held_run_updates.cancel_held_run, at.core, form.run)
 
 
-def _standing(at: RequestContext, run: str) -> HeldRunStatus:
+def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:
     """A run outside the bounds of a worker's token is `unknown` to that worker."""
-    if at.worker is not None and not is_within(at.core, at.worker, AbandonRunRequest(run)):
+    if at.worker is not None and not is_within_token_scope(at.core, at.worker, AbandonRunRequest(run)):
         return HeldRunStatus(run, "unknown")
-    return launches.standing_of(at.core, run)
+    return launches.get_run_status(at.core, run)
 
 
-def _held_runs_by_last_poll(at: RequestContext) -> list[str]:
+def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:
     """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
-    oldest_first = reversed(held_run_lookup.held_runs(at.core))
-    runs = (held.run for held in oldest_first if at.worker is None or is_within(at.core, at.worker, held))
+    oldest_first = reversed(held_run_lookup.list_held_runs(at.core))
+    runs = (
+        held.run
+        for held in oldest_first
+        if at.worker is None or is_within_token_scope(at.core, at.worker, held)
+    )
     return list(islice(runs, RUNS_ASKED_MAX))
 
 
-async def _wait_for_all(
+async def _wait_for_decisions(
     service: CoalitionService, answers: list[StepResponse], wait_s: float
 ) -> list[StepResponse]:
     """The same answers, after each is decided or the time is over."""
     decided = list(answers)
 
-    async def settle(index: int, intent: bytes) -> None:
-        decided[index] = await wait(service, intent, wait_s)
+    async def await_one_decision(index: int, intent: bytes) -> None:
+        decided[index] = await wait_for_decision(service, intent, wait_s)
 
     async with trio.open_nursery() as nursery:
         for index, answer in enumerate(answers):
             if answer.intent and answer.outcome in UNSETTLED:
-                nursery.start_soon(settle, index, bytes.fromhex(answer.intent))
+                nursery.start_soon(await_one_decision, index, bytes.fromhex(answer.intent))
     return decided

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from comity.node.api.access import Receive, Scope, Send, answer
+from comity.node.api.access import Receive, Scope, Send, send_problem_response
 from comity.node.api.http_server import open_port, serve
 from comity.node.client.problems import ErrorResponse
 from comity.node.telemetry.metrics_at_scrape import MetricsExporter
@@ -37,15 +37,19 @@ class MetricsApp:
         host = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"host"), "")
         if not is_loopback_host(host):
             # The name of a web page may resolve to this machine (DNS rebinding). The Host header shows it.
-            await answer(send, 403, ErrorResponse("host_wrong", "Use a loopback address to request metrics."))
+            await send_problem_response(
+                send, 403, ErrorResponse("host_wrong", "Use a loopback address to request metrics.")
+            )
         elif scope["path"] != PATH:
-            await answer(send, 404, ErrorResponse("not_found", f"Metrics are served at {PATH}."))
+            await send_problem_response(
+                send, 404, ErrorResponse("not_found", f"Metrics are served at {PATH}.")
+            )
         elif scope["method"] not in ("GET", "HEAD"):
-            await answer(
+            await send_problem_response(
                 send, 405, ErrorResponse("method_not_allowed", "Metrics support only GET and HEAD requests.")
             )
         else:
-            body = await self._facts.text()
+            body = await self._facts.render_metrics()
             headers = [
                 (b"content-type", CONTENT_TYPE_LATEST.encode()),
                 (b"content-length", str(len(body)).encode()),

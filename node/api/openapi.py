@@ -55,20 +55,22 @@ _PROBLEM_STATUSES: Final = (401, 403, 404, 409, 413, 422, 500, 503)
 _SCHEMAS: Final = "#/components/schemas/"
 
 
-def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[str, Any]:
+def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[str, Any]:
     """The OpenAPI document of some operations. `info` has the title and the version."""
     paths: dict[str, dict[str, Any]] = {}
     forms: list[type] = []
     answers: set[type] = set()
     for operation in operations:
         path = operation.route.path_format
-        paths.setdefault(path, {})[operation.method.lower()] = _operation_entry(operation, path, answers)
+        paths.setdefault(path, {})[operation.method.lower()] = _build_operation_entry(
+            operation, path, answers
+        )
         if operation.parameters.form is not None:
             forms.append(operation.parameters.form[1])
-    schemas = schemas_of(forms) | schemas_of(
+    schemas = build_json_schemas(forms) | build_json_schemas(
         sorted(answers.difference(forms), key=lambda kind: kind.__name__)
     )
-    _describe_fields(schemas)
+    _add_field_descriptions(schemas)
     return {
         "openapi": "3.1.0",
         "info": info,
@@ -82,12 +84,12 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
     }
 
 
-def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dict[str, Any]:
+def _build_operation_entry(operation: Operation, path: str, answers: set[type]) -> dict[str, Any]:
     """Describe an operation, and add the types that its responses name to `answers`."""
-    responses = {200: _content(operation.answers_with, answers)}
+    responses = {200: _build_content_entry(operation.answers_with, answers)}
     if operation.headers:
         responses[200]["headers"] = operation.headers
-    responses |= dict.fromkeys(_PROBLEM_STATUSES, _content(ErrorResponse, answers))
+    responses |= dict.fromkeys(_PROBLEM_STATUSES, _build_content_entry(ErrorResponse, answers))
     prefix = OPERATION_NAMES.get(f"{operation.method} {path}", operation.function.__name__)
     name = re.sub(r"\W", "_", f"{prefix}{path}")
     entry: dict[str, Any] = {
@@ -99,21 +101,25 @@ def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dic
             for status, response in responses.items()
         },
     }
-    if parameters := [*_parameters(operation.parameters)]:
+    if parameters := [*_iter_parameter_entries(operation.parameters)]:
         entry["parameters"] = parameters
     if operation.parameters.form is not None:
-        entry["requestBody"] = {"required": True, **_content(operation.parameters.form[1], set())}
+        entry["requestBody"] = {"required": True, **_build_content_entry(operation.parameters.form[1], set())}
     return entry
 
 
-def _content(kind: Any, named: set[type]) -> dict[str, Any]:
-    content = kind if isinstance(kind, BodyContent) else BodyContent("application/json", _schema(kind, named))
+def _build_content_entry(kind: Any, named: set[type]) -> dict[str, Any]:
+    content = (
+        kind
+        if isinstance(kind, BodyContent)
+        else BodyContent("application/json", _build_type_schema(kind, named))
+    )
     return {"content": {content.media_type: {"schema": content.schema} if content.schema else {}}}
 
 
-def _schema(kind: Any, named: set[type]) -> dict[str, Any]:
+def _build_type_schema(kind: Any, named: set[type]) -> dict[str, Any]:
     """The schema of a type, which only refers to forms and answers. These are added to `named`."""
-    parts = [_schema(part, named) for part in get_args(kind)]
+    parts = [_build_type_schema(part, named) for part in get_args(kind)]
     if get_origin(kind) is list:
         return {"type": "array", "items": parts[0]}
     if parts:
@@ -124,45 +130,45 @@ def _schema(kind: Any, named: set[type]) -> dict[str, Any]:
     return {"$ref": f"{_SCHEMAS}{kind.__name__}"}
 
 
-def _parameters(parameters: HandlerParameters) -> Iterable[dict[str, Any]]:
+def _iter_parameter_entries(parameters: HandlerParameters) -> Iterable[dict[str, Any]]:
     for place, form in (("path", parameters.path), ("query", parameters.query)):
-        (schema,) = schemas_of([form]).values()
+        (schema,) = build_json_schemas([form]).values()
         for name, value in schema["properties"].items():
             description = {"description": value.pop("description")} if "description" in value else {}
             required = name in schema["required"]
             yield {"name": name, "in": place, "required": required, "schema": value, **description}
     for nested in parameters.made.values():
-        yield from _parameters(nested)
+        yield from _iter_parameter_entries(nested)
 
 
-def schemas_of(types: Iterable[Any]) -> dict[str, Any]:
+def build_json_schemas(types: Iterable[Any]) -> dict[str, Any]:
     """The JSON schemas of forms and answers, and of the types that they name."""
     return msgspec.json.schema_components(types, ref_template=f"{_SCHEMAS}{{name}}")[1]
 
 
-def _describe_fields(schemas: Mapping[str, Any]) -> None:
+def _add_field_descriptions(schemas: Mapping[str, Any]) -> None:
     """Give the fields of forms and answers the words that stand below them in the source."""
-    for name, fields in field_words().items():
+    for name, fields in read_field_descriptions().items():
         properties = schemas.get(name, {}).get("properties", {})
         for field in properties.keys() & fields.keys():
             properties[field]["description"] = fields[field]
 
 
 @cache
-def field_words() -> Mapping[str, Mapping[str, str]]:
+def read_field_descriptions() -> Mapping[str, Mapping[str, str]]:
     """By form or answer: the words for each field. It is empty if only compiled files are installed."""
     sources = (file for file in files("comity.node.client").iterdir() if file.name.endswith(".py"))
     statements = (statement for file in sources for statement in ast.parse(file.read_bytes()).body)
     forms = {form.name: form for form in statements if isinstance(form, ast.ClassDef)}
-    return {name: _field_docstrings(form, forms) for name, form in forms.items()}
+    return {name: _extract_field_docstrings(form, forms) for name, form in forms.items()}
 
 
-def _field_docstrings(form: ast.ClassDef, forms: Mapping[str, ast.ClassDef]) -> dict[str, str]:
+def _extract_field_docstrings(form: ast.ClassDef, forms: Mapping[str, ast.ClassDef]) -> dict[str, str]:
     """Fields of base classes come first."""
     by_field: dict[str, str] = {}
     for base in map(ast.unparse, form.bases):
         if base in forms:
-            by_field |= _field_docstrings(forms[base], forms)
+            by_field |= _extract_field_docstrings(forms[base], forms)
     for stated, after in pairwise(form.body):
         match stated, after:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):

@@ -29,7 +29,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.messages.validation_errors import misfit
+from comity.node.messages.validation_errors import describe_validation_error
 
 Function: TypeAlias = Callable[..., Awaitable[Any]]
 FunctionT = TypeVar("FunctionT", bound=Function)
@@ -81,16 +81,16 @@ class HandlerParameters:
         self.path = msgspec.defstruct("Path", path)
         self.query = msgspec.defstruct("Query", query, kw_only=True, rename=lambda name: name.rstrip("_"))
 
-    async def call(self, request: Request) -> Any:
+    async def call_handler(self, request: Request) -> Any:
         """Call the function for a request. Values that do not fit its annotations are refused with `form_invalid`."""
         arguments = dict.fromkeys(self._whole, request)
         for name, nested in self.made.items():
-            arguments[name] = await nested.call(request)
+            arguments[name] = await nested.call_handler(request)
         arguments |= msgspec.structs.asdict(_convert_or_refuse(request.path_params, self.path))
         arguments |= msgspec.structs.asdict(_convert_or_refuse(dict(request.query_params), self.query))
         if self.form is not None:
             name, kind = self.form
-            arguments[name] = await _body(request, kind)
+            arguments[name] = await _parse_json_body(request, kind)
         return await self._function(**arguments)
 
 
@@ -98,10 +98,10 @@ def _convert_or_refuse(values: Mapping[str, Any], kind: type[Any]) -> Any:
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as exc:
-        raise RequestRefusedError("form_invalid", misfit(exc, values), 422) from exc
+        raise RequestRefusedError("form_invalid", describe_validation_error(exc, values), 422) from exc
 
 
-async def _body(request: Request, kind: type[Any]) -> Any:
+async def _parse_json_body(request: Request, kind: type[Any]) -> Any:
     if not _IS_JSON.fullmatch(request.headers.get("content-type", "")):
         hint = "Send the header `Content-Type: application/json`."
         raise RequestRefusedError("form_invalid", "The request's content type is not JSON.", 422, hint)
@@ -109,14 +109,16 @@ async def _body(request: Request, kind: type[Any]) -> Any:
     try:
         return msgspec.json.decode(body, type=kind, strict=False)
     except msgspec.ValidationError as exc:
-        raise RequestRefusedError("form_invalid", misfit(exc, _untyped_body(body)), 422) from exc
+        raise RequestRefusedError(
+            "form_invalid", describe_validation_error(exc, _decode_untyped_body(body)), 422
+        ) from exc
     except (msgspec.DecodeError, RecursionError) as exc:
         raise RequestRefusedError(
             "form_invalid", f"The request body is not valid UTF-8 JSON: {exc}", 422
         ) from exc
 
 
-def _untyped_body(body: bytes) -> object:
+def _decode_untyped_body(body: bytes) -> object:
     """The outcome for one asset in an intent."""
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(body)
@@ -147,15 +149,15 @@ class Operation:
 
     @cached_property
     def route(self) -> Route:
-        route = Route(self.path, self.answer, methods=[self.method])
+        route = Route(self.path, self.handle_request, methods=[self.method])
         # Starlette would also answer HEAD, with the body of GET.
         route.methods = {self.method}
         return route
 
-    async def answer(self, request: Request) -> Response:
+    async def handle_request(self, request: Request) -> Response:
         if self.check is not None:
             self.check(request)
-        answered: Response = await self.parameters.call(request)
+        answered: Response = await self.parameters.call_handler(request)
         return answered
 
 
@@ -171,12 +173,12 @@ class OperationGroup:
     def get(
         self, path: str, answers_with: object = None, headers: object = None
     ) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add, "GET", path, answers_with, headers)
+        return partial(self._add_operation, "GET", path, answers_with, headers)
 
     def post(self, path: str, answers_with: object = None) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add, "POST", path, answers_with, None)
+        return partial(self._add_operation, "POST", path, answers_with, None)
 
-    def _add(
+    def _add_operation(
         self, method: str, path: str, answers_with: object, headers: object, function: FunctionT
     ) -> FunctionT:
         self.listed.append(

@@ -8,27 +8,27 @@ from typing import Final
 import trio
 
 from comity.node.api.context import RequestContext
-from comity.node.api.step_requests import InputPartition, fetch_heads, fetch_partner_heads
-from comity.node.api.unavailable_coalitions import remembered_partner_assets
+from comity.node.api.step_requests import InputPartition, fetch_latest_partner_versions, fetch_latest_versions
+from comity.node.api.unavailable_coalitions import list_partner_assets_with_cache
 from comity.node.client.step_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
-from comity.node.core.partner_listings import index_terms
+from comity.node.core.partner_listings import index_share_terms
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.published_assets import PARTNER_SLOTS_MAX
-from comity.node.node_dir.share_state import shared_by_partners
+from comity.node.node_dir.share_state import update_partner_shared_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     SharedPartition,
     SharesFrame,
     SharesRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import SHARED_SLOTS_MAX
-from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import PRODUCTION, member_of
+from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
 PAGE_S: Final = 3.0
 PAGES_MAX: Final = 64
@@ -45,17 +45,19 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
     with trio.move_on_after(REFRESH_S):
         async with trio.open_nursery() as nursery:
             for context in {**at.surroundings.desks, at.core.coalition: at}.values():
-                nursery.start_soon(fetch_partner_heads, context.service)
-                for node in sorted(context.service.connected_nodes()):
-                    nursery.start_soon(_refresh_node, context, node, listed)
+                nursery.start_soon(fetch_latest_partner_versions, context.service)
+                for node in sorted(context.service.get_connected_nodes()):
+                    nursery.start_soon(_refresh_node_shares, context, node, listed)
     home = at.surroundings.home
-    shared = await at.service.call(shared_by_partners, home, {slot.asset for _, slot in listed})
-    rows = await at.service.call(remembered_partner_assets, at.core, home)
+    shared = await at.service.call(update_partner_shared_assets, home, {slot.asset for _, slot in listed})
+    rows = await at.service.call(list_partner_assets_with_cache, at.core, home)
     truncated: set[str] = set()
-    for service in at.service.all():
-        unfetched = await _find_unfetched(service, [slot for source, slot in listed if source is service])
+    for service in at.service.list_all_services():
+        unfetched = await _find_unfetched_partitions(
+            service, [slot for source, slot in listed if source is service]
+        )
         truncated.update(slot.asset for slot in unfetched)
-    by_asset = index_terms(service.core.partner_shares for service in at.service.all())
+    by_asset = index_share_terms(service.core.partner_shares for service in at.service.list_all_services())
     result: list[PartnerAsset] = []
     for row in rows:
         if (row.out_of_date and not out_of_date) or (row.problem and not complete):
@@ -73,55 +75,57 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
     return result
 
 
-async def _refresh_node(
+async def _refresh_node_shares(
     at: RequestContext, node: str, listed: list[tuple[CoalitionService, SharedPartition]]
 ) -> None:
     """Add a node's shared partitions to `listed`, and fetch its terms and the versions that are new here."""
     service = at.service
-    slots = await _listed_by(service, node)
+    slots = await _fetch_shared_partitions(service, node)
     assets = set(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
     listed += [(service, slot) for slot in slots if slot.asset in assets]
     with trio.move_on_after(PAGE_S):
         await at.surroundings.sharing.partner_terms.refresh(service, at.surroundings.home, node)
-    new = reversed(await _find_unfetched(service, slots))
+    new = reversed(await _find_unfetched_partitions(service, slots))
     wanted = [InputPartition(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
-    await fetch_heads(service, wanted[:PARTNER_SLOTS_MAX])
+    await fetch_latest_versions(service, wanted[:PARTNER_SLOTS_MAX])
 
 
-async def _find_unfetched(service: CoalitionService, slots: list[SharedPartition]) -> list[SharedPartition]:
+async def _find_unfetched_partitions(
+    service: CoalitionService, slots: list[SharedPartition]
+) -> list[SharedPartition]:
     held = await service.call(
-        _held_with_versions, service.core, [slot.record for slot in slots if slot.record]
+        _filter_fully_stored_records, service.core, [slot.record for slot in slots if slot.record]
     )
     return [slot for slot in slots if slot.record is not None and slot.record not in held]
 
 
-def _held_with_versions(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
+def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
     """The held ones of some records. The record of a copy can arrive without its version, and does not count then."""
-    records = [record for record in core.store.get(ids) if not _lacks_head(core, record)]
+    records = [record for record in core.store.get(ids) if not _is_missing_from_latest_versions(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
     copied = core.store.get([version for subject in versions.values() for version in subject])
-    held = {record.id for record in copied if not _lacks_head(core, record)}
+    held = {record.id for record in copied if not _is_missing_from_latest_versions(core, record)}
     return {
         record.id for record in records if all(version in held for version in versions.get(record.id, ()))
     }
 
 
-def _lacks_head(core: CoalitionCore, record: SignedRecord) -> bool:
+def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) -> bool:
     """Detect a version that arrived with another member's vote request, and so is stored but not listed."""
-    version = decoded(record, MaterializationRecord)
+    version = try_decode_record(record, MaterializationRecord)
     if version is None:
         return False
-    heads = core.store.heads(version.body.asset, version.body.partition, coalition=core.coalition)
+    heads = core.store.list_heads(version.body.asset, version.body.partition, coalition=core.coalition)
     return all(head.generation < version.body.generation for head in heads)
 
 
-async def _listed_by(service: CoalitionService, name: str) -> list[SharedPartition]:
+async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list[SharedPartition]:
     """The partitions that a node lists of its own organization. A node of an earlier release lists none."""
     slots: list[SharedPartition] = []
     for _ in range(PAGES_MAX):
         request = encode_frame(SharesRequestFrame(slots[-1] if slots else None))
         try:
-            page = decode_answer(await service.ask_peer(name, request, PAGE_S) or b"")
+            page = decode_response(await service.send_peer_request(name, request, PAGE_S) or b"")
         except DecodeError:
             break
         if not isinstance(page, SharesFrame):
@@ -130,4 +134,4 @@ async def _listed_by(service: CoalitionService, name: str) -> list[SharedPartiti
         if len(page.slots) < SHARED_SLOTS_MAX:
             break
     epoch = await service.call(lambda: service.core.holdings.epoch)
-    return [slot for slot in slots if epoch.writer_of(slot.asset) == member_of(name)]
+    return [slot for slot in slots if epoch.find_asset_writer(slot.asset) == get_member_id(name)]

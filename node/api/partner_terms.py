@@ -20,7 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import PartnerListing
 from comity.node.core.service import CoalitionService
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.share_state import shared_by_partners, write_partner_shares
+from comity.node.node_dir.share_state import update_partner_shared_assets, write_partner_shares
 from comity.protocol.errors import ConfigError, DecodeError, StoreError
 from comity.protocol.exchange.frames import (
     ProblemFrame,
@@ -28,10 +28,10 @@ from comity.protocol.exchange.frames import (
     SharesFrame,
     SharesRequestFrame,
     ShareTerms,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 POLL_INTERVAL_S: Final = 3.0
 """The same as for governance records. An unchanged listing costs one short request and response."""
@@ -81,7 +81,7 @@ class ShareTermsFetcher:
         async with trio.open_nursery() as nursery:
             while True:
                 for home, service in list_services().items():
-                    for node in service.connected_nodes():
+                    for node in service.get_connected_nodes():
                         nursery.start_soon(self._poll_node, service, home, node)
                 await trio.sleep(POLL_INTERVAL_S)
 
@@ -91,7 +91,7 @@ class ShareTermsFetcher:
             return
         # After a store failure, the service restarts the node without that coalition.
         with suppress(StoreError):
-            await service.unharmed(node, partial(self.refresh, service, home, node))
+            await service.run_and_log_errors(node, partial(self.refresh, service, home, node))
 
 
 async def _fetch_listing(
@@ -104,7 +104,9 @@ async def _fetch_listing(
         after = SharedPartition(terms[-1].asset) if terms else None
         request = SharesRequestFrame(after, wants_terms=True, revision=None if terms else known.revision)
         try:
-            page = decode_answer(await service.ask_peer(node, encode_frame(request), PAGE_TIMEOUT_S) or b"")
+            page = decode_response(
+                await service.send_peer_request(node, encode_frame(request), PAGE_TIMEOUT_S) or b""
+            )
         except DecodeError:
             return None
         if isinstance(page, ProblemFrame) and page.code == "frame_wrong":
@@ -131,7 +133,7 @@ def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing:
         for terms in (known.terms if known is not None else ())
     }
     for terms in listing.terms:
-        if core.holdings.epoch.writer_of(terms.asset) != member_of(node):
+        if core.holdings.epoch.find_asset_writer(terms.asset) != get_member_id(node):
             continue
         # The reader's asset graph keeps its partitions after a share stops.
         described = terms if terms.is_shared else by_asset.get(terms.asset, terms)
@@ -140,4 +142,4 @@ def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing:
     shares = replace(core.partner_shares, by_node={**core.partner_shares.by_node, node: merged})
     write_partner_shares(home, shares)
     core.partner_shares = shares
-    shared_by_partners(home, (terms.asset for terms in merged.terms if terms.is_shared))
+    update_partner_shared_assets(home, (terms.asset for terms in merged.terms if terms.is_shared))

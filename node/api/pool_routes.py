@@ -8,18 +8,18 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.attestation.state_machines.pooling import offers_of, tables_in_force
+from comity.attestation.state_machines.pooling import get_current_pool_tables, get_latest_offers
 from comity.node.api.context import (
     NodeContextParam,
     RecordId,
     RequestContext,
+    build_json_response,
+    create_role_routes,
     fetch_lineage,
-    id_of,
-    in_turns,
-    json_answer,
-    routes_for,
+    parse_record_id,
+    run_generator_incrementally,
 )
-from comity.node.api.step_requests import defaults_of
+from comity.node.api.step_requests import get_step_defaults
 from comity.node.client.coalition_choice import COALITION, UNDECIDED
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.pool_schemas import (
@@ -34,24 +34,24 @@ from comity.node.client.pool_schemas import (
     PooledResultRequest,
     PooledResultResponse,
 )
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.pooling import listings, requester
-from comity.node.pooling.offers import standing_offers
+from comity.node.pooling.offers import list_active_offers
 from comity.protocol.pooling.display_tables import DisplayTable
 
-routes = routes_for("bridge")
-operator_routes = routes_for("operator")
+routes = create_role_routes("bridge")
+operator_routes = create_role_routes("operator")
 
 
-async def _named_or_all_cores(at: RequestContext, request: Request) -> list[CoalitionCore]:
+async def _select_requested_cores(at: RequestContext, request: Request) -> list[CoalitionCore]:
     if request.headers.get(COALITION):
-        return [(await at.meant(request)).core]
+        return [(await at.select_request_coalition(request)).core]
     await at.surroundings.open_joined()
-    return await at.service.call(at.core.coalitions.present)
+    return await at.service.call(at.core.coalitions.list_active_cores)
 
 
-async def _context_for_table(
+async def _select_table_coalition(
     at: RequestContext, request: Request, table: str, *, or_offer: bool = False
 ) -> RequestContext:
     """The same request, in the only coalition whose policy describes a table.
@@ -59,10 +59,12 @@ async def _context_for_table(
     With `or_offer`, coalitions in which this organization has offered the table go first.
     """
 
-    def having(cores: list[CoalitionCore]) -> CoalitionCore:
-        holders = [core for core in cores if table in tables_in_force(core.holdings)]
+    def find_core_with_table(cores: list[CoalitionCore]) -> CoalitionCore:
+        holders = [core for core in cores if table in get_current_pool_tables(core.holdings)]
         if or_offer:
-            offering = [core for core in cores if core.identity.member in offers_of(core.holdings, table)]
+            offering = [
+                core for core in cores if core.identity.member in get_latest_offers(core.holdings, table)
+            ]
             holders = offering or holders
         if len(holders) > 1:
             names = " and ".join(core.name for core in holders)
@@ -73,84 +75,100 @@ async def _context_for_table(
                 "Choose a coalition with --coalition.",
             )
         if not holders:
-            known = sorted(name for core in cores for name in tables_in_force(core.holdings))
+            known = sorted(name for core in cores for name in get_current_pool_tables(core.holdings))
             hint = "The members must add it to their policy as a [[tables]] entry."
             if known:
-                hint = f"Available tables: {first_of(known)}"
+                hint = f"Available tables: {format_truncated_list(known)}"
             raise RequestRefusedError(
                 "not_found", f"No active policy defines a table named {table!r:.80}.", 404, hint
             )
         return holders[0]
 
-    return at.of(await at.service.call(having, await _named_or_all_cores(at, request)))
+    return at.with_core(
+        await at.service.call(find_core_with_table, await _select_requested_cores(at, request))
+    )
 
 
 @routes.get("/offered-tables", list[OfferedTable])
-async def offered_tables(at: NodeContextParam, request: Request) -> Response:
+async def list_offered_tables(at: NodeContextParam, request: Request) -> Response:
     """List the tables available for pooled queries, with their definitions and offers."""
-    cores = await _named_or_all_cores(at, request)
-    return await at.answer(lambda: [table for core in cores for table in listings.offered_tables(core)])
+    cores = await _select_requested_cores(at, request)
+    return await at.call_and_respond(
+        lambda: [table for core in cores for table in listings.list_offered_tables(core)]
+    )
 
 
 @routes.post("/questions", PooledQueryEntry)
-async def ask(at: NodeContextParam, form: PooledQueryRequest, request: Request) -> Response:
+async def create_pooled_query(at: NodeContextParam, form: PooledQueryRequest, request: Request) -> Response:
     """Sign a pooled query for the sites. Each site compiles the SQL itself."""
-    await at.admit(form)
-    core, config = (await _context_for_table(at, request, form.table)).core, at.surroundings.config
-    return await at.answer(
-        lambda: listings.question_entry(core, requester.ask(core, form, defaults_of(core, config)))
+    await at.authorize_request(form)
+    core, config = (await _select_table_coalition(at, request, form.table)).core, at.surroundings.config
+    return await at.call_and_respond(
+        lambda: listings.build_query_entry(
+            core, requester.submit_query(core, form, get_step_defaults(core, config))
+        )
     )
 
 
 @routes.post("/site-answers", CollectResponse)
-async def collect(at: NodeContextParam, form: CollectRequest) -> Response:
+async def request_site_response(at: NodeContextParam, form: CollectRequest) -> Response:
     """Request a site's response to a pooled query."""
-    at = at.of(await at.service.call(at.core.coalitions.holder, id_of(form.question), at.core))
-    question = await at.service.call(requester.own_question, at.core, form.question)
-    await at.admit(PooledQueryRequest(question.body.table, question.body.sql))
+    at = at.with_core(
+        await at.service.call(
+            at.core.coalitions.find_core_with_record, parse_record_id(form.question), at.core
+        )
+    )
+    question = await at.service.call(requester.require_own_query, at.core, form.question)
+    await at.authorize_request(PooledQueryRequest(question.body.table, question.body.sql))
     if form.intent:
-        await at.admit(id_of(form.intent))
-    return json_answer(await requester.collect(at.service, at.surroundings.site, question, form))
+        await at.authorize_request(parse_record_id(form.intent))
+    return build_json_response(
+        await requester.fetch_site_response(at.service, at.surroundings.site, question, form)
+    )
 
 
 @routes.post("/pooled", PooledResultResponse)
-async def pooled(at: NodeContextParam, form: PooledResultRequest) -> Response:
+async def store_pooled_result(at: NodeContextParam, form: PooledResultRequest) -> Response:
     """Store the result of a pooled query, and get the records for its proof."""
-    await at.admit(ReleaseRequest(form.version, ""))
-    core, version = await at.service.call(requester.keep_pooled, at.core, at.surroundings.home, form)
+    await at.authorize_request(ReleaseRequest(form.version, ""))
+    core, version = await at.service.call(requester.save_pooled_result, at.core, at.surroundings.home, form)
     if not form.with_bundle:
-        return json_answer(PooledResultResponse())
-    await fetch_lineage(at.of(core).service, version.id.hex())
-    return await at.answer(lambda: PooledResultResponse(requester.bundle_of(core, version)))
+        return build_json_response(PooledResultResponse())
+    await fetch_lineage(at.with_core(core).service, version.id.hex())
+    return await at.call_and_respond(
+        lambda: PooledResultResponse(requester.export_pooled_bundle(core, version))
+    )
 
 
 @operator_routes.post("/offers", OwnOffer)
-async def offer(at: NodeContextParam, form: OfferRequest, request: Request) -> Response:
+async def offer_table(at: NodeContextParam, form: OfferRequest, request: Request) -> Response:
     """Offer a table for pooled queries, if it matches the table definition."""
-    at = await _context_for_table(at, request, form.table)
-    return json_answer(await at.surroundings.site.offer(at.service, form))
+    at = await _select_table_coalition(at, request, form.table)
+    return build_json_response(await at.surroundings.site.create_offer(at.service, form))
 
 
 @operator_routes.post("/offer-changes", OwnOffer)
-async def change_offer(at: NodeContextParam, form: OfferChangeRequest, request: Request) -> Response:
+async def update_offer(at: NodeContextParam, form: OfferChangeRequest, request: Request) -> Response:
     """Withdraw an offer, or accept the loss of its response history."""
-    at = await _context_for_table(at, request, form.table, or_offer=True)
-    return json_answer(await at.surroundings.site.change(at.service, form))
+    at = await _select_table_coalition(at, request, form.table, or_offer=True)
+    return build_json_response(await at.surroundings.site.update_offer(at.service, form))
 
 
 @operator_routes.get("/offers", list[OwnOffer])
-async def own_offers(at: NodeContextParam, request: Request) -> Response:
+async def list_own_offers(at: NodeContextParam, request: Request) -> Response:
     """List your organization's offers. The node checks each table against its definition again."""
     site, entries = at.surroundings.site, list[OwnOffer]()
-    for core in await _named_or_all_cores(at, request):
-        for standing in await at.service.call(standing_offers, core):
-            checked = await site.check(at.service.of(core), standing)
-            entries.append(await at.service.call(listings.own_offer, core, site.home, standing, checked))
-    return json_answer(entries)
+    for core in await _select_requested_cores(at, request):
+        for standing in await at.service.call(list_active_offers, core):
+            checked = await site.check_offered_table(at.service.get_service_for_core(core), standing)
+            entries.append(
+                await at.service.call(listings.describe_own_offer, core, site.home, standing, checked)
+            )
+    return build_json_response(entries)
 
 
 @operator_routes.get("/questions", list[PooledQueryEntry])
-async def questions(
+async def list_pooled_queries(
     at: NodeContextParam,
     request: Request,
     limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 50,
@@ -158,13 +176,15 @@ async def questions(
 ) -> Response:
     """List all members' recent pooled queries and your site's responses. `beginning` filters by ID prefix."""
     site, entries = at.surroundings.site, list[PooledQueryEntry]()
-    for core in await _named_or_all_cores(at, request):
-        reading = listings.question_entries(core, site.home, site.failures, limit, beginning)
-        entries += await in_turns(at.service, reading)
-    return json_answer(sorted(entries, key=lambda entry: -entry.at)[:limit])
+    for core in await _select_requested_cores(at, request):
+        reading = listings.load_query_entries(core, site.home, site.failures, limit, beginning)
+        entries += await run_generator_incrementally(at.service, reading)
+    return build_json_response(sorted(entries, key=lambda entry: -entry.at)[:limit])
 
 
 @operator_routes.get("/figures/{version}", DisplayTable)
-async def figures(at: NodeContextParam, version: RecordId) -> Response:
+async def get_aggregates(at: NodeContextParam, version: RecordId) -> Response:
     """Get the aggregates that your organization pooled, or those in a response that your site sent."""
-    return await at.answer(listings.figures_of, at.core, at.surroundings.home, id_of(version))
+    return await at.call_and_respond(
+        listings.read_aggregates, at.core, at.surroundings.home, parse_record_id(version)
+    )

@@ -5,81 +5,92 @@ from __future__ import annotations
 import string
 from collections.abc import Sequence
 
-from comity.node.client.coalition_choice import CoalitionMembership, chosen
+from comity.node.client.coalition_choice import CoalitionMembership, select_coalition
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, governs
-from comity.node.derived_state.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
+from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
+from comity.node.derived_state.record_lookup import ID_DIGITS_MIN, list_asset_heads, list_records_by_id_prefix
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
-from comity.protocol.serialization.name_escaping import asset_and_partition
+from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 
-def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
+def select_core_by_name(core: CoalitionCore, named: str) -> CoalitionCore:
     """The core of the coalition with a name or an id.
 
     Raises:
         Refused: `not_a_member`, `coalition_missing`; `governance_missing`: the coalition is out.
     """
     coalitions = core.coalitions
-    cores = {coalitions.belonging(other): other for other in coalitions}
+    cores = {coalitions.summarize_membership(other): other for other in coalitions}
     out = {CoalitionMembership(closed.name, closed.coalition): closed for closed in coalitions.out}
     # Without its file and its note, only the beginning of a coalition's id is known.
     begun = (closed for closed in out if closed.coalition and named.startswith(closed.coalition))
-    choice = next(begun, None) or chosen([*cores, *out], named)
+    choice = next(begun, None) or select_coalition([*cores, *out], named)
     if choice in out:
-        raise out[choice].refusal()
+        raise out[choice].build_unavailable_error()
     return cores[choice]
 
 
-def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
+def select_core_by_subject(core: CoalitionCore, subject: str) -> CoalitionCore:
     """The core of the only coalition that knows a record, an asset or a run. Without a subject, every one fits.
 
     Raises:
         Refused: `coalition_missing`: several coalitions fit.
     """
     if not subject:
-        return only_core(list(core.coalitions))
-    knowing = cores_knowing(core, subject)
+        return require_single_core(list(core.coalitions))
+    knowing = find_cores_with_subject(core, subject)
     if knowing:
-        return only_core(knowing)
-    if core.coalitions.out and subject.isprintable() and not _is_id(subject):
-        core.coalitions.require_open([asset_id(core, asset_and_partition(subject)[0])])
+        return require_single_core(knowing)
+    if core.coalitions.out and subject.isprintable() and not _looks_like_record_id(subject):
+        core.coalitions.require_coalitions_available(
+            [resolve_asset_id(core, parse_asset_partition(subject)[0])]
+        )
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
-    present = core.coalitions.present()
-    return only_core([other for other in present if other.is_alone][:1] or present)
+    present = core.coalitions.list_active_cores()
+    return require_single_core([other for other in present if other.is_sole_member][:1] or present)
 
 
-def only_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
-    by_belonging = {core.coalitions.belonging(core): core for core in cores}
-    return by_belonging[chosen(list(by_belonging))]
+def require_single_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
+    by_belonging = {core.coalitions.summarize_membership(core): core for core in cores}
+    return by_belonging[select_coalition(list(by_belonging))]
 
 
-def cores_knowing(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
+def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
     """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
     if not subject.isprintable():
         return []
-    name, _ = asset_and_partition(subject)
+    name, _ = parse_asset_partition(subject)
     newest = {
-        other: max((head.generation for head in slots_of(other, name)), default=0)
+        other: max((head.generation for head in list_asset_heads(other, name)), default=0)
         for other in core.coalitions
     }
     if highest := max(newest.values()):
         return [other for other, generation in newest.items() if generation == highest]
-    holding = [other for other in core.coalitions if _holds(other, subject)]
+    holding = [other for other in core.coalitions if _has_record_or_run(other, subject)]
     return holding or [
-        other for other in core.coalitions.present() if not _is_id(subject) and _covers(other, name)
+        other
+        for other in core.coalitions.list_active_cores()
+        if not _looks_like_record_id(subject) and _governs_member_asset(other, name)
     ]
 
 
-def _covers(core: CoalitionCore, name: str) -> bool:
+def _governs_member_asset(core: CoalitionCore, name: str) -> bool:
     """Whether a policy covers an asset that a member makes."""
-    return governs(core, name) and core.holdings.epoch.writer_of(asset_id(core, name)) is not None
+    return (
+        is_asset_governed(core, name)
+        and core.holdings.epoch.find_asset_writer(resolve_asset_id(core, name)) is not None
+    )
 
 
-def _is_id(subject: str) -> bool:
+def _looks_like_record_id(subject: str) -> bool:
     return len(subject) >= ID_DIGITS_MIN and set(subject.lower()) <= set(string.hexdigits)
 
 
-def _holds(core: CoalitionCore, subject: str) -> bool:
-    if core.store.intents(run=subject, limit=1):
+def _has_record_or_run(core: CoalitionCore, subject: str) -> bool:
+    if core.store.list_intents(run=subject, limit=1):
         return True
-    return _is_id(subject) and len(subject) <= 2 * DIGEST_BYTES and bool(ids_from(core, subject.lower()))
+    return (
+        _looks_like_record_id(subject)
+        and len(subject) <= 2 * DIGEST_BYTES
+        and bool(list_records_by_id_prefix(core, subject.lower()))
+    )

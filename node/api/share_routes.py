@@ -20,14 +20,14 @@ from comity.node.api.context import (
     RecordId,
     RequestContext,
     Unsigned,
-    id_of,
-    json_answer,
-    routes_for,
+    build_json_response,
+    create_role_routes,
+    parse_record_id,
 )
 from comity.node.api.operations import BodyContent
-from comity.node.api.request_coalition import only_core
+from comity.node.api.request_coalition import require_single_core
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.share_schemas import (
     NOT_SHARED,
     TRANSFER_BROKEN,
@@ -40,16 +40,16 @@ from comity.node.client.share_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.assets import asset_id, governs
+from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.intents.execution import fetches, shares
-from comity.node.intents.execution.permitted_reads import decision_records
-from comity.node.messages.escaping import visible
+from comity.node.intents.execution.permitted_reads import collect_decision_records
+from comity.node.messages.escaping import escape_invisible
 from comity.node.views import shares as share_views
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.file_ranges import FileRangeRequest, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeRequest, parse_file_range_response
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 SILENT_S: Final = 20.0
 """How long a writer may send nothing before the transfer counts as broken."""
@@ -60,36 +60,36 @@ _WRITERS_CODES: Final = (
 """The codes of a writer that a step gets unchanged. Others become `fetch_refused`."""
 _NOT_READY: Final = ("governance_missing", "starting")
 
-routes = routes_for("bridge")
-reader_routes = routes_for("reader")
-operator_routes = routes_for("operator")
+routes = create_role_routes("bridge")
+reader_routes = create_role_routes("reader")
+operator_routes = create_role_routes("operator")
 
 
 @operator_routes.post("/shares", list[ShareState])
-async def change_share(at: NodeContextParam, request: Request, form: ShareRequest) -> Response:
+async def update_share(at: NodeContextParam, request: Request, form: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
     if request.headers.get(COALITION):
-        changed = [await at.meant(request)]
+        changed = [await at.select_request_coalition(request)]
     else:
         await at.surroundings.open_joined()
-        changed = list(map(at.of, await at.service.call(_cores_meant, at.core, form)))
-    sharing, asset = at.surroundings.sharing, asset_id(at.core, form.asset)
+        changed = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, form)))
+    sharing, asset = at.surroundings.sharing, resolve_asset_id(at.core, form.asset)
     for there in changed:
-        await at.service.call(shares.change, there.core, there.surroundings.home, form)
-    await sharing.remove_unshared(at.service)
-    await sharing.settle_asset(at.service, asset)
-    return json_answer([await _state_in(there, asset) for there in changed])
+        await at.service.call(shares.update_share, there.core, there.surroundings.home, form)
+    await sharing.remove_unshared_files(at.service)
+    await sharing.reconcile_asset(at.service, asset)
+    return build_json_response([await _get_share_state(there, asset) for there in changed])
 
 
-def _cores_meant(core: CoalitionCore, form: ShareRequest) -> list[CoalitionCore]:
+def _select_share_cores(core: CoalitionCore, form: ShareRequest) -> list[CoalitionCore]:
     """The coalition with partners that fits a share best, or all coalitions that have the share which is to stop.
 
     Raises:
         Refused: `coalition_missing`: several fit alike; `governance_missing`: one that is out may have the share.
     """
-    asset, present = asset_id(core, form.asset), core.coalitions.present()
+    asset, present = resolve_asset_id(core, form.asset), core.coalitions.list_active_cores()
     if form.stop:
-        core.coalitions.require_open([asset])
+        core.coalitions.require_coalitions_available([asset])
         sharing = (other for other in core.coalitions if asset in other.shares)
         stopped = [
             other for other in sharing if not form.to or not set(form.to).isdisjoint(other.shares[asset].to)
@@ -98,32 +98,32 @@ def _cores_meant(core: CoalitionCore, form: ShareRequest) -> list[CoalitionCore]
             return stopped
     fits = {
         other: (
-            not other.is_alone,
+            not other.is_sole_member,
             set(form.to) <= other.holdings.epoch.members.keys(),
-            governs(other, asset),
+            is_asset_governed(other, asset),
         )
         for other in present or [core]
     }
     best = [other for other in fits if fits[other] == max(fits.values())]
-    return best[:1] if form.stop else [only_core(best)]
+    return best[:1] if form.stop else [require_single_core(best)]
 
 
-async def _state_in(at: RequestContext, asset: str) -> ShareState:
+async def _get_share_state(at: RequestContext, asset: str) -> ShareState:
     files, seen = at.surroundings.sharing.files, at.surroundings.seen()
-    return await at.service.call(share_views.state_of, at.core, files, asset, seen)
+    return await at.service.call(share_views.get_share_state, at.core, files, asset, seen)
 
 
 @reader_routes.get("/shares", list[ShareState])
 async def list_shares(at: NodeContextParam) -> Response:
     """List the shares in all coalitions, with the version that each recipient last fetched."""
-    cores = await at.service.call(at.core.coalitions.present)
-    return json_answer(
-        [await _state_in(at.of(core), asset) for core in cores for asset in sorted(core.shares)]
+    cores = await at.service.call(at.core.coalitions.list_active_cores)
+    return build_json_response(
+        [await _get_share_state(at.with_core(core), asset) for core in cores for asset in sorted(core.shares)]
     )
 
 
 @routes.post("/shared-files", FilePartResponse)
-async def file_part(
+async def upload_file_part(
     at: NodeContextParam,
     request: Request,
     start: RecordId,
@@ -136,58 +136,65 @@ async def file_part(
     salted: bool = False,
 ) -> Response:
     """Upload part of a shared output's file as the request body, before the version is recorded."""
-    core, started = await at.service.call(shares.start_of, at.core, id_in_form(start, "start"))
-    await at.admit(started.body.intent)
-    upload = await at.service.call(shares.upload_under, core, started, partition)
+    core, started = await at.service.call(
+        shares.require_own_start_record, at.core, parse_hex_id(start, "start")
+    )
+    await at.authorize_request(started.body.intent)
+    upload = await at.service.call(shares.authorize_upload, core, started, partition)
     if upload is not None:
-        checked = id_in_form(digest, "digest").hex() if digest else ""
-        add = partial(at.surroundings.sharing.files.add_part, upload, offset, await request.body(), checked)
+        checked = parse_hex_id(digest, "digest").hex() if digest else ""
+        add = partial(
+            at.surroundings.sharing.files.write_chunk, upload, offset, await request.body(), checked
+        )
         await trio.to_thread.run_sync(partial(add, salted=salted))
-    return json_answer(FilePartResponse(kept=upload is not None))
+    return build_json_response(FilePartResponse(kept=upload is not None))
 
 
 @routes.get("/steps/{intent}/files", list[PartnerFile])
-async def partner_files(at: NodeContextParam, intent: RecordId, asset: str) -> Response:
+async def list_partner_files(at: NodeContextParam, intent: RecordId, asset: str) -> Response:
     """List the files of a partner's asset that a permitted step reads."""
-    await at.admit(id_of(intent))
-    return await at.answer(fetches.partner_files, at.core, id_of(intent), asset)
+    await at.authorize_request(parse_record_id(intent))
+    return await at.call_and_respond(fetches.list_partner_files, at.core, parse_record_id(intent), asset)
 
 
 @routes.post("/file-ranges", BodyContent(BYTES, {"type": "string", "format": "binary"}))
-async def fetch(at: NodeContextParam, form: FetchRangeRequest) -> Response:
+async def fetch_file_range(at: NodeContextParam, form: FetchRangeRequest) -> Response:
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
-    await at.admit(id_in_form(form.intent, "intent"))
-    held, writer, ask = await at.service.call(fetches.file_request, at.core, form)
-    service, store_terms = at.service.of(held.core), partial(_store_terms, at.of(held.core), ask.permit)
-    answer = await _from_writer(service, writer, ask, store_terms)
+    await at.authorize_request(parse_hex_id(form.intent, "intent"))
+    held, writer, ask = await at.service.call(fetches.build_file_request, at.core, form)
+    service, store_terms = (
+        at.service.get_service_for_core(held.core),
+        partial(_store_share_terms, at.with_core(held.core), ask.permit),
+    )
+    answer = await _fetch_range_from_writer(service, writer, ask, store_terms)
     if isinstance(answer, ProblemFrame) and answer.code == "fetch_refused":
         # The records of a large step are larger than a range, so they are sent only to a writer that may lack them.
-        records = await at.service.call(decision_records, held.core, held.permit)
-        answer = await _from_writer(
+        records = await at.service.call(collect_decision_records, held.core, held.permit)
+        answer = await _fetch_range_from_writer(
             service, writer, msgspec.structs.replace(ask, records=records), store_terms
         )
     if isinstance(answer, bytes):
         return Response(answer, media_type=BYTES)
     if answer.code == "permit_expired":
-        await at.service.call(fetches.ask_again, held)
+        await at.service.call(fetches.renew_rejected_permit, held)
     if answer.code in _NOT_READY:
         raise RequestRefusedError(WRITER_OFFLINE, f"The node at {writer} is not ready.", 503)
     code = answer.code if answer.code in _WRITERS_CODES else "fetch_refused"
-    text = f"{writer} returned an error: {visible(answer.detail or answer.code)}"
+    text = f"{writer} returned an error: {escape_invisible(answer.detail or answer.code)}"
     raise RequestRefusedError(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
-async def _store_terms(at: RequestContext, permit: bytes, node: str) -> None:
+async def _store_share_terms(at: RequestContext, permit: bytes, node: str) -> None:
     """Put a writer's recipient lists on disk before a step can derive anything from its rows."""
     if not await at.surroundings.sharing.partner_terms.refresh(
         at.service, at.surroundings.home, node, permit
     ):
         raise RequestRefusedError(
-            TRANSFER_BROKEN, f"Could not fetch and store the share terms from {member_of(node)}.", 503
+            TRANSFER_BROKEN, f"Could not fetch and store the share terms from {get_member_id(node)}.", 503
         )
 
 
-async def _from_writer(
+async def _fetch_range_from_writer(
     service: CoalitionService,
     writer: str,
     ask: FileRangeRequest,
@@ -203,10 +210,10 @@ async def _from_writer(
     """
     problems: list[ProblemFrame] = []
     failure = RequestError(RequestFailureReason.UNREACHABLE, writer)
-    for name in service.connected_nodes_of(writer):
+    for name in service.list_connected_member_nodes(writer):
         try:
-            answer = await service.ask_for_files(name, encode(ask), SILENT_S)
-            problem = split_answer(answer, ask.offset)[0].problem
+            answer = await service.send_file_request(name, encode(ask), SILENT_S)
+            problem = parse_file_range_response(answer, ask.offset)[0].problem
         except RequestError as exc:
             failure = exc
             continue
@@ -222,10 +229,10 @@ async def _from_writer(
     if problems:
         # Only one node of the writer has the share.
         return min(problems, key=lambda problem: problem.code == NOT_SHARED)
-    raise _unreached(writer, failure)
+    raise _build_transfer_error(writer, failure)
 
 
-def _unreached(writer: str, failure: RequestError) -> RequestRefusedError:
+def _build_transfer_error(writer: str, failure: RequestError) -> RequestRefusedError:
     match failure.reason:
         case RequestFailureReason.UNREACHABLE | RequestFailureReason.NOT_A_MEMBER:
             return RequestRefusedError(WRITER_OFFLINE, f"The node at {writer} is not connected.", 503)
@@ -235,7 +242,8 @@ def _unreached(writer: str, failure: RequestError) -> RequestRefusedError:
             )
         case RequestFailureReason.RELAY_UNWILLING:
             return RequestRefusedError(
-                "relay_unwilling", f"{share_views.relay_words(writer, member_of(failure.relay))}."
+                "relay_unwilling",
+                f"{share_views.format_relay_disabled_message(writer, get_member_id(failure.relay))}.",
             )
         case RequestFailureReason.TIMEOUT:
             return RequestRefusedError(

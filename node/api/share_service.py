@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from comity.attestation.state_machines.releases import subject_of
+from comity.attestation.state_machines.releases import compute_release_subject
 from comity.gossip.transport import PeerName
 from comity.node.api.partner_terms import ShareTermsFetcher
 from comity.node.client.problems import RequestRefusedError
@@ -22,7 +22,7 @@ from comity.node.client.share_schemas import TRANSFER_BROKEN
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import LANE
-from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.intents.execution import fetches, shares
 from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, read_range
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -31,7 +31,7 @@ from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeReque
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.encoding import decode
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 
 LOOK_EVERY_S: Final = 1.0
 """Interval in which the node looks for new approvals of shared versions, and for reports on them."""
@@ -48,7 +48,7 @@ class ShareService:
         self.files = files
         self.partner_terms = ShareTermsFetcher()
 
-    async def answer(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
+    async def handle_file_request(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
         """Answer a peer's request for a range of files (the transport's handler)."""
         # All transfers share one lane, so a vote waits for one range at most.
         lane = LANE.set(self)
@@ -60,10 +60,14 @@ class ShareService:
                     " coalition.",
                 )
             request = decode(payload, FileRangeRequest, FRAME_BYTES_MAX)
-            await service.admit(peer, request.records)
-            form, paths = await service.call(fetches.give, service.core, self.files, member_of(peer), request)
-            length = form.length(request.offset)
-            return await trio.to_thread.run_sync(read_range, form.heading(), paths, request.offset, length)
+            await service.admit_in_batches(peer, request.records)
+            form, paths = await service.call(
+                fetches.authorize_file_download, service.core, self.files, get_member_id(peer), request
+            )
+            length = form.compute_payload_length(request.offset)
+            return await trio.to_thread.run_sync(
+                read_range, form.to_prefixed_bytes(), paths, request.offset, length
+            )
         except RequestRefusedError as exc:
             problem = ProblemFrame(exc.code, exc.message[:255])
         except DecodeError as exc:
@@ -74,87 +78,95 @@ class ShareService:
             )
         finally:
             LANE.reset(lane)
-        return FileRangeHeader(problem=problem).heading()
+        return FileRangeHeader(problem=problem).to_prefixed_bytes()
 
-    async def settle(self, service: CoalitionService, asset: str, partitions: Collection[str]) -> None:
+    async def reconcile_partitions(
+        self, service: CoalitionService, asset: str, partitions: Collection[str]
+    ) -> None:
         """Release the approved results of some partitions, and delete the files that no longer stay."""
         ordered = sorted(partitions)
         for first in range(0, len(ordered), PARTITIONS_AT_ONCE):
             portion = ordered[first : first + PARTITIONS_AT_ONCE]
-            for wanted in await service.call(shares.settle, service.core, self.files, asset, portion):
-                await trio.to_thread.run_sync(self.files.keep_only, wanted)
+            for wanted in await service.call(
+                shares.release_and_plan_retention, service.core, self.files, asset, portion
+            ):
+                await trio.to_thread.run_sync(self.files.prune_partition, wanted)
 
-    async def settle_asset(self, service: CoalitionService, asset: str) -> None:
+    async def reconcile_asset(self, service: CoalitionService, asset: str) -> None:
         """As `settle`, for all partitions of an asset that have files."""
-        folders = set(await trio.to_thread.run_sync(self.files.folders, asset))
-        made = await service.call(_partitions_of, service.core, asset)
-        by_folder = {self.files.folder_of(asset, partition): partition for partition in made}
-        await self.settle(service, asset, [by_folder[folder] for folder in folders & by_folder.keys()])
+        folders = set(await trio.to_thread.run_sync(self.files.list_folders, asset))
+        made = await service.call(_list_asset_partitions, service.core, asset)
+        by_folder = {self.files.get_folder(asset, partition): partition for partition in made}
+        await self.reconcile_partitions(
+            service, asset, [by_folder[folder] for folder in folders & by_folder.keys()]
+        )
         for folder in folders - by_folder.keys():
-            await trio.to_thread.run_sync(self.files.keep_only, RetainedFiles(folder))
+            await trio.to_thread.run_sync(self.files.prune_partition, RetainedFiles(folder))
 
-    async def remove_unshared(self, service: CoalitionService) -> None:
+    async def remove_unshared_files(self, service: CoalitionService) -> None:
         """Delete the files of assets that are no longer shared. A coalition that is out may still share them."""
         # An asset that is shared after this listing has no folder in it.
-        folders = await trio.to_thread.run_sync(self.files.folders)
+        folders = await trio.to_thread.run_sync(self.files.list_folders)
         if not folders or service.core.coalitions.out:
             return
-        shared = set(map(self.files.folder_of, await service.call(_shared_assets, service.core)))
+        shared = set(map(self.files.get_folder, await service.call(_list_shared_assets, service.core)))
         for folder in folders:
             if folder not in shared:
-                await trio.to_thread.run_sync(self.files.remove, folder)
+                await trio.to_thread.run_sync(self.files.remove_asset_folder, folder)
 
-    async def follow(self, service: CoalitionService) -> None:
+    async def run_reconciliation_loop(self, service: CoalitionService) -> None:
         """Keep the files of all coalitions in line with the records, until cancelled."""
         LANE.set(self)
         all_at = trio.current_time()
         changes: list[trio.Event] = []
         while True:
             if trio.current_time() >= all_at or any(change.is_set() for change in changes):
-                changes = [other.governance_changed() for other in service.all()]
-                await _guarded(service, partial(self._settle_all, service))
+                changes = [other.get_governance_change_event() for other in service.list_all_services()]
+                await _run_ignoring_store_errors(service, partial(self._reconcile_all_assets, service))
                 all_at = trio.current_time() + ALL_EVERY_S
-            if any(other.core.reported for other in service.all()):
-                await _guarded(service, partial(self._settle_reported, service))
+            if any(other.core.reported for other in service.list_all_services()):
+                await _run_ignoring_store_errors(
+                    service, partial(self._reconcile_changed_partitions, service)
+                )
             await trio.sleep(LOOK_EVERY_S)
 
-    async def _settle_all(self, service: CoalitionService) -> None:
-        await self.remove_unshared(service)
-        has_shares = any(other.core.shares for other in service.all())
+    async def _reconcile_all_assets(self, service: CoalitionService) -> None:
+        await self.remove_unshared_files(service)
+        has_shares = any(other.core.shares for other in service.list_all_services())
         if has_shares:
-            for asset in await service.call(_shared_assets, service.core):
-                await self.settle_asset(service, asset)
+            for asset in await service.call(_list_shared_assets, service.core):
+                await self.reconcile_asset(service, asset)
 
-    async def _settle_reported(self, service: CoalitionService) -> None:
-        while any(other.core.reported for other in service.all()):
-            for asset, partitions in (await service.call(_take_reported, service.core)).items():
-                await self.settle(service, asset, partitions)
+    async def _reconcile_changed_partitions(self, service: CoalitionService) -> None:
+        while any(other.core.reported for other in service.list_all_services()):
+            for asset, partitions in (await service.call(_pop_changed_partitions, service.core)).items():
+                await self.reconcile_partitions(service, asset, partitions)
 
 
-async def _guarded(service: CoalitionService, work: Callable[[], Awaitable[None]]) -> None:
+async def _run_ignoring_store_errors(service: CoalitionService, work: Callable[[], Awaitable[None]]) -> None:
     """After a store has failed, its service restarts the node without that coalition. This task must not end it."""
     with suppress(StoreError):
-        await service.unharmed("this node", work)
+        await service.run_and_log_errors("this node", work)
 
 
-def _take_reported(core: CoalitionCore) -> Mapping[str, set[str]]:
+def _pop_changed_partitions(core: CoalitionCore) -> Mapping[str, set[str]]:
     """Some shared partitions with a new record about a version, or about copies of the whole asset."""
     slots: defaultdict[str, set[str]] = defaultdict(set)
-    by_subject = {subject_of(asset): asset for asset in _shared_assets(core)}
+    by_subject = {compute_release_subject(asset): asset for asset in _list_shared_assets(core)}
     for coalition in core.coalitions:
         subjects = [coalition.reported.pop() for _ in range(min(PARTITIONS_AT_ONCE, len(coalition.reported)))]
         for asset in (by_subject[subject] for subject in subjects if subject in by_subject):
-            slots[asset] |= _partitions_of(core, asset)
+            slots[asset] |= _list_asset_partitions(core, asset)
         for version in coalition.holdings.get_all(subjects, MaterializationRecord):
-            if sharing_coalitions(core, version.body.asset):
+            if list_sharing_coalitions(core, version.body.asset):
                 slots[version.body.asset].add(version.body.partition)
     return slots
 
 
-def _shared_assets(core: CoalitionCore) -> list[str]:
-    return sorted({asset for coalition in core.coalitions.present() for asset in coalition.shares})
+def _list_shared_assets(core: CoalitionCore) -> list[str]:
+    return sorted({asset for coalition in core.coalitions.list_active_cores() for asset in coalition.shares})
 
 
-def _partitions_of(core: CoalitionCore, asset: str) -> set[str]:
-    heads = (other.store.heads(asset, coalition=other.coalition) for other in core.coalitions)
+def _list_asset_partitions(core: CoalitionCore, asset: str) -> set[str]:
+    heads = (other.store.list_heads(asset, coalition=other.coalition) for other in core.coalitions)
     return {head.partition for head in chain.from_iterable(heads)}

@@ -8,8 +8,14 @@ from __future__ import annotations
 import trio
 from starlette.responses import Response
 
-from comity.node.api.context import CoalitionContextParam, NodeContextParam, Unsigned, json_answer, routes_for
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.api.context import (
+    CoalitionContextParam,
+    NodeContextParam,
+    Unsigned,
+    build_json_response,
+    create_role_routes,
+)
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
     IndexKeyRequest,
@@ -18,47 +24,47 @@ from comity.node.client.subject_index_schemas import (
     IndexPartResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.intents.execution.withdrawal_periods import index_salts
+from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes
-from comity.node.views.indexed_versions import indexed_page
+from comity.node.views.indexed_versions import list_indexed_versions_page
 from comity.protocol.bodies.execution import Start
 
-routes = routes_for("bridge")
-reader_routes = routes_for("reader")
+routes = create_role_routes("bridge")
+reader_routes = create_role_routes("reader")
 
 
 @routes.post("/subject-keys", IndexKeyResponse)
-async def key(at: NodeContextParam, form: IndexKeyRequest) -> Response:
+async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> Response:
     """Get the key for a version's data subject index."""
-    await at.admit(await at.service.call(_intent_of, at.core, form.start))
+    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
     home = at.surroundings.home
 
-    def derived() -> IndexKeyResponse:
-        data_keys.make_secret(home)
-        salt = index_salts(at.core, home, form.start, form.partition)[0]
-        return IndexKeyResponse(salt, data_keys.derived_key(home, salt).hex())
+    def derive_index_key() -> IndexKeyResponse:
+        data_keys.ensure_data_secret(home)
+        salt = list_index_salts(at.core, home, form.start, form.partition)[0]
+        return IndexKeyResponse(salt, data_keys.derive_data_key(home, salt).hex())
 
     # The worker's thread runs one call at a time, so two steps never make two secrets.
-    return await at.answer(derived)
+    return await at.call_and_respond(derive_index_key)
 
 
 @routes.post("/subject-indexes", IndexPartResponse)
-async def part(at: NodeContextParam, form: IndexPartRequest) -> Response:
+async def upload_subject_index_part(at: NodeContextParam, form: IndexPartRequest) -> Response:
     """Upload part of a version's data subject index."""
-    await at.admit(await at.service.call(_intent_of, at.core, form.start))
-    complete = await trio.to_thread.run_sync(subject_indexes.keep_part, at.surroundings.home, form)
-    return json_answer(IndexPartResponse(complete))
+    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
+    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.surroundings.home, form)
+    return build_json_response(IndexPartResponse(complete))
 
 
 @reader_routes.get("/indexed-versions", IndexedPage)
-async def versions(at: CoalitionContextParam, asset: str = "", after: Unsigned = 0) -> Response:
+async def list_indexed_versions(at: CoalitionContextParam, asset: str = "", after: Unsigned = 0) -> Response:
     """List your organization's versions that have a data subject index."""
-    return await at.answer(indexed_page, at.core, asset, after)
+    return await at.call_and_respond(list_indexed_versions_page, at.core, asset, after)
 
 
-def _intent_of(core: CoalitionCore, start: str) -> bytes:
-    start_id = id_in_form(start, "start")
-    started = core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
+def _find_intent_for_start(core: CoalitionCore, start: str) -> bytes:
+    start_id = parse_hex_id(start, "start")
+    started = core.coalitions.find_core_with_record(start_id, core).holdings.get(start_id, Start)
     if started is None or started.member != core.identity.member:
         raise RequestRefusedError(
             "start_unknown",

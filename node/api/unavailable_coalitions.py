@@ -11,7 +11,7 @@ import msgspec
 
 from comity.node.client import PartnerAsset
 from comity.node.client.governance_schemas import ReleaseRequest
-from comity.node.client.problems import id_in_form
+from comity.node.client.problems import parse_hex_id
 from comity.node.client.step_schemas import (
     CheckRequest,
     DiscardRequest,
@@ -22,16 +22,16 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.coalition.asset_coverage import NOTE_BYTES_MAX
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_by, state_of
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.published_assets import all_partner_assets
+from comity.node.core.crossings import get_crossing_slots, load_intent_state
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.published_assets import list_all_partner_assets
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import ConfigError
 
 
-def require_none_out(core: CoalitionCore, asked: object) -> None:
+def require_coalitions_available(core: CoalitionCore, asked: object) -> None:
     """Refuse with `governance_missing` if an unavailable coalition covers the assets, or may hold the record.
 
     `asked` is a form, or the id of an intent. Call this only while a coalition is unavailable. A read without an intent
@@ -39,51 +39,58 @@ def require_none_out(core: CoalitionCore, asked: object) -> None:
     """
     match asked:
         case bytes():
-            _require_intent(core, asked)
+            _require_intent_coalitions_available(core, asked)
         case ReadRequest(intent=""):
-            asset = asset_id(core, asked.asset)
+            asset = resolve_asset_id(core, asked.asset)
             if not core.read_audit_mode().covers(asset):
-                core.coalitions.require_open([asset])
+                core.coalitions.require_coalitions_available([asset])
         case StartRequest() | MaterializationRequest() | DiscardRequest() | ReadRequest():
-            _require_intent(core, id_in_form(asked.intent, "intent"))
+            _require_intent_coalitions_available(core, parse_hex_id(asked.intent, "intent"))
         case CheckRequest() | PublicationRequest() | ReleaseRequest():
-            version = id_in_form(asked.actuation, "actuation")
-            record = core.coalitions.holder(version, core).holdings.get(version)
+            version = parse_hex_id(asked.actuation, "actuation")
+            record = core.coalitions.find_core_with_record(version, core).holdings.get(version)
             if record is None:
-                raise core.coalitions.out[0].refusal()
+                raise core.coalitions.out[0].build_unavailable_error()
             if isinstance(record.body, MaterializationRecord) and not isinstance(asked, ReleaseRequest):
-                core.coalitions.require_open([record.body.asset])
+                core.coalitions.require_coalitions_available([record.body.asset])
         case _:
             pass
 
 
-def remembered_partner_assets(core: CoalitionCore, home: NodeDirectory) -> list[PartnerAsset]:
+def list_partner_assets_with_cache(core: CoalitionCore, home: NodeDirectory) -> list[PartnerAsset]:
     """The assets of partners, with those that were last seen in coalitions that are out.
 
     Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.
     """
-    rows, cores, path = all_partner_assets(core), core.coalitions, home.partner_assets
-    if not cores.are_several:
+    rows, cores, path = list_all_partner_assets(core), core.coalitions, home.partner_assets
+    if not cores.has_multiple:
         return rows
     before: list[PartnerAsset] = []
     with suppress(ConfigError, msgspec.MsgspecError, UnicodeError):
         before = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=list[PartnerAsset])
     listed = {row.asset for row in rows}
-    rows += [e for e in before if e.asset not in listed and any(out.covers(e.asset) for out in cores.out)]
+    rows += [e for e in before if e.asset not in listed and any(out.may_govern(e.asset) for out in cores.out)]
     if rows != before:
         with suppress(ConfigError):
             write_file(path, msgspec.json.encode(rows))
     return rows
 
 
-def _require_intent(core: CoalitionCore, intent: bytes) -> None:
+def _require_intent_coalitions_available(core: CoalitionCore, intent: bytes) -> None:
     cores = core.coalitions
-    ids = [intent, *map(bytes.fromhex, state_of(cores.holder(intent, core), intent).together_with)]
-    holders = {id_: cores.holder(id_, core) for id_ in ids}
+    ids = [
+        intent,
+        *map(
+            bytes.fromhex, load_intent_state(cores.find_core_with_record(intent, core), intent).together_with
+        ),
+    ]
+    holders = {id_: cores.find_core_with_record(id_, core) for id_ in ids}
     held = [(holder, holder.holdings.get(id_)) for id_, holder in holders.items()]
     for holder, asked in held:
         if asked is not None and isinstance(asked.body, Intent):
-            cores.require_open(group.asset for group in asked.body.classes)
-            cores.require_open(slot[1] for slots in crossed_by(holder, asked.id).values() for slot in slots)
+            cores.require_coalitions_available(group.asset for group in asked.body.classes)
+            cores.require_coalitions_available(
+                slot[1] for slots in get_crossing_slots(holder, asked.id).values() for slot in slots
+            )
     if any(asked is None for _, asked in held):
-        raise cores.out[0].refusal()
+        raise cores.out[0].build_unavailable_error()

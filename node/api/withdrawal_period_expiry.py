@@ -10,18 +10,21 @@ from typing import Final
 
 import trio
 
-from comity.node.api.context import in_turns
+from comity.node.api.context import run_generator_incrementally
 from comity.node.core.service import CoalitionService
-from comity.node.intents.execution.withdrawal_periods import end_periods
+from comity.node.intents.execution.withdrawal_periods import enforce_withdrawal_periods
 from comity.node.node_dir.node_directory import NodeDirectory
 
 END_WAIT_S: Final = 5.0
 """How long a start or a step waits for it. Many long lists take longer, and the next look goes on with them."""
 
 
-async def end_periods_within(
+async def expire_withdrawal_periods(
     service: CoalitionService, home: NodeDirectory, seconds: float = END_WAIT_S
 ) -> None:
     """Put the versions out of date whose period has ended, in all coalitions of the node."""
     with trio.move_on_after(seconds):
-        await service.unharmed("this node", partial(in_turns, service, end_periods(service.core, home)))
+        await service.run_and_log_errors(
+            "this node",
+            partial(run_generator_incrementally, service, enforce_withdrawal_periods(service.core, home)),
+        )

@@ -20,11 +20,14 @@ from comity.node.client.problems import ErrorResponse
 from comity.node.clock import Clock
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_certificates import load_into, server_files
-from comity.node.node_dir.worker_tokens import token_of
+from comity.node.node_dir.worker_certificates import (
+    ensure_server_certificate_files,
+    load_certificate_into_context,
+)
+from comity.node.node_dir.worker_tokens import authenticate_worker_token
 from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CONNECTIONS_MAX: Final = 512
 """The number of connections: one for each step on other hosts that waits for its decision or is answered now."""
@@ -42,7 +45,7 @@ RENEW_EVERY_S: Final = 3_600.0
 log = structlog.get_logger("comity.node.api")
 
 
-def connection_limit() -> int:
+def configure_connection_limit() -> int:
     """The number of connections for which this process can open files. It raises its own limit as far as it may."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OTHER_FILES + CONNECTIONS_MAX
@@ -61,9 +64,9 @@ class WorkerAccessMiddleware(AccessControlMiddleware):
         self._home = home
         self._clock = clock
 
-    def caller(self, bearer: bytes) -> Caller | ErrorResponse:
+    def authenticate_token(self, bearer: bytes) -> Caller | ErrorResponse:
         try:
-            token = token_of(self._home, bearer)
+            token = authenticate_worker_token(self._home, bearer)
         except ConfigError as exc:
             log.warning("worker_token_unreadable", detail=str(exc))
             token = None
@@ -77,7 +80,7 @@ class WorkerAccessMiddleware(AccessControlMiddleware):
         if token.ends <= self._clock.now():
             return ErrorResponse(
                 "token_wrong",
-                f"The token for the worker {token.name} expired on {date_of(token.ends)}.",
+                f"The token for the worker {token.name} expired on {format_utc_timestamp(token.ends)}.",
                 f"On the node's machine, run `comity renew {token.name}`, or issue a new token with `comity"
                 " worker issue`.",
             )
@@ -100,25 +103,31 @@ class WorkerApiServer:
         Raises:
             ConfigError: the port is taken, or the certificate cannot be read.
         """
-        self._load()
+        self._load_certificate()
         with open_port(self._config.workers_listen, "workers.listen") as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._renew)
+                nursery.start_soon(self._renew_certificate_periodically)
                 task_status.started(listener.getsockname()[:2])
                 await serve(
-                    app, listener, connections_max=connection_limit(), tls=self._tls, answer_s=ANSWER_S
+                    app,
+                    listener,
+                    connections_max=configure_connection_limit(),
+                    tls=self._tls,
+                    answer_s=ANSWER_S,
                 )
 
-    def _load(self) -> None:
-        load_into(self._tls, server_files(self._home, self._config, self._clock.now()))
+    def _load_certificate(self) -> None:
+        load_certificate_into_context(
+            self._tls, ensure_server_certificate_files(self._home, self._config, self._clock.now())
+        )
 
-    async def _renew(self) -> None:
+    async def _renew_certificate_periodically(self) -> None:
         """Make a new certificate before the old one ends, and use files that were replaced. Connections stay open."""
         while True:
             await trio.sleep(RENEW_EVERY_S)
             try:
-                self._load()
+                self._load_certificate()
             except ConfigError as exc:
                 # The certificate that is in use stays in use.
                 log.warning("worker_certificate_unusable", detail=str(exc))

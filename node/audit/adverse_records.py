@@ -9,16 +9,26 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from comity.attestation.authority.verification import KeyDirectory, verify
-from comity.attestation.bundles.offline import case_of, counted_by
-from comity.attestation.evaluation.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
+from comity.attestation.authority.verification import KeyDirectory, verify_record
+from comity.attestation.bundles.offline import build_vote_context, find_common_code_statements
+from comity.attestation.evaluation.adverse import (
+    OUT_OF_DATE,
+    is_effective_revocation,
+    is_out_of_date_report,
+    is_taint_report,
+)
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.attestation.evaluation.recognition import vouchings
-from comity.attestation.evaluation.reporting_rights import ReportingRights, is_report, may_report, way_up
+from comity.attestation.evaluation.recognition import list_vouched_origins
+from comity.attestation.evaluation.reporting_rights import (
+    ReportingRights,
+    is_report,
+    may_report,
+    trace_report_credentials,
+)
 from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.state_machines.releases import COPY_DECLINED
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.messages.vouchers import vouched_rows
+from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.contradictions import RULES
 from comity.protocol.bodies.execution import PartitionGroup, Permit, Vote
@@ -26,8 +36,8 @@ from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.serialization.name_escaping import assets_as_written
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import AnyRecord
 
 RelatedRecordLookup = Callable[[bytes], Sequence[StoredRecord]]
@@ -52,49 +62,54 @@ class AdverseFinding:
     what: str
     proof: tuple[bytes, ...]
 
-    def entry(self) -> str:
+    def format_report_entry(self) -> str:
         """The finding in the field `found_since`. It has no sentences, because those change between versions."""
         body = self.record.body
         details = {
             "by": self.record.header.member,
             "reason": getattr(body, "reason", ""),
-            "stolen_since": date_of(since) if (since := getattr(body, "compromised_since", 0)) else "",
-            "until": date_of(body.until) if self.what == "suspended" else "",
+            "stolen_since": format_utc_timestamp(since)
+            if (since := getattr(body, "compromised_since", 0))
+            else "",
+            "until": format_utc_timestamp(body.until) if self.what == "suspended" else "",
         }
-        first = f"{date_of(self.record.header.at)} {self.what} {self.target.header.kind} {self.target.id.hex()[:16]}"
+        first = (
+            f"{format_utc_timestamp(self.record.header.at)} {self.what} {self.target.header.kind}"
+            f" {self.target.id.hex()[:16]}"
+        )
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
-    def sentence(self, past: GovernanceHistory) -> str:
+    def format_sentence(self, past: GovernanceHistory) -> str:
         """Return the finding as a sentence that begins in lowercase."""
-        body, header, words = self.record.body, self.record.header, past.words
+        body, header, words = self.record.body, self.record.header, past.wording
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
         what, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
         return words(
             "adverse.sentence",
-            record=_record_phrase(self.target, past),
+            record=_describe_record(self.target, past),
             event=words.sections["event"].get(what) or words("adverse.event", what=what),
-            at=date_of(header.at),
+            at=format_utc_timestamp(header.at),
             member=header.member,
-            until=words("adverse.until", at=date_of(body.until)) if what == "suspended" else "",
+            until=words("adverse.until", at=format_utc_timestamp(body.until)) if what == "suspended" else "",
             reason=words("adverse.reason", reason=reason.replace("_", " ")) if has_reason else "",
-            stolen=words("adverse.stolen", at=date_of(since)) if since else "",
+            stolen=words("adverse.stolen", at=format_utc_timestamp(since)) if since else "",
         )
 
 
-def _record_phrase(record: StoredRecord, past: GovernanceHistory) -> str:
-    kind, short, words = record.header.kind, record.id.hex()[:16], past.words
+def _describe_record(record: StoredRecord, past: GovernanceHistory) -> str:
+    kind, short, words = record.header.kind, record.id.hex()[:16], past.wording
     if kind == "credential":
-        return words("record.credential", holder=past.holder(record.id)[0])
+        return words("record.credential", holder=past.describe_credential_holder(record.id)[0])
     if kind == "offer":
         return words("record.offer", id=short, table=record.body.table)
     if kind == "actuation":
-        return words("record.version", id=short, asset=assets_as_written(record.body.asset))
+        return words("record.version", id=short, asset=unescape_asset_names(record.body.asset))
     if kind == "observation" and record.body.claim in OUTCOMES:
         key = "record.authorship" if record.body.claim == AUTHORED else "record.review"
-        return words(key, id=short, signer=past.signer(record))
-    if kind == "observation" and (who := past.approver(record)):
+        return words(key, id=short, signer=past.describe_signer(record))
+    if kind == "observation" and (who := past.describe_approver(record)):
         is_decline = record.body.claim in (DECLINED, COPY_DECLINED)
         return words("record.decline" if is_decline else "record.approval", name=who)
     return words("record.other", kind=words.format_name("kind", kind), id=short, member=record.header.member)
@@ -128,7 +143,7 @@ class AdverseRecordFinder:
         self._of_record: dict[bytes, list[AdverseFinding]] = {}
         self._of_authority: dict[bytes, list[AdverseFinding]] = {}
 
-    def behind(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
+    def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
         """The findings on some records and on the authority over their keys, the oldest first.
 
         Suspensions that ended before the time `at` are left out.
@@ -137,36 +152,43 @@ class AdverseRecordFinder:
             (finding.record.header.at, finding.record.id, finding.target.id): finding
             for record in records
             if record is not None
-            for finding in (*self._on_record(record), *self._on_authority(record.authority))
+            for finding in (
+                *self._get_record_findings(record),
+                *self._get_authority_findings(record.authority),
+            )
             if finding.what != "suspended" or finding.record.body.until > at
         }
         return [findings[key] for key in sorted(findings)]
 
     def is_revoked(self, record: StoredRecord) -> bool:
         """Whether somebody who is entitled to it has revoked a record."""
-        return any(finding.what == "revoked" for finding in self._on_record(record))
+        return any(finding.what == "revoked" for finding in self._get_record_findings(record))
 
-    def code(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
+    def list_counted_code_statements(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
         held = _LazyVerifiedRecords(self._find_verified)
         try:
             different = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
-            return counted_by(
-                case_of(held[vote.id].as_a(Vote), held, self._past.governance(vote.body.epoch))
+            return find_common_code_statements(
+                build_vote_context(
+                    held[vote.id].as_type(Vote), held, self._past.build_epoch_governance(vote.body.epoch)
+                )
                 for vote in different
             )
         except (KeyError, DecodeError):
             return []
 
-    def vouched(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
+    def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """The vouchers that a permit rests on for one class, as the field `vouched_by` has them."""
-        ask = self._past.find(permit.ask) if self._past.recognises(permit.epoch) else None
+        ask = self._past.find(permit.ask) if self._past.recognizes_other_coalitions(permit.epoch) else None
         if ask is None:
             return
         held = _LazyVerifiedRecords(self._find_verified)
-        for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
-            asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
-            yield self._past.words(
+        for row in build_voucher_rows(
+            list_vouched_origins(permit, [group], held.get, self._past.build_epoch_governance(permit.epoch))
+        ):
+            asset, signers = unescape_asset_names(row["asset"]), " ".join(row["signers"])
+            yield self._past.wording(
                 "name.voucher",
                 name=row["name"],
                 coalition=row["coalition"][:16],
@@ -174,16 +196,16 @@ class AdverseRecordFinder:
                 signers=signers,
             )
 
-    def _on_authority(self, authority: bytes | None) -> list[AdverseFinding]:
+    def _get_authority_findings(self, authority: bytes | None) -> list[AdverseFinding]:
         if authority is None:
             return []
         if authority not in self._of_authority:
             self._of_authority[authority] = [
-                f for link in self._chain(authority) for f in self._on_record(link)
+                f for link in self._list_authority_chain(authority) for f in self._get_record_findings(link)
             ]
         return self._of_authority[authority]
 
-    def _chain(self, authority: bytes | None) -> list[StoredRecord]:
+    def _list_authority_chain(self, authority: bytes | None) -> list[StoredRecord]:
         """A certificate, or a credential with those above it."""
         links: list[StoredRecord] = []
         while authority is not None and len(links) <= CHAIN_MAX and (link := self._past.find(authority)):
@@ -191,21 +213,21 @@ class AdverseRecordFinder:
             authority = link.authority
         return links
 
-    def _on_record(self, record: StoredRecord) -> list[AdverseFinding]:
+    def _get_record_findings(self, record: StoredRecord) -> list[AdverseFinding]:
         if not self._against(record.id):
             return []
         if record.id not in self._of_record:
-            self._of_record[record.id] = list(self._counting_objections(record))
+            self._of_record[record.id] = list(self._iter_valid_objections(record))
         return self._of_record[record.id]
 
-    def _counting_objections(self, record: StoredRecord) -> Iterator[AdverseFinding]:
+    def _iter_valid_objections(self, record: StoredRecord) -> Iterator[AdverseFinding]:
         for objection in self._against(record.id):
-            adverse, target = self._verified(objection), self._verified(record)
+            adverse, target = self._verify_stored_record(objection), self._verify_stored_record(record)
             if adverse is None or target is None:
                 continue
             kind = objection.header.kind
             # Nodes store a proof by any other rule unchecked, whatever its header names.
-            if (kind == "misbehaviour" and objection.body.rule in RULES) or takes_back(
+            if (kind == "misbehaviour" and objection.body.rule in RULES) or is_effective_revocation(
                 adverse, target, self._links, None
             ):
                 yield AdverseFinding(objection, record, _BY_KIND[kind], (objection.id,))
@@ -213,47 +235,52 @@ class AdverseRecordFinder:
                 if target.header.kind == kind and adverse.member == target.member:
                     yield AdverseFinding(objection, record, str(objection.header.outcome), (objection.id,))
             elif is_report(adverse) and target.header.kind in _REPORTED:
-                rules = self._rules_that_count(adverse, target)
-                what = "marked" if is_mark(adverse, target) else str(objection.header.outcome)
-                if target.header.kind == "actuation" and says_out_of_date(objection.body):
+                rules = self._find_rules_allowing_report(adverse, target)
+                what = "marked" if is_taint_report(adverse, target) else str(objection.header.outcome)
+                if target.header.kind == "actuation" and is_out_of_date_report(objection.body):
                     what = OUT_OF_DATE
                 if rules:
                     yield AdverseFinding(
                         objection, record, what, (objection.id, *(rule.id for rule in rules))
                     )
 
-    def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
+    def _find_rules_allowing_report(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
         """The newest taxonomy and policies; empty if they disallow the report, or it or its authority is taken back."""
-        rules = self._past.newest_rules()
-        for step in way_up(report, self._links):
+        rules = self._past.get_latest_policy_records()
+        for step in trace_report_credentials(report, self._links):
             adverse = (
-                self._verified(record)
+                self._verify_stored_record(record)
                 for record in self._against(step.id)
                 if record.header.kind in TAKING_BACK
             )
-            if any(record and takes_back(record, step, self._links, self._past.now) for record in adverse):
+            if any(
+                record and is_effective_revocation(record, step, self._links, self._past.now)
+                for record in adverse
+            ):
                 return []
         if not rules:
             return []
         observers = frozenset[str](name for policy in rules[1:] for name in policy.body.observers)
-        speakers = ReportingRights(self._past.newest_epoch(), rules[0].body, observers, self._links)
+        speakers = ReportingRights(self._past.get_latest_epoch(), rules[0].body, observers, self._links)
         return rules if may_report(report, target, speakers) else []
 
     def _find_verified(self, wanted: bytes) -> AnyRecord | None:
         record = self._past.find(wanted)
-        return self._verified(record) if record else None
+        return self._verify_stored_record(record) if record else None
 
-    def _verified(self, record: StoredRecord) -> AnyRecord | None:
+    def _verify_stored_record(self, record: StoredRecord) -> AnyRecord | None:
         """A record in the form that the judgement reads; None if no member answers for its key."""
         if self._directory is None:
             self._directory = KeyDirectory()
             for epoch in self._past.epochs.values():
-                self._directory.admit_members(epoch.members)
+                self._directory.add_member_keys(epoch.members)
         try:
-            for link in reversed(self._chain(record.authority)):
+            for link in reversed(self._list_authority_chain(record.authority)):
                 if link.id not in self._links:
-                    self._links[link.id] = verify(link.signed(), self._directory, verified_before=True)
-                    self._directory.admit(self._links[link.id])
-            return verify(record.signed(), self._directory, verified_before=True)
+                    self._links[link.id] = verify_record(
+                        link.to_signed_record(), self._directory, verified_before=True
+                    )
+                    self._directory.add_certified_key(self._links[link.id])
+            return verify_record(record.to_signed_record(), self._directory, verified_before=True)
         except (DecodeError, VerificationError):
             return None

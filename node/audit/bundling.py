@@ -10,12 +10,12 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.attestation.authority.epochs import chain
+from comity.attestation.authority.epochs import verify_epoch_chain
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.store.history import HistoryReader, StoredRecord
-from comity.protocol.decision_inputs.record_dependencies import closure
+from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
 from comity.protocol.errors import StoreError
-from comity.protocol.exchange.bundle import governing_bodies
+from comity.protocol.exchange.bundle import collect_taxonomy_and_policy_digests
 from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX
 
 BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8
@@ -43,52 +43,57 @@ class ReportBundleBuilder:
         self._store, self._past, self._fetch = store, past, fetch
         self.unproved: set[bytes] = set()
         self.fetches = 0
-        stored = {epoch.signed().header.number: epoch for epoch in store.governance("epoch")}
+        stored = {
+            epoch.to_signed_record().header.number: epoch for epoch in store.list_governance_records("epoch")
+        }
         if not stored:
             raise StoreError(
                 "The store has no configuration version (epoch) for this coalition. Start the node once, and then try"
                 " again."
             )
         self._epochs = [stored[number] for number in sorted(stored)]
-        commits = {commit.id: commit for commit in store.governance("commit")}
-        states = chain(tuple(e.signed() for e in self._epochs), (c.signed() for c in commits.values()))
+        commits = {commit.id: commit for commit in store.list_governance_records("commit")}
+        states = verify_epoch_chain(
+            tuple(e.to_signed_record() for e in self._epochs),
+            (c.to_signed_record() for c in commits.values()),
+        )
         self._commits = {commit.id: commits[commit.id] for state in states for commit in state.commits}
-        rules = sorted(store.governance("policy", "taxonomy"), key=lambda record: record.id)
-        past.learn(self._epochs, (*rules, *self._commits.values()))
+        rules = sorted(store.list_governance_records("policy", "taxonomy"), key=lambda record: record.id)
+        past.load_governance_records(self._epochs, (*rules, *self._commits.values()))
 
-    def bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
+    def iter_bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         """Some parts of the targets, each with all that it depends on. The other targets end in `unproved`."""
         for first in range(0, len(targets), BUNDLE_TARGETS_MAX):
-            yield from self._parts(targets[first : first + BUNDLE_TARGETS_MAX])
+            yield from self._split_into_bundles(targets[first : first + BUNDLE_TARGETS_MAX])
 
-    def _parts(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
+    def _split_into_bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         try:
-            held, missing = self._dependencies(targets)
+            held, missing = self._collect_dependencies(targets)
             if unasked := sorted(missing - self.unproved):
                 self.fetches += 1
                 self._fetch(unasked)
-                held, missing = self._dependencies(targets)
+                held, missing = self._collect_dependencies(targets)
             if missing:
                 self.unproved |= missing
-                targets = self._provable(targets)
-                held, _ = self._dependencies(targets)
+                targets = self._filter_provable_targets(targets)
+                held, _ = self._collect_dependencies(targets)
         except _BundleTooLargeError:
             if len(targets) == 1:
                 self.unproved.update(targets)
             else:
-                yield from self._parts(targets[: len(targets) // 2])
-                yield from self._parts(targets[len(targets) // 2 :])
+                yield from self._split_into_bundles(targets[: len(targets) // 2])
+                yield from self._split_into_bundles(targets[len(targets) // 2 :])
             return
         if targets:
             yield targets, held
 
-    def _dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
+    def _collect_dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
         """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
         held, missing, size = RecordsById(), set[bytes](), 0
 
-        def add(wanted: Iterable[bytes]) -> None:
+        def add_with_dependencies(wanted: Iterable[bytes]) -> None:
             nonlocal size
-            for record_id, record in self._closure(wanted, ()):
+            for record_id, record in self._iter_dependency_closure(wanted, ()):
                 if record is None:
                     missing.add(record_id)
                     continue
@@ -97,29 +102,36 @@ class ReportBundleBuilder:
                 if size > BYTES_MAX or len(held) > BUNDLE_RECORDS_MAX // 2:
                     raise _BundleTooLargeError
 
-        add(targets)
+        add_with_dependencies(targets)
         used = {record.body.epoch for record in held.values() if record.header.kind == "vote"}
-        governing = [self._past.governing.get(key) for key in governing_bodies(self._past.epochs, used)]
+        governing = [
+            self._past.governing.get(key)
+            for key in collect_taxonomy_and_policy_digests(self._past.epochs, used)
+        ]
         if None in governing:
             raise StoreError(
                 "The store is missing the taxonomy or a policy for one of the coalition's epochs. Let the node connect"
                 " to a partner to fetch it, and then try again."
             )
-        add(record.id for record in governing if record is not None)
+        add_with_dependencies(record.id for record in governing if record is not None)
         return held | self._commits, missing
 
-    def _closure(self, targets: Iterable[bytes], skipped: Any) -> Iterator[tuple[bytes, StoredRecord | None]]:
+    def _iter_dependency_closure(
+        self, targets: Iterable[bytes], skipped: Any
+    ) -> Iterator[tuple[bytes, StoredRecord | None]]:
         find, unproved = self._store.find, self.unproved
         if unproved or skipped:
-            return cast("Any", closure)(targets, lambda i: None if i in unproved or i in skipped else find(i))  # type: ignore[no-any-return]
-        return cast("Any", closure)(targets, find)  # type: ignore[no-any-return]
+            return cast("Any", iter_transitive_dependencies)(
+                targets, lambda i: None if i in unproved or i in skipped else find(i)
+            )  # type: ignore[no-any-return]
+        return cast("Any", iter_transitive_dependencies)(targets, find)  # type: ignore[no-any-return]
 
-    def _provable(self, targets: Iterable[bytes]) -> list[bytes]:
+    def _filter_provable_targets(self, targets: Iterable[bytes]) -> list[bytes]:
         """The targets that lack no dependency. Adds the others to `unproved`, and visits a sound record only once."""
         sound: set[bytes] = set()
         for target in targets:
             seen: set[bytes] = set()
-            for record_id, record in self._closure((target,), sound):
+            for record_id, record in self._iter_dependency_closure((target,), sound):
                 if record is None and record_id not in sound:
                     self.unproved.add(target)
                     break
@@ -128,13 +140,13 @@ class ReportBundleBuilder:
                 sound |= seen
         return [target for target in targets if target not in self.unproved]
 
-    def encoded(self, targets: Iterable[bytes], held: RecordsById) -> bytes:
+    def encode_bundle(self, targets: Iterable[bytes], held: RecordsById) -> bytes:
         """The bytes of a bundle. The fields are in the order of the canonical encoding."""
         return msgspec.msgpack.encode(
             {
                 "coalition": self._store.coalition,
-                "epochs": [epoch.encoded() for epoch in self._epochs],
-                "records": [held[i].encoded() for i in sorted(held)],
+                "epochs": [epoch.encode() for epoch in self._epochs],
+                "records": [held[i].encode() for i in sorted(held)],
                 "targets": sorted(targets),
                 "v": 1,
             }

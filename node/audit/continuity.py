@@ -11,27 +11,27 @@ from typing import Final
 
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit.completeness import add_late, derive_verdict
-from comity.node.audit.file_encoding import rows_in
+from comity.node.audit.completeness import add_late_records, compute_log_verdict
+from comity.node.audit.file_encoding import read_report_rows
 from comity.node.audit.log_files import (
     EarlierReportRef,
     LogManifest,
     LogTimestamp,
-    headers_of,
-    ids_of,
-    roots_of,
-    scratch_database,
+    compute_merkle_roots,
+    open_scratch_database,
+    read_record_headers,
+    read_record_ids,
 )
 from comity.node.audit.log_verdict import LogSummary, LogVerdict
-from comity.node.audit.signed_folder import STATEMENT, digest_of, verified_statement
-from comity.node.audit.statement import ReportStatement, audit_in
+from comity.node.audit.signed_folder import STATEMENT, hash_file, verify_folder_statement
+from comity.node.audit.statement import ReportStatement, read_report_statement
 from comity.node.audit.wording import NEWEST_FORM, load_wording
-from comity.node.audit.zip_extraction import unpacked
+from comity.node.audit.zip_extraction import extract_if_zipped
 from comity.node.store.history import HeaderSummary
-from comity.protocol.bodies.control_changes import number_in
+from comity.protocol.bodies.control_changes import get_int_parameter
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import LATE_S
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 GONE_NAMED_MAX: Final = 12
 """Removed records that are named for each log: those of two decisions."""
@@ -49,11 +49,11 @@ class EarlierReport:
 
     @property
     def digest(self) -> str:
-        return digest_of(self.folder / STATEMENT)
+        return hash_file(self.folder / STATEMENT)
 
 
 @contextmanager
-def earlier_report(
+def open_earlier_report(
     name: Path | None, coalition: bytes, member: str
 ) -> Generator[EarlierReport | None, None, None]:
     """Open the folder or zip file that `--after` names, if it is given.
@@ -67,10 +67,10 @@ def earlier_report(
         return
     # The earlier report may end before the epoch that the reader's roots pin.
     roots = Roots(coalition, 0, coalition, "", 0)
-    with unpacked(name) as folder:
+    with extract_if_zipped(name) as folder:
         try:
-            statement, _ = verified_statement(folder, roots)
-            audit = audit_in(folder) if statement.claim == "audit" else None
+            statement, _ = verify_folder_statement(folder, roots)
+            audit = read_report_statement(folder) if statement.claim == "audit" else None
         except (DecodeError, VerificationError) as exc:
             if getattr(exc, "reason", "") == "roots_other":
                 raise ConfigError(
@@ -90,7 +90,7 @@ def earlier_report(
         yield EarlierReport(name, folder, audit, audit.log, roots)
 
 
-def check_after(
+def check_log_continuity(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
 ) -> bool:
     """Add the result of the comparison to a verdict. Returns whether the history continues.
@@ -98,35 +98,40 @@ def check_after(
     Raises:
         ConfigError: the two reports cannot be compared.
     """
-    seen = _earlier_verdict(verdict, audit, earlier, progress)
+    seen = _compute_earlier_verdict(verdict, audit, earlier, progress)
     stated, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
     for log in seen.logs:
-        roots = roots_of(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
+        roots = (
+            compute_merkle_roots(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
+        )
         if roots.get(log.size) != bytes.fromhex(log.root):
-            _add_break(verdict, seen, log, folder, stated, earlier)
+            _add_discontinuity_findings(verdict, seen, log, folder, stated, earlier)
     if coverage.missing_count > count:
         return False
     has_timeline = stated.headers is not None and stated.after is None
     for record in (record for record in seen.records.values() if record.id not in verdict.records):
         if has_timeline or record.header.kind == "observation":
-            described = _describe(record.id, record.header)
-            coverage.add(f"This report's timeline is missing {described}, which is in the earlier report.")
+            described = _describe_record(record.id, record.header)
+            coverage.add_finding(
+                f"This report's timeline is missing {described}, which is in the earlier report."
+            )
     size, made_at = earlier.stated.size, earlier.audit.made
-    add_late(verdict, folder, audit, [*verdict.marks, LogTimestamp(size, made_at)])
+    add_late_records(verdict, folder, audit, [*verdict.marks, LogTimestamp(size, made_at)])
     if coverage.missing_count > count:
         return False
     verdict.remarks.append(
-        f"This log continues from the earlier report dated {date_of(made_at)} and includes all {size} of its records."
+        f"This log continues from the earlier report dated {format_utc_timestamp(made_at)} and includes all"
+        f" {size} of its records."
     )
     return True
 
 
-def _describe(record: bytes, header: HeaderSummary | None) -> str:
+def _describe_record(record: bytes, header: HeaderSummary | None) -> str:
     """Return a reference to a record. Comparisons are never stored in a report, so they use the newest wording."""
     return load_wording(NEWEST_FORM).describe_record(header, record) if header else f"record {record.hex()}"
 
 
-def _earlier_verdict(
+def _compute_earlier_verdict(
     verdict: LogVerdict, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
 ) -> LogVerdict:
     """The verdict on an earlier report that can be compared."""
@@ -139,10 +144,13 @@ def _earlier_verdict(
     if named is not None and named != EarlierReportRef(earlier.digest, earlier.audit.made):
         raise ConfigError(
             f"--after {earlier.name}: Comity cannot compare these reports. This short report can only be compared"
-            f" with the report that it continues, which is dated {date_of(named.made)}. Pass that report to --after, or"
+            f" with the report that it continues, which is dated {format_utc_timestamp(named.made)}."
+            " Pass that report to --after, or"
             " ask the operator for a full report."
         )
-    seen = derive_verdict(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), progress)
+    seen = compute_log_verdict(
+        earlier.folder, earlier.audit, earlier.roots, read_report_rows(earlier.folder), progress
+    )
     nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
         raise ConfigError(
@@ -152,7 +160,7 @@ def _earlier_verdict(
     return seen
 
 
-def _add_break(
+def _add_discontinuity_findings(
     verdict: LogVerdict,
     seen: LogVerdict,
     log: LogSummary,
@@ -161,40 +169,45 @@ def _add_break(
     earlier: EarlierReport,
 ) -> None:
     """Add that a log does not continue. Only two whole reports show which records are gone."""
-    add, text = verdict.coverage.add, f"The log {log.origin} does not continue from the earlier report"
+    add, text = (
+        verdict.coverage.add_finding,
+        f"The log {log.origin} does not continue from the earlier report",
+    )
     later = next((later for later in verdict.logs if later.origin == log.origin), None)
     if stated.subtrees or earlier.stated.subtrees:
         add(f"{text}. To identify the records that differ, compare two full reports instead of short ones.")
         return
-    ids = (record for _, record in (ids_of(folder, stated, log.origin) if later else ()))
-    leaves = enumerate(ids_of(earlier.folder, earlier.stated, log.origin))
+    ids = (record for _, record in (read_record_ids(folder, stated, log.origin) if later else ()))
+    leaves = enumerate(read_record_ids(earlier.folder, earlier.stated, log.origin))
     same = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
-    what, gone = _removed_or_moved(earlier.folder, earlier.stated, log.origin, same, folder, stated)
-    why = _explain_break(verdict, seen, log, later, same, next(iter(gone.values()), None))
+    what, gone = _find_removed_or_moved_records(
+        earlier.folder, earlier.stated, log.origin, same, folder, stated
+    )
+    why = _explain_discontinuity(verdict, seen, log, later, same, next(iter(gone.values()), None))
     add(f"{text}: the two differ after the first {same} records. {why}")
     for record, header in gone.items():
-        add(f"{what}: {_describe(record, header)}.")
+        add(f"{what}: {_describe_record(record, header)}.")
 
 
-def _removed_or_moved(
+def _find_removed_or_moved_records(
     earlier: Path, old: LogManifest, origin: str, same: int, folder: Path, new: LogManifest
 ) -> tuple[str, dict[bytes, HeaderSummary | None]]:
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
-    with scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as sets:
+    with open_scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as sets:
         sets.executemany(
             "INSERT OR IGNORE INTO gone VALUES (?)",
-            (leaf[1:] for leaf in islice(ids_of(earlier, old, origin), same, None)),
+            (leaf[1:] for leaf in islice(read_record_ids(earlier, old, origin), same, None)),
         )
         first = "SELECT id FROM gone ORDER BY rowid LIMIT ?"
         moved = sets.execute(first, (1,)).fetchall()
-        sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in ids_of(folder, new)))
+        sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in read_record_ids(folder, new)))
         lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
     gone: dict[bytes, HeaderSummary | None] = dict.fromkeys(record for (record,) in lacking or moved)
-    gone |= {record: header for _, record, header in headers_of(earlier, old) if record in gone}
+    gone |= {record: header for _, record, header in read_record_headers(earlier, old) if record in gone}
     return "Removed or changed" if lacking else "Moved to a different log position", gone
 
 
-def _explain_break(
+def _explain_discontinuity(
     verdict: LogVerdict,
     seen: LogVerdict,
     old: LogSummary,
@@ -205,17 +218,20 @@ def _explain_break(
     """Say what the signed records show about a log that differs after its first `same` leaves."""
     if new is not None and same < min(old.signed, new.signed):
         return "The node signed two conflicting histories: the checkpoints in the two reports contradict each other."
-    begins = (record for record in verdict.controls("log_begins") if record.id not in seen.records)
+    begins = (record for record in verdict.iter_observations("log_begins") if record.id not in seen.records)
     for parameters in (record.body.parameters for record in begins):
-        backup, restored = number_in(parameters, "backup"), number_in(parameters, "restored")
+        backup, restored = get_int_parameter(parameters, "backup"), get_int_parameter(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
             return (
-                f"A signed restore record explains the loss: at {date_of(restored)}, the node was restored to its state"
-                f" as of {date_of(backup)}."
+                f"A signed restore record explains the loss: at {format_utc_timestamp(restored)},"
+                " the node was restored to its state"
+                f" as of {format_utc_timestamp(backup)}."
             )
         if parameters.get("cause") == "lost" and new is None:
             return "The node signed a statement that its store was lost."
-    if any(loss.body.parameters.get("log") == old.origin for loss in verdict.controls("records_lost")):
+    if any(
+        loss.body.parameters.get("log") == old.origin for loss in verdict.iter_observations("records_lost")
+    ):
         return "The node signed a statement that it lost records from that log."
     if same >= old.signed:
         return (

@@ -13,7 +13,7 @@ _FORMULA: Final = re.compile(f'([\0;,\t\r\n][\\s"]*)(?=[{_SIGNS}])')
 """The beginning of a formula in a cell, or behind a sign at which a spreadsheet of some language splits cells."""
 
 
-def cell_of(value: object) -> str:
+def format_csv_cell(value: object) -> str:
     """A value as text. The entries of a list are separated by a bar."""
     if isinstance(value, str):
         return value
@@ -22,8 +22,8 @@ def cell_of(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def line_of(values: Iterable[object]) -> str:
+def format_csv_line(values: Iterable[object]) -> str:
     """A line of CSV, with every cell in quotes, and an apostrophe before everything that could run as a formula."""
     # No text of a record holds a zero, so it can stand for the beginning of a cell.
-    cells = _FORMULA.sub(r"\1'", "\0" + "\0".join(map(cell_of, values)))
+    cells = _FORMULA.sub(r"\1'", "\0" + "\0".join(map(format_csv_cell, values)))
     return '"' + cells[1:].replace('"', '""').replace("\0", '","') + '"\r\n'

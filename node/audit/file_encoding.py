@@ -8,12 +8,12 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.csv_escaping import MARK, line_of
+from comity.node.audit.csv_escaping import MARK, format_csv_line
 from comity.node.audit.legacy.formats import LAST_COLUMNS
-from comity.node.audit.rows import OUTCOMES, ReportRow, in_words
-from comity.node.audit.signed_folder import decoded, wrong
+from comity.node.audit.rows import OUTCOMES, ReportRow, describe_row
+from comity.node.audit.signed_folder import build_folder_error, decode_report_json
 from comity.node.audit.statement import LINES, ReportStatement
-from comity.node.client.json_values import plain
+from comity.node.client.json_values import to_json_value
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import BUNDLE_BYTES_MAX
@@ -21,44 +21,47 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
-def finish_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
+def finalize_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
     """Add to a row what does not follow from records."""
-    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row, audit.v)
+    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, describe_row(row, audit.v)
     if rows_withheld or not bundle:
-        counted = audit.words("own.counted") if rows_withheld else ""
-        unproved = "" if bundle else audit.words("own.unproved")
+        counted = audit.wording("own.counted") if rows_withheld else ""
+        unproved = "" if bundle else audit.wording("own.unproved")
         row.own_word = " ".join(filter(None, (row.own_word, counted, unproved)))
     return row
 
 
-def _fields(audit: ReportStatement) -> tuple[str, ...]:
+def _get_column_names(audit: ReportStatement) -> tuple[str, ...]:
     last = LAST_COLUMNS.get(audit.v)
     return ReportRow.__struct_fields__[: ReportRow.__struct_fields__.index(last) + 1 if last else None]
 
 
-def sheet_head(audit: ReportStatement) -> bytes:
-    return (MARK + line_of(_fields(audit))).encode()
+def encode_csv_header(audit: ReportStatement) -> bytes:
+    return (MARK + format_csv_line(_get_column_names(audit))).encode()
 
 
-def sheet_line(audit: ReportStatement, row: ReportRow) -> bytes:
-    return line_of(msgspec.structs.astuple(row)[: len(_fields(audit))]).encode()
+def encode_csv_row(audit: ReportStatement, row: ReportRow) -> bytes:
+    return format_csv_line(msgspec.structs.astuple(row)[: len(_get_column_names(audit))]).encode()
 
 
-def json_line(audit: ReportStatement, row: ReportRow) -> bytes:
-    fields = _fields(audit)
+def encode_jsonl_row(audit: ReportStatement, row: ReportRow) -> bytes:
+    fields = _get_column_names(audit)
     return msgspec.json.encode(dict(zip(fields, msgspec.structs.astuple(row), strict=False))) + b"\n"
 
 
-def row_key(row: ReportRow) -> tuple[str, str, str]:
+def get_row_key(row: ReportRow) -> tuple[str, str, str]:
     """Tells the rows of a matter apart, except for partitions of an asset that declare other columns."""
     return row.asset, row.decision, row.answer
 
 
-def rule_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
+def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
     """The texts of the taxonomies and policies among some records, each with its path."""
     for record in records:
         if record.header.kind in RULE_KINDS:
-            name, value = _rule_name(record.header.kind, record.header.body.digest), plain(record.body)
+            name, value = (
+                _format_policy_path(record.header.kind, record.header.body.digest),
+                to_json_value(record.body),
+            )
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
             if record.header.kind == "policy":
@@ -79,23 +82,25 @@ def rule_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 
 
-def _rule_name(kind: str, digest: bytes) -> str:
+def _format_policy_path(kind: str, digest: bytes) -> str:
     return f"policies/{kind}-{digest.hex()[:16]}"
 
 
-def rules_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
+def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
     """The value of `epochs` in the statement."""
     return {
-        str(number): [_rule_name(*body) for body in epoch.governing()]
+        str(number): [_format_policy_path(*body) for body in epoch.list_taxonomy_and_policies()]
         for number, epoch in enumerate(epochs)
         if number in used
     }
 
 
-def rows_in(folder: Path) -> Iterator[ReportRow]:
+def read_report_rows(folder: Path) -> Iterator[ReportRow]:
     with (folder / LINES).open("rb") as file:
         for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
-            row = decoded(line, ReportRow, f"line {number} of {LINES}")
+            row = decode_report_json(line, ReportRow, f"line {number} of {LINES}")
             if row.outcome not in OUTCOMES:
-                raise wrong(f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}")
+                raise build_folder_error(
+                    f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}"
+                )
             yield row

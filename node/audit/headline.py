@@ -14,7 +14,7 @@ from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.timeline import HeadlineQuestion
 from comity.node.audit.wording import Wording
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +27,11 @@ class HeadlineResult:
     reasons: list[str]
     until: int = 0
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         question = self.words(f"question.{self.part}")
         if self.until:
             key = "headline.yes_until" if self.is_yes else "headline.no_until"
-            return self.words(key, question=question, at=date_of(self.until))
+            return self.words(key, question=question, at=format_utc_timestamp(self.until))
         return self.words("headline.yes" if self.is_yes else "headline.no", question=question)
 
 
@@ -40,7 +40,7 @@ class Headline:
     answers: tuple[HeadlineResult, HeadlineResult, HeadlineResult]
     tone: Literal["green", "calm", "warning"]
 
-    def value(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """The key `headline` of `--json`."""
         parts = {str(answer.part): answer.is_yes for answer in self.answers}
         reasons = {answer.part: answer.reasons for answer in self.answers}
@@ -52,73 +52,75 @@ class Headline:
         }
 
 
-def headline_of(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
+def build_headline(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
     """The headline of a report in which no bundle proves `unproved` rows."""
-    words = audit.words
+    words = audit.wording
     against: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
     if count := verdict.coverage.missing_count:
         against = {part: [words("headline.findings", count=count)] for part in against}
-    for doubt in verdict.reasons():
+    for doubt in verdict.list_all_doubts():
         for part in doubt.parts:
-            against[part].append(attributed(doubt.text, audit))
+            against[part].append(label_if_operator_claim(doubt.text, audit))
     against["whole"] += verdict.gaps
     if unproved:
         against["whole"].append(words("headline.unproved", count=unproved))
-    enforced = _answer(words, "enforced", against, _why_enforced(audit))
-    rows = words("headline.all_rows" if audit.has_all_rows else "headline.chosen_rows")
+    enforced = _build_headline_result(words, "enforced", against, _explain_enforced_result(audit))
+    rows = words("headline.all_rows" if audit.must_include_all_rows else "headline.chosen_rows")
     log = words("headline.whole_witnessed" if verdict.confirmation.until else "headline.whole_unwitnessed")
-    whole = _answer(words, "whole", against, f"{log} {rows}")
-    witnessed = _witnessed_answer(audit, verdict, against["witnessed"])
+    whole = _build_headline_result(words, "whole", against, f"{log} {rows}")
+    witnessed = _build_witnessed_result(audit, verdict, against["witnessed"])
     answers = enforced, whole, witnessed
     if any(against.values()):
         return Headline(answers, "warning")
-    if _is_own_word(verdict):
+    if _is_self_reported(verdict):
         return Headline(answers, "calm")
-    if _members_behind(audit, verdict):
+    if _list_lagging_witnesses(audit, verdict):
         return Headline(answers, "warning")
     return Headline(answers, "green" if witnessed.is_yes else "warning")
 
 
-def _omits_the_past(audit: ReportStatement) -> bool:
+def _omits_earlier_headers(audit: ReportStatement) -> bool:
     headers = (audit.log or LogManifest()).headers
     return headers is None or headers[0] > 0
 
 
-def _why_enforced(audit: ReportStatement) -> str:
-    text = audit.words("headline.enforced")
-    return f"{text} {audit.words('headline.enforced_at_start')}" if _omits_the_past(audit) else text
+def _explain_enforced_result(audit: ReportStatement) -> str:
+    text = audit.wording("headline.enforced")
+    return f"{text} {audit.wording('headline.enforced_at_start')}" if _omits_earlier_headers(audit) else text
 
 
-def _answer(
+def _build_headline_result(
     words: Wording, part: HeadlineQuestion, against: dict[HeadlineQuestion, list[str]], otherwise: str
 ) -> HeadlineResult:
     return HeadlineResult(words, part, not against[part], against[part] or [otherwise])
 
 
-def _is_own_word(verdict: LogVerdict) -> bool:
+def _is_self_reported(verdict: LogVerdict) -> bool:
     if not verdict.confirmation.is_alone:
         return False
     former = {witness.member for witness in verdict.witnesses}
     return former.issuperset(verdict.confirmation.until)
 
 
-def _members_behind(audit: ReportStatement, verdict: LogVerdict) -> list[str]:
+def _list_lagging_witnesses(audit: ReportStatement, verdict: LogVerdict) -> list[str]:
     """The members that do not confirm the whole period. The node may have shown them another history."""
     until, last = verdict.confirmation.until, audit.question.before - 1
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
 
 
-def _witnessed_answer(audit: ReportStatement, verdict: LogVerdict, against: list[str]) -> HeadlineResult:
+def _build_witnessed_result(
+    audit: ReportStatement, verdict: LogVerdict, against: list[str]
+) -> HeadlineResult:
     until, last = verdict.confirmation.until, audit.question.before - 1
-    latest, words = max(until.values(), default=0), audit.words
+    latest, words = max(until.values(), default=0), audit.wording
     if against:
         return HeadlineResult(words, "witnessed", is_yes=False, reasons=against)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
         text = words("headline.cosigned", names=", ".join(confirming))
-        if behind := _members_behind(audit, verdict):
+        if behind := _list_lagging_witnesses(audit, verdict):
             text += " " + words("headline.not_cosigned", names=", ".join(behind))
         return HeadlineResult(words, "witnessed", is_yes=True, reasons=[text], until=latest)
-    if _is_own_word(verdict):
+    if _is_self_reported(verdict):
         text, latest = words("headline.one_member"), 0
     elif latest:
         text = words("headline.rest_unconfirmed")
@@ -129,35 +131,35 @@ def _witnessed_answer(audit: ReportStatement, verdict: LogVerdict, against: list
     return HeadlineResult(words, "witnessed", is_yes=False, reasons=[text], until=latest)
 
 
-def attributed(text: str, audit: ReportStatement) -> str:
+def label_if_operator_claim(text: str, audit: ReportStatement) -> str:
     """A finding or a doubt, marked if the operator has written it."""
     coverage = audit.coverage
     is_stated = text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
-    return audit.words("headline.attributed", text=text) if is_stated else text
+    return audit.wording("headline.attributed", text=text) if is_stated else text
 
 
 def describe_filters(audit: ReportStatement) -> Iterator[str]:
     """Yield a line for each condition of a report's filter."""
-    words = audit.words
+    words = audit.wording
     for field, name in words.sections["filter"].items():
         if values := getattr(audit.question, field):
             yield words("page.filter", name=name, values=words("page.either").join(values))
 
 
-def not_covered(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
+def describe_limitations(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
-    words = audit.words
+    words = audit.wording
     yield words("limits.outside")
     yield words("limits.others")
     if earlier := (audit.log or LogManifest()).after:
-        yield words("limits.earlier", at=date_of(earlier.made))
+        yield words("limits.earlier", at=format_utc_timestamp(earlier.made))
     hidden = [
         words("limits.unlogged"),
         words("limits.unwitnessed" if verdict.confirmation.until else "limits.rewritten"),
     ]
-    if not audit.has_all_rows:
+    if not audit.must_include_all_rows:
         hidden.append(words("limits.rows"))
-    if _omits_the_past(audit):
+    if _omits_earlier_headers(audit):
         hidden.append(words("limits.past"))
     if not verdict.confirmation.is_alone:
         hidden.append(words("limits.partners"))
@@ -165,9 +167,9 @@ def not_covered(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     yield words("limits.hidden", items="; ".join(hidden))
 
 
-def proofs(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
+def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """How far the log is proved, and by whom."""
-    stated, confirmation, words = audit.log or LogManifest(), verdict.confirmation, audit.words
+    stated, confirmation, words = audit.log or LogManifest(), verdict.confirmation, audit.wording
     if not verdict.logs:
         yield words("proof.no_log")
         return
@@ -178,18 +180,20 @@ def proofs(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     if stated.after is None:
         yield words("proof.all_ids")
     else:
-        yield words("proof.short", at=date_of(stated.after.made))
+        yield words("proof.short", at=format_utc_timestamp(stated.after.made))
     for name, until in confirmation.until.items():
         is_member = any(mark.member == name for mark in verdict.marks)
         who = words("proof.member" if is_member else "proof.named_key", name=name)
         yield words(
-            "proof.witnessed_until" if until else "proof.witnessed_undated", witness=who, at=date_of(until)
+            "proof.witnessed_until" if until else "proof.witnessed_undated",
+            witness=who,
+            at=format_utc_timestamp(until),
         )
     for key in confirmation.unconfirmed:
         yield words("proof.unconfirmed", key=key)
     node = verdict.logs[-1].node.removeprefix("spiffe://") or words("proof.the_node")
-    if begun := [record.header.at for record in verdict.controls("log_begins")]:
-        yield words("proof.began", at=date_of(begun[0]))
+    if begun := [record.header.at for record in verdict.iter_observations("log_begins")]:
+        yield words("proof.began", at=format_utc_timestamp(begun[0]))
     yield words("proof.size", node=node, size=stated.size, unwitnessed=verdict.unwitnessed)
     yield from verdict.remarks
     if verdict.late_count:
@@ -200,11 +204,11 @@ def proofs(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
             kind=words.format_name("kind", late.kind),
             id=late.record[:16],
             member=late.member,
-            at=date_of(late.at),
-            absent=date_of(late.absent),
+            at=format_utc_timestamp(late.at),
+            absent=format_utc_timestamp(late.absent),
         )
 
 
-def notes_on_witnesses(verdict: LogVerdict) -> list[str]:
+def list_witness_notes(verdict: LogVerdict) -> list[str]:
     """Why witnesses are behind. The operator chooses the names of outside witnesses, and the reasons."""
     return [doubt.text for doubt in verdict.doubts if not doubt.parts]

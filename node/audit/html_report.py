@@ -12,24 +12,24 @@ from datetime import date, timedelta
 from importlib.resources import files
 from typing import Final
 
-from comity.node.audit.csv_escaping import cell_of
+from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.headline import (
     Headline,
-    attributed,
+    build_headline,
     describe_filters,
-    headline_of,
-    not_covered,
-    notes_on_witnesses,
-    proofs,
+    describe_limitations,
+    describe_log_evidence,
+    label_if_operator_claim,
+    list_witness_notes,
 )
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.row_counts import TOTALS, RowTally
 from comity.node.audit.rows import OUTCOMES, ReportRow
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.templates import Requirement
-from comity.node.audit.unicode_escapes import visible_on_page
+from comity.node.audit.unicode_escapes import escape_invisible_characters
 from comity.node.audit.wording import Wording
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 GROUPS_MAX: Final = 50
 """Lines of a table that counts rows."""
@@ -49,21 +49,21 @@ _TONES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict
 
 
 def _escape(value: object) -> str:
-    return html.escape(visible_on_page(str(value)))
+    return html.escape(escape_invisible_characters(str(value)))
 
 
-def _time(at: str) -> str:
+def _render_time(at: str) -> str:
     return f"<time>{_escape(at.replace('T', ' ').removesuffix('Z'))}</time>"
 
 
-def _table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
+def _render_table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
     """A table whose cells are HTML already."""
     head = "".join(f"<th>{_escape(title)}</th>" for title in heads)
     body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
 
 
-def _list(texts: Iterable[str]) -> str:
+def _render_list(texts: Iterable[str]) -> str:
     items = "\n".join(f"<li>{_escape(text)}</li>" for text in texts)
     return f"<ul>{items}</ul>" if items else ""
 
@@ -72,86 +72,100 @@ def _render_section(heading: str, introduction: str) -> str:
     return f"<h2>{heading}</h2><p>{introduction}</p>"
 
 
-def _outcome(outcome: str) -> str:
+def _render_outcome(outcome: str) -> str:
     return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
 
 
-def page_of(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
+def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
     """The page. The verdict knows only the witnesses that are members."""
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
-    title = _escape(tally.template.title if tally.template is not None else audit.words("page.title"))
-    headline = headline_of(audit, verdict, tally.unproved)
+    title = _escape(tally.template.title if tally.template is not None else audit.wording("page.title"))
+    headline = build_headline(audit, verdict, tally.unproved)
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
         f"<title>{title}</title><style>\n{style}</style></head><body><header><h1>{title}</h1>",
-        *_first_screen(audit, verdict, headline),
+        *_render_summary(audit, verdict, headline),
         "</header>",
-        *_reasons(audit, verdict, headline),
-        *_totals(audit, tally),
-        *_demands(tally),
-        *_log_sections(audit, verdict),
-        *_policies(audit, tally),
-        *_operators_word(audit, verdict),
-        *_decisions(tally),
+        *_render_reasons_and_findings(audit, verdict, headline),
+        *_render_totals(audit, tally),
+        *_render_template_requirements(tally),
+        *_render_log_sections(audit, verdict),
+        *_render_policies(audit, tally),
+        *_render_operator_claims(audit, verdict),
+        *_render_decisions(tally),
         "</body></html>\n",
     ]
     return "\n".join(parts).encode()
 
 
-def _first_screen(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
-    question, words = audit.question, audit.words
+def _render_summary(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
+    question, words = audit.question, audit.wording
     member, coalition = _escape(audit.member), _escape(audit.coalition)
-    signed = words("page.signed", member=member, at=_time(date_of(audit.made)), coalition=coalition)
+    signed = words(
+        "page.signed", member=member, at=_render_time(format_utc_timestamp(audit.made)), coalition=coalition
+    )
     yield f'<p class="by">{signed}</p>'
-    since, until = _time(date_of(question.since)), _time(date_of(question.before - 1))
+    since, until = (
+        _render_time(format_utc_timestamp(question.since)),
+        _render_time(format_utc_timestamp(question.before - 1)),
+    )
     yield f"<p>{words('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
-    yield _list(describe_filters(audit))
+    yield _render_list(describe_filters(audit))
     yield f'<p class="{_TONES[headline.tone]}">'
     for answer in headline.answers:
         first, *others = answer.reasons
         more = f" {words('page.more_reasons_follow')}" if others else ""
-        yield f'<span class="answer"><b>{_escape(answer.in_words())}</b> {_escape(first)}{more}</span>'
+        yield f'<span class="answer"><b>{_escape(answer.describe())}</b> {_escape(first)}{more}</span>'
     source = words("page.from_member" if verdict.confirmation.members else "page.from_operator")
     yield f"</p><p>{words('page.verify', source=source)}</p>"
-    yield f"<h2>{words('page.not_covered')}</h2>{_list(not_covered(audit, verdict))}"
+    yield f"<h2>{words('page.not_covered')}</h2>{_render_list(describe_limitations(audit, verdict))}"
 
 
-def _reasons(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
-    coverage, words = verdict.coverage, audit.words
+def _render_reasons_and_findings(
+    audit: ReportStatement, verdict: LogVerdict, headline: Headline
+) -> Iterator[str]:
+    coverage, words = verdict.coverage, audit.wording
     if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
-        yield f"<h2>{words('page.more_reasons')}</h2>{_list(more)}"
+        yield f"<h2>{words('page.more_reasons')}</h2>{_render_list(more)}"
     if coverage.missing_count:
-        findings = (attributed(finding, audit) for finding in coverage.missing)
-        yield f"<h2>{words('page.findings')}</h2>{_list(findings)}"
+        findings = (label_if_operator_claim(finding, audit) for finding in coverage.missing)
+        yield f"<h2>{words('page.findings')}</h2>{_render_list(findings)}"
     if unnamed := coverage.missing_count - len(coverage.missing):
         yield f"<p>{words('page.more_findings', count=unnamed)}</p>"
 
 
-def _log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    words = audit.words
+def _render_log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
+    words = audit.wording
     events = [
-        (_time(date_of(event.at)), _escape(event.text), f'<span class="word">{event.record[:16]}</span>')
+        (
+            _render_time(format_utc_timestamp(event.at)),
+            _escape(event.text),
+            f'<span class="word">{event.record[:16]}</span>',
+        )
         for event in verdict.timeline
     ]
     yield _render_section(words("page.controls"), words("page.controls_intro"))
     heads = (words("page.time"), words("page.change"), words("page.record"))
-    yield _table(heads, events, "wide") if events else f"<p>{verdict.no_events()}</p>"
+    yield _render_table(heads, events, "wide") if events else f"<p>{verdict.describe_empty_timeline()}</p>"
     yield _render_section(words("page.log"), words("page.log_intro"))
-    yield _list(proofs(audit, verdict))
+    yield _render_list(describe_log_evidence(audit, verdict))
 
 
-def _totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
-    words = audit.words
+def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
+    words = audit.wording
     yield f"<h2>{words('page.totals')}</h2>"
     if not tally.rows:
         yield f"<p>{words('page.no_rows')}</p>"
         return
     yield f"<p>{words('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
-    lines = [(_outcome(name), words(f"outcome.{name}"), f"{count:,}") for name, count in audit.totals.items()]
+    lines = [
+        (_render_outcome(name), words(f"outcome.{name}"), f"{count:,}")
+        for name, count in audit.totals.items()
+    ]
     total = (f"<b>{words('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
-    yield _table((words("page.outcome"), words("page.meaning"), words("page.rows")), [*lines, total])
+    yield _render_table((words("page.outcome"), words("page.meaning"), words("page.rows")), [*lines, total])
     if tally.unproved:
         yield f"<p>{words('page.unproved', count=tally.unproved)}</p>"
     if tally.outside:
@@ -159,17 +173,17 @@ def _totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     if tally.with_findings:
         yield '<p class="verdict open">'
         yield f"{words('page.with_findings', count=tally.with_findings)}</p>"
-    if old := tally.old.lines():
+    if old := tally.old.build_table():
         heads = [words(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")]
         yield _render_section(words("page.out_of_date"), words("page.out_of_date_intro"))
-        yield _table(heads, ([_escape(cell) for cell in line] for line in old))
+        yield _render_table(heads, ([_escape(cell) for cell in line] for line in old))
     yield f"<h2>{words('page.chart')}</h2>"
-    yield from _chart(tally)
+    yield from _render_chart(tally)
     yield f"<h2>{words('page.requesters')}</h2>"
-    yield from (_counts(tally, total) for total in TOTALS)
+    yield from (_render_count_table(tally, total) for total in TOTALS)
 
 
-def _counts(tally: RowTally, demand: Requirement) -> str:
+def _render_count_table(tally: RowTally, demand: Requirement) -> str:
     counts, words = tally.groups[demand.by, demand.outcomes], tally.words
     if not counts:
         return f"<p>{words('page.no_such_rows')}</p>"
@@ -181,10 +195,10 @@ def _counts(tally: RowTally, demand: Requirement) -> str:
     left_out = len(counts) - len(most)
     more = f"<small>{words('page.more_groups', count=left_out)}</small>" if left_out else ""
     counted = words("page.rows_with" if demand.outcomes else "page.rows", outcomes=", ".join(demand.outcomes))
-    return _table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
+    return _render_table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
 
 
-def _chart(tally: RowTally) -> Iterator[str]:
+def _render_chart(tally: RowTally) -> Iterator[str]:
     """Bars for the days from the first row to the last, or for the months."""
     try:
         first, last = (date.fromisoformat(pick(day for day, _ in tally.days)) for pick in (min, max))
@@ -213,7 +227,7 @@ def _chart(tally: RowTally) -> Iterator[str]:
     yield "</svg>"
 
 
-def _demands(tally: RowTally) -> Iterator[str]:
+def _render_template_requirements(tally: RowTally) -> Iterator[str]:
     template, words = tally.template, tally.words
     if template is None:
         return
@@ -223,18 +237,21 @@ def _demands(tally: RowTally) -> Iterator[str]:
     lines = (
         (
             f"<b>{_escape(entry.at)}</b><br>{_escape(entry.demand)}",
-            f"<p>{_escape(entry.answer or words('page.no_answer'))}</p>{_counts(tally, entry) if entry.by else ''}",
+            (
+                f"<p>{_escape(entry.answer or words('page.no_answer'))}</p>"
+                f"{_render_count_table(tally, entry) if entry.by else ''}"
+            ),
             _escape(entry.cannot),
         )
         for entry in template.demands
     )
-    yield _table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
+    yield _render_table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
 
 
-def _policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
-    words = audit.words
+def _render_policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
+    words = audit.wording
     yield f"<h2>{words('page.policies')}</h2>"
-    yield _list(
+    yield _render_list(
         words("page.epoch", epoch=number, files=", ".join(names)) for number, names in audit.epochs.items()
     )
     yield f"<p>{words('page.policies_intro')}</p>"
@@ -242,42 +259,42 @@ def _policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
         yield f"<p>{words('page.policies_unproved')}</p>"
 
 
-def _operators_word(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    coverage, words = audit.coverage, audit.words
+def _render_operator_claims(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
+    coverage, words = audit.coverage, audit.wording
     yield _render_section(words("page.claims"), words("page.claims_intro"))
     notes = (
         *coverage.uncovered,
         *(words("page.votes_compared", member=name, count=count) for name, count in coverage.votes.items()),
         *(words("page.votes_not_compared", member=name, why=why) for name, why in coverage.unasked.items()),
-        *notes_on_witnesses(verdict),
+        *list_witness_notes(verdict),
     )
-    yield f'<div class="word-of">{_list(notes)}</div>'
+    yield f'<div class="word-of">{_render_list(notes)}</div>'
 
 
-def _decisions(tally: RowTally) -> Iterator[str]:
-    shown, words = tally.shown(), tally.words
+def _render_decisions(tally: RowTally) -> Iterator[str]:
+    shown, words = tally.select_displayed_rows(), tally.words
     yield f"<h2>{words('page.decisions')}</h2>"
     if len(shown) < tally.rows:
         yield f"<p>{words('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
     heads = (words("page.time"), words("page.outcome"), words("page.decision"))
-    yield _table(heads, (_decision(row, words) for row in shown), "wide")
+    yield _render_table(heads, (_render_decision_cells(row, words) for row in shown), "wide")
 
 
-def _decision(row: ReportRow, words: Wording) -> tuple[str, str, str]:
+def _render_decision_cells(row: ReportRow, words: Wording) -> tuple[str, str, str]:
     facts = {
         words("page.classes"): ", ".join(row.classes),
         words("page.classes_left"): ", ".join(row.classes_left),
         words("page.input_classes"): ", ".join(row.input_classes),
         words("page.votes"): ", ".join(row.votes),
         words("page.rows_withheld"): row.rows_withheld or "",
-        words("page.row_epoch"): cell_of(row.epoch),
+        words("page.row_epoch"): format_csv_cell(row.epoch),
         words("page.row_record"): row.record[:16],
     }
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
     own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
     mark = "" if row.bundle else f"<b>{words('page.unproved_row')}</b> "
     return (
-        _time(row.at),
-        _outcome(row.outcome),
+        _render_time(row.at),
+        _render_outcome(row.outcome),
         f"{mark}{_escape(row.text)}<small>{_escape(details)}</small>{own}",
     )

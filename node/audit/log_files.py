@@ -18,13 +18,13 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 import msgspec
 
 from comity.attestation.logs.notes import SIGNS, Verifier, parse_note, parse_verifier
-from comity.attestation.logs.origins import SignedCheckpoint, cosigner, signed_checkpoint
-from comity.attestation.logs.tree import IncrementalMerkleTree, subtrees_between
-from comity.node.audit.signed_folder import wrong
-from comity.node.store.history import HeaderSummary, StoredRecord, heading_of
+from comity.attestation.logs.origins import SignedCheckpoint, build_cosigner_verifier, verify_checkpoint
+from comity.attestation.logs.tree import IncrementalMerkleTree, iter_covering_subtrees
+from comity.node.audit.signed_folder import build_folder_error
+from comity.node.store.history import HeaderSummary, StoredRecord, decode_header_summary
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, LATE_S, NOTE_BYTES_MAX
-from comity.protocol.serialization.identifiers import DIGEST_BYTES, Natural, Timestamp, has_form
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, Natural, Timestamp, matches_type
 
 HEADERS: Final = "log/headers"
 OBSERVATIONS: Final = "log/observations"
@@ -75,7 +75,7 @@ class LogManifest(msgspec.Struct, kw_only=True):
         for origin, subtrees in self.subtrees.items():
             end = 0
             for first, leaves, _ in subtrees:
-                if list(subtrees_between(first, first + leaves)) != [(first, leaves)]:
+                if list(iter_covering_subtrees(first, first + leaves)) != [(first, leaves)]:
                     raise ValueError(
                         f"the leaves starting at {first} do not form a subtree of the audit log's Merkle tree"
                     )
@@ -90,24 +90,26 @@ class LogManifest(msgspec.Struct, kw_only=True):
     def size(self) -> int:
         return sum(self.logs.values())
 
-    def runs(self, origin: str) -> Iterator[range]:
+    def iter_listed_ranges(self, origin: str) -> Iterator[range]:
         """The places of a log whose ids the report has, run by run."""
-        first = begin = self.firsts()[origin]
+        first = begin = self.compute_log_offsets()[origin]
         for subtree in self.subtrees.get(origin, ()):
             yield range(begin, first + subtree.first)
             begin = first + subtree.first + subtree.leaves
         yield range(begin, first + self.logs[origin])
 
-    def firsts(self) -> dict[str, int]:
+    def compute_log_offsets(self) -> dict[str, int]:
         """The place of each log's first leaf."""
         return dict(zip(self.logs, accumulate(self.logs.values(), initial=0), strict=False))
 
-    def file(self, origin: str, ending: str) -> str:
+    def get_file_path(self, origin: str, ending: str) -> str:
         return f"log/{list(self.logs).index(origin) + 1}.{ending}"
 
-    def files(self) -> set[str]:
+    def list_required_files(self) -> set[str]:
         """The files that a reader relies on."""
-        of_logs = (self.file(log, ending) for log in self.logs for ending in ("ids", "checkpoint", "notes"))
+        of_logs = (
+            self.get_file_path(log, ending) for log in self.logs for ending in ("ids", "checkpoint", "notes")
+        )
         return {*of_logs, *self.bundles, *([HEADERS] if self.headers else [])}
 
 
@@ -143,41 +145,45 @@ class CheckpointKeys:
         self.own = [node.body for node in nodes if node.member == member]
         own, known = {body.key for body in self.own}, {body.key for body in self.certificates}
         sound = (node for node in nodes if node.body.key not in own and (node.member, node.id) not in stolen)
-        self.members = {cosigner(node.body.node, node.body.key): node.member for node in sound}
+        self.members = {build_cosigner_verifier(node.body.node, node.body.key): node.member for node in sound}
         self._witnesses = list(self.members)
         for text in stated:
             with suppress(DecodeError):
                 key = parse_verifier(text)
                 if key.key not in known and not key.name.startswith(f"{member}/node/"):
                     self._witnesses.append(key)
-        named = (cosigner(body.node, body.key).name for body in self.certificates)
+        named = (build_cosigner_verifier(body.node, body.key).name for body in self.certificates)
         self._names = {*named, *(text.partition("+")[0] for text in stated)}
         self.unknown: set[str] = set()
 
-    def read(
+    def read_checkpoints(
         self, folder: Path, stated: LogManifest, origin: str
     ) -> Iterator[tuple[SignedCheckpoint | None, list[LogTimestamp]]]:
         """The checkpoints of a log, each with its times. None stands for a note that the log's key has not signed."""
-        with (folder / stated.file(origin, "checkpoint")).open("rb") as file:
+        with (folder / stated.get_file_path(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
-        for data in filter(None, (newest, *lines_of(folder / stated.file(origin, "notes")))):
-            signed = signed_checkpoint(data, self.own)
+        for data in filter(
+            None, (newest, *read_base64_lines(folder / stated.get_file_path(origin, "notes")))
+        ):
+            signed = verify_checkpoint(data, self.own)
             if signed is None or signed.checkpoint.origin != origin:
                 yield None, []
                 continue
-            note, place = parse_note(data), stated.firsts()[origin] + signed.checkpoint.size
+            note, place = parse_note(data), stated.compute_log_offsets()[origin] + signed.checkpoint.size
             self.unknown |= {line.name for line in note.lines} - self._names - {origin}
-            own = cosigner(signed.certificate.node, signed.certificate.key)
-            times = ((key, note.cosignature(key)) for key in (own, *self._witnesses))
+            own = build_cosigner_verifier(signed.certificate.node, signed.certificate.key)
+            times = ((key, note.find_valid_cosignature(key)) for key in (own, *self._witnesses))
             marks = (
                 LogTimestamp(place, signed_at[0], None if key is own else key, self.members.get(key, ""))
                 for key, signed_at in times
                 if signed_at
             )
-            yield signed, [mark for mark in marks if has_form(mark.at, Timestamp)]
+            yield signed, [mark for mark in marks if matches_type(mark.at, Timestamp)]
 
 
-def bounds(marks: Sequence[LogTimestamp], since: int, before: int, total: int) -> tuple[LogTimestamp, int]:
+def find_period_bounds(
+    marks: Sequence[LogTimestamp], since: int, before: int, total: int
+) -> tuple[LogTimestamp, int]:
     """The mark after which a period begins, and the place from which on all records of that period are late.
 
     The time of a witness counts before the node's own. The mark has the place 0 if nothing dates the beginning.
@@ -189,34 +195,34 @@ def bounds(marks: Sequence[LogTimestamp], since: int, before: int, total: int) -
     return begin, min([total, *(mark.place for mark in after if mark.at >= before + LATE_S)])
 
 
-def key_file_of(signed: SignedCheckpoint) -> bytes:
+def encode_verifier_key_file(signed: SignedCheckpoint) -> bytes:
     """The content of `N.vkey`."""
     return f"{Verifier(signed.checkpoint.origin, SIGNS, signed.certificate.key)}\n".encode()
 
 
-def line_of(data: bytes) -> bytes:
+def encode_base64_line(data: bytes) -> bytes:
     """A line of the files `headers`, `observations` and `N.notes`."""
     return binascii.b2a_base64(data)
 
 
-def lines_of(path: Path) -> Iterator[bytes]:
+def read_base64_lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         for line in iter(lambda: file.readline(4 * NOTE_BYTES_MAX), b""):
             try:
                 yield binascii.a2b_base64(line)
             except binascii.Error as exc:
-                raise wrong(f"log/{path.name} contains a line that is not valid Base64") from exc
+                raise build_folder_error(f"log/{path.name} contains a line that is not valid Base64") from exc
 
 
-def ids_of(
+def read_record_ids(
     folder: Path, stated: LogManifest, *origins: str, within: range = range(INT_MAX)
 ) -> Iterator[tuple[int, bytes]]:
     """Place and id of the leaves that a report has, in some logs or in all."""
     for origin in origins or stated.logs:
-        path, runs = folder / stated.file(origin, "ids"), list(stated.runs(origin))
+        path, runs = folder / stated.get_file_path(origin, "ids"), list(stated.iter_listed_ranges(origin))
         *offsets, count = accumulate(map(len, runs), initial=0)
         if path.stat().st_size != count * DIGEST_BYTES:
-            raise wrong(
+            raise build_folder_error(
                 f"log/{path.name} should contain {count} record IDs according to statement.json, but does not"
             )
         with path.open("rb") as file:
@@ -226,14 +232,16 @@ def ids_of(
                     yield from zip(places, iter(partial(file.read, DIGEST_BYTES), b""), strict=False)
 
 
-def roots_of(folder: Path, stated: LogManifest, origin: str, sizes: Iterable[int]) -> dict[int, bytes]:
+def compute_merkle_roots(
+    folder: Path, stated: LogManifest, origin: str, sizes: Iterable[int]
+) -> dict[int, bytes]:
     """The roots of a log at some sizes. A root is empty if its size lies inside a subtree, or beyond the log."""
     tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in stated.subtrees.get(origin, ())}
-    ids, size = ids_of(folder, stated, origin), stated.logs[origin]
+    ids, size = read_record_ids(folder, stated, origin), stated.logs[origin]
     while True:
         if tree.size in roots:
-            roots[tree.size] = tree.root()
+            roots[tree.size] = tree.compute_root()
         if tree.size == size:
             return roots
         if subtree := subtrees.get(tree.size):
@@ -242,19 +250,23 @@ def roots_of(folder: Path, stated: LogManifest, origin: str, sizes: Iterable[int
             tree.add(next(ids)[1])
 
 
-def headers_of(folder: Path, stated: LogManifest) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
+def read_record_headers(
+    folder: Path, stated: LogManifest
+) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
     """Place, id and header of each leaf in the period's range. A header that does not hash to the id is missing."""
     if stated.headers is None:
         return
-    lines, places, count = lines_of(folder / HEADERS), range(*stated.headers), 0
-    for place, record in ids_of(folder, stated, within=places):
+    lines, places, count = read_base64_lines(folder / HEADERS), range(*stated.headers), 0
+    for place, record in read_record_ids(folder, stated, within=places):
         count += 1
-        yield place, record, heading_of(record, next(lines, b""))
+        yield place, record, decode_header_summary(record, next(lines, b""))
     if count < len(places):
-        raise wrong(f"the report is missing record IDs for the range of log entries in the file {HEADERS}")
+        raise build_folder_error(
+            f"the report is missing record IDs for the range of log entries in the file {HEADERS}"
+        )
 
 
-def scratch_database(tables: str) -> closing[sqlite3.Connection]:
+def open_scratch_database(tables: str) -> closing[sqlite3.Connection]:
     """A temporary database, for sets that must not grow in memory."""
     connection = sqlite3.connect("")
     connection.executescript(tables)

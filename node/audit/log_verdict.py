@@ -106,19 +106,19 @@ class LogVerdict(msgspec.Struct, kw_only=True):
     own_late_count: int = 0
     two_histories: list[str] = []
 
-    def doubt(self, text: str, *parts: HeadlineQuestion) -> None:
+    def add_doubt(self, text: str, *parts: HeadlineQuestion) -> None:
         self.doubts.append(HeadlineCaveat(text, parts))
 
-    def controls(self, claim: str) -> Iterator[StoredRecord]:
+    def iter_observations(self, claim: str) -> Iterator[StoredRecord]:
         """The observations with a claim among `records`, whoever signed them."""
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
-    def reasons(self) -> list[HeadlineCaveat]:
+    def list_all_doubts(self) -> list[HeadlineCaveat]:
         """All doubts, with those that late records and the node's own notes raise."""
         late = self.words("doubt.own_late", count=self.own_late_count)
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
-        copied = [] if is_known else self.coverage.restores()
+        copied = [] if is_known else self.coverage.get_restore_notes()
         return [
             *self.doubts,
             *[HeadlineCaveat(late, ("whole",))][: self.own_late_count],
@@ -136,29 +136,34 @@ class LogVerdict(msgspec.Struct, kw_only=True):
             for control in controls
         )
 
-    def no_events(self) -> str:
+    def describe_empty_timeline(self) -> str:
         """The sentence in the place of an empty timeline."""
         return self.words("proof.no_events_shown" if self.shows == "ids" else "proof.no_events")
 
     @property
-    def is_undoubted(self) -> bool:
+    def is_enforcement_proved(self) -> bool:
         """The value of `enforced` in `--json`."""
-        return not self.coverage.missing_count and not self.reasons()
+        return not self.coverage.missing_count and not self.list_all_doubts()
 
-    def in_words(self) -> str:
+    def format_legacy_headline(self) -> str:
         """The headline of the earlier forms, which `--json` keeps."""
         if self.coverage.missing_count:
             return self.words("summary.findings", count=self.coverage.missing_count)
-        if not self.is_undoubted:
+        if not self.is_enforcement_proved:
             return self.words("summary.doubted")
         alone = "" if self.confirmation.until else f" {self.words('summary.unwitnessed')}"
         return self.words("summary.undoubted") + alone
 
-    def value(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """The keys of `--json`."""
         fields = self.__struct_fields__
         log = {name: getattr(self, name) for name in fields[fields.index("logs") :]}
-        log |= {"headline": self.in_words(), "exceptions": [doubt.text for doubt in self.reasons()]}
+        log |= {
+            "headline": self.format_legacy_headline(),
+            "exceptions": [doubt.text for doubt in self.list_all_doubts()],
+        }
         return dict(
-            msgspec.to_builtins({"enforced": self.is_undoubted, "timeline": self.timeline, "log": log})
+            msgspec.to_builtins(
+                {"enforced": self.is_enforcement_proved, "timeline": self.timeline, "log": log}
+            )
         )

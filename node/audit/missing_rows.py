@@ -10,13 +10,19 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.log_files import OBSERVATIONS, LogManifest, headers_of, lines_of, scratch_database
+from comity.node.audit.log_files import (
+    OBSERVATIONS,
+    LogManifest,
+    open_scratch_database,
+    read_base64_lines,
+    read_record_headers,
+)
 from comity.node.audit.log_verdict import LogVerdict
-from comity.node.audit.row_sources import NEED_VERSION, is_about_copies, is_answer
+from comity.node.audit.row_sources import NEED_VERSION, is_approval_or_decline, is_copy_observation
 from comity.node.audit.rows import ReportRow
 from comity.node.audit.statement import ReportStatement
-from comity.node.store.history import HeaderSummary, with_body
-from comity.protocol.serialization.toml_values import date_of
+from comity.node.store.history import HeaderSummary, build_stored_record
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 _TABLES: Final = """
 CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
@@ -26,7 +32,7 @@ CREATE INDEX absent_permits ON absent (intent);
 """
 
 
-def add_missing_rows(
+def check_for_missing_rows(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, rows: Iterable[ReportRow], pruned: int
 ) -> int:
     """Compare the rows of a report without a filter with its headers, from the time `pruned` on.
@@ -34,30 +40,30 @@ def add_missing_rows(
     Returns:
         The number of own requests of the period that have rows, and no leaf.
     """
-    bodies = lines_of(folder / OBSERVATIONS)
-    with scratch_database(_TABLES) as sets:
+    bodies = read_base64_lines(folder / OBSERVATIONS)
+    with open_scratch_database(_TABLES) as sets:
         search = _MissingRowFinder(sets, audit, rows)
-        for _, record, header in headers_of(folder, audit.log or LogManifest()):
+        for _, record, header in read_record_headers(folder, audit.log or LogManifest()):
             if header is None or header.member != audit.member:
                 continue
             if header.kind == "intent":
                 sets.execute("DELETE FROM unlogged WHERE id = ?", (record.hex(),))
-            body = next(bodies, b"") if audit.shows_body_of(header) else None
+            body = next(bodies, b"") if audit.includes_observation_body(header) else None
             if header.at < max(audit.question.since, pruned):
                 continue
             if body is None:
-                search.look_up(record, header)
+                search.check_record(record, header)
             else:
-                search.look_up_observation(record, header, body)
+                search.check_observation(record, header, body)
         for (what,) in sets.execute("SELECT what FROM absent"):
-            verdict.coverage.add(audit.words("finding.no_row", record=what))
+            verdict.coverage.add_finding(audit.wording("finding.no_row", record=what))
         (unlogged,) = sets.execute("SELECT count(*) FROM unlogged").fetchone()
     if search.without_version:
-        verdict.gaps.append(audit.words("doubt.without_version", count=search.without_version))
+        verdict.gaps.append(audit.wording("doubt.without_version", count=search.without_version))
     return int(unlogged)
 
 
-def _shown_by(row: ReportRow) -> Iterator[str]:
+def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
     """The ids in a row. Only the row of a request answers for the decision, answers and versions of that request."""
     yield row.record
     if row.asked_at:
@@ -67,49 +73,52 @@ def _shown_by(row: ReportRow) -> Iterator[str]:
 class _MissingRowFinder:
     def __init__(self, sets: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]) -> None:
         self._run, self._audit, self.without_version = sets.execute, audit, 0
-        since, before = date_of(audit.question.since), date_of(audit.question.before)
+        since, before = (
+            format_utc_timestamp(audit.question.since),
+            format_utc_timestamp(audit.question.before),
+        )
         for row in rows:
-            sets.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_shown_by(row)))
+            sets.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_iter_covered_ids(row)))
             if row.member == audit.member and since <= row.asked_at < before:
                 sets.execute("INSERT OR IGNORE INTO unlogged VALUES (?)", (row.record,))
 
-    def _is_shown(self, name: str) -> bool:
+    def _has_row(self, name: str) -> bool:
         return bool(self._run("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())
 
-    def _require(self, name: str, what: str, intent: str = "", at: int = 0) -> None:
-        if not self._is_shown(name):
+    def _require_row(self, name: str, what: str, intent: str = "", at: int = 0) -> None:
+        if not self._has_row(name):
             self._run("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, what))
 
-    def look_up(self, record: bytes, header: HeaderSummary) -> None:
+    def check_record(self, record: bytes, header: HeaderSummary) -> None:
         kind, subject = header.kind, b"".join(header.subject[:1]).hex()
         if kind == "permit":
             # A permit that the node has narrowed has no row. The narrower permit states the next second.
             self._run("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
         if header.at >= self._audit.question.before:
             return
-        words = self._audit.words
+        words = self._audit.wording
         if kind == "vote":
-            self._require(subject, words("finding.voted_intent", id=subject))
+            self._require_row(subject, words("finding.voted_intent", id=subject))
         elif kind == "permit":
-            self._require(record.hex(), words.describe_record(header, record), subject, header.at)
+            self._require_row(record.hex(), words.describe_record(header, record), subject, header.at)
         elif kind in ("intent", "refusal") or header.outcome == "promoted":
-            self._require(record.hex(), words.describe_record(header, record))
-        elif header.outcome in ("rolled_back", "quarantined") and self._is_shown(subject):
-            self._require(f"{header.outcome} {subject}", words.describe_record(header, record))
+            self._require_row(record.hex(), words.describe_record(header, record))
+        elif header.outcome in ("rolled_back", "quarantined") and self._has_row(subject):
+            self._require_row(f"{header.outcome} {subject}", words.describe_record(header, record))
 
-    def look_up_observation(self, record: bytes, header: HeaderSummary, body: bytes) -> None:
-        observation, words = with_body(record, header, (b"", b"", body)), self._audit.words
+    def check_observation(self, record: bytes, header: HeaderSummary, body: bytes) -> None:
+        observation, words = build_stored_record(record, header, (b"", b"", body)), self._audit.wording
         described = words.describe_record(header, record)
         if observation is None:
             described = words("finding.body_missing", record=described, file=OBSERVATIONS)
-            self._require(f"body {record.hex()}", described)
-        elif is_answer(observation):
-            if any(self._is_shown(f"request {subject.hex()}") for subject in header.subject):
-                self._require(record.hex(), described)
-        elif not is_about_copies(observation):
+            self._require_row(f"body {record.hex()}", described)
+        elif is_approval_or_decline(observation):
+            if any(self._has_row(f"request {subject.hex()}") for subject in header.subject):
+                self._require_row(record.hex(), described)
+        elif not is_copy_observation(observation):
             return
         elif observation.body.claim in NEED_VERSION:
             # An honest node has no row for these if it has pruned their version.
-            self.without_version += not self._is_shown(record.hex())
+            self.without_version += not self._has_row(record.hex())
         else:
-            self._require(record.hex(), described)
+            self._require_row(record.hex(), described)

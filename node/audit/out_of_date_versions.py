@@ -25,7 +25,7 @@ class OutOfDateVersions:
         self._had = defaultdict[str, set[str]](set)
         self._did = defaultdict[str, set[str]](set)
 
-    def add(self, row: ReportRow) -> None:
+    def add_row(self, row: ReportRow) -> None:
         for version in (match[1] for entry in row.found_since if (match := _FINDING.match(entry))):
             if row.outcome in _HAD and (row.outcome != "voted" or "refuse" not in " ".join(row.votes)):
                 self._had[version].add(row.member)
@@ -41,7 +41,7 @@ class OutOfDateVersions:
                 if row.outcome == "copied":
                     self._had[version].add(row.recipient)
 
-    def lines(self) -> list[tuple[str, str, str, str, str]]:
+    def build_table(self) -> list[tuple[str, str, str, str, str]]:
         """For each asset: its name, the number of versions, who had them, and the deletions of copies and own files."""
         of_asset, words = defaultdict[tuple[str, str], set[str]](set), self._words
         for version in self._had:

@@ -6,20 +6,20 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from comity.attestation.authority.epochs import EpochState, chain
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.epochs import EpochState, verify_epoch_chain
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.releases import is_class_within
 from comity.attestation.policy.rules import compile_rules
-from comity.node.audit.reason_messages import describe_term
-from comity.node.audit.unicode_escapes import without_new_characters
+from comity.node.audit.reason_messages import describe_report_reason
+from comity.node.audit.unicode_escapes import escape_new_unicode_characters
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.identifiers import sha256
 
@@ -53,11 +53,13 @@ class GovernanceHistory:
         self._sentences: dict[tuple[object, ...], str] = {}
 
     @property
-    def words(self) -> Wording:
+    def wording(self) -> Wording:
         """The frozen wording of the report's format."""
         return load_wording(self.form)
 
-    def learn(self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]) -> None:
+    def load_governance_records(
+        self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]
+    ) -> None:
         """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
         self._chain, self._states = list(epochs), ()
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
@@ -70,18 +72,20 @@ class GovernanceHistory:
             elif record.header.kind == "commit":
                 self._commits[record.id] = record
 
-    def newest_epoch(self) -> EpochState:
-        return self._chained()[-1]
+    def get_latest_epoch(self) -> EpochState:
+        return self._get_epoch_states()[-1]
 
-    def _chained(self) -> tuple[EpochState, ...]:
+    def _get_epoch_states(self) -> tuple[EpochState, ...]:
         if not self._states:
-            commits = (commit.signed() for commit in self._commits.values())
-            self._states = chain(tuple(epoch.signed() for epoch in self._chain), commits)
+            commits = (commit.to_signed_record() for commit in self._commits.values())
+            self._states = verify_epoch_chain(
+                tuple(epoch.to_signed_record() for epoch in self._chain), commits
+            )
         return self._states
 
-    def governance(self, epoch: bytes) -> Governance:
+    def build_epoch_governance(self, epoch: bytes) -> Governance:
         """An epoch as the judgement of reviews reads it. Raises: KeyError: it is not held, or one of its rules."""
-        states = self._chained()[: self._numbers[epoch] + 1]
+        states = self._get_epoch_states()[: self._numbers[epoch] + 1]
         body, edition = states[-1].body, Edition.FOURTH
         policies = {digest: self.governing["policy", digest].body for digest in body.policies}
         bundles = tuple(
@@ -90,33 +94,33 @@ class GovernanceHistory:
         taxonomy = self.governing["taxonomy", body.taxonomy].body
         return Governance(states[-1], {state.id: state for state in states}, taxonomy, bundles, b"", edition)
 
-    def recognises(self, epoch: bytes) -> bool:
+    def recognizes_other_coalitions(self, epoch: bytes) -> bool:
         """Whether the rules of an epoch are held, and recognise a coalition."""
         is_held = epoch in self.epochs and all(
-            key in self.governing for key in self.epochs[epoch].governing()
+            key in self.governing for key in self.epochs[epoch].list_taxonomy_and_policies()
         )
-        return is_held and any(policy.recognises for policy in self._policies(epoch))
+        return is_held and any(policy.recognises for policy in self._list_policies(epoch))
 
-    def newest_rules(self) -> list[StoredRecord]:
+    def get_latest_policy_records(self) -> list[StoredRecord]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
-        wanted = self.epochs[self._chain[-1].id].governing()
+        wanted = self.epochs[self._chain[-1].id].list_taxonomy_and_policies()
         held = [self.governing[key] for key in wanted if key in self.governing]
         return held if len(held) == len(wanted) else []
 
-    def number(self, epoch: bytes) -> int | None:
+    def get_epoch_number(self, epoch: bytes) -> int | None:
         return self._numbers.get(epoch)
 
-    def _policies(self, epoch: bytes) -> list[Policy]:
+    def _list_policies(self, epoch: bytes) -> list[Policy]:
         digests = self.epochs[epoch].policies if epoch in self.epochs else ()
         return [held.body for digest in digests if (held := self.governing.get(("policy", digest)))]
 
-    def classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
+    def find_asset_classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
         """The classes that the policies of an epoch give to an asset and to its columns."""
         if (epoch, asset) not in self._rules:
             of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
-            name = source_of(asset) or asset
-            for policy in self._policies(epoch):
-                if (rule := policy.entry_for(name)) is None:
+            name = get_extract_source(asset) or asset
+            for policy in self._list_policies(epoch):
+                if (rule := policy.find_entry(name)) is None:
                     continue
                 of_data.add(rule.data_class)
                 for column in rule.columns:
@@ -126,10 +130,10 @@ class GovernanceHistory:
 
     def is_export(self, epoch: bytes, asset: str) -> bool:
         """Whether a policy of an epoch says that an asset leaves its organization."""
-        entries = filter(None, (policy.entry_for(asset) for policy in self._policies(epoch)))
-        return any(entry.export or class_within(entry.data_class, OUTGOING) for entry in entries)
+        entries = filter(None, (policy.find_entry(asset) for policy in self._list_policies(epoch)))
+        return any(entry.export or is_class_within(entry.data_class, OUTGOING) for entry in entries)
 
-    def holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
+    def describe_credential_holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
         """The holder of a credential, its kind, and those who delegated to it."""
         links: list[StoredRecord] = []
         link = self.find(credential)
@@ -137,22 +141,30 @@ class GovernanceHistory:
             links.append(link)
             link = self.find(link.authority) if link.authority is not None else None
         if not links:
-            return self.words("name.holder", id=credential.hex()[:8]), "", ()
-        return self._name(links[0]), links[0].body.subject_kind, tuple(map(self._name, links[1:]))
+            return self.wording("name.holder", id=credential.hex()[:8]), "", ()
+        return (
+            self._format_holder_name(links[0]),
+            links[0].body.subject_kind,
+            tuple(map(self._format_holder_name, links[1:])),
+        )
 
-    def approver(self, word: StoredRecord) -> str:
+    def describe_approver(self, word: StoredRecord) -> str:
         """The person who signed a record, with their classes; empty if they may not approve."""
         link = self.find(word.authority) if word.authority is not None else None
         if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
             return ""
-        return f"{self._name(link)} ({', '.join(link.body.classes)})"
+        return f"{self._format_holder_name(link)} ({', '.join(link.body.classes)})"
 
-    def signer(self, word: StoredRecord) -> str:
+    def describe_signer(self, word: StoredRecord) -> str:
         """The holder of the credential under which a record was signed, or else its organization."""
         link = self.find(word.authority) if word.authority is not None else None
-        return self._name(link) if link is not None and isinstance(link.body, Credential) else word.member
+        return (
+            self._format_holder_name(link)
+            if link is not None and isinstance(link.body, Credential)
+            else word.member
+        )
 
-    def void_from(self, word: StoredRecord) -> int | None:
+    def find_key_removal_epoch(self, word: StoredRecord) -> int | None:
         """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""
         root = word
         for _ in range(CHAIN_MAX + 1):
@@ -162,28 +174,28 @@ class GovernanceHistory:
         void = None
         for number, epoch in reversed(list(enumerate(self.epochs.values()))):
             keys = (key for member in epoch.members if member.id == root.header.member for key in member.keys)
-            if root.header.key in map(key_id, keys):
+            if root.header.key in map(compute_key_id, keys):
                 break
             void = number
         return void
 
-    def _name(self, credential: StoredRecord) -> str:
+    def _format_holder_name(self, credential: StoredRecord) -> str:
         if self.names or credential.body.subject_kind != "person":
             return str(credential.body.subject).removeprefix(_SPIFFE)
-        return self.words("name.person", id=credential.id.hex()[:8], member=credential.header.member)
+        return self.wording("name.person", id=credential.id.hex()[:8], member=credential.header.member)
 
-    def sentence(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
+    def describe_reason(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
         """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
         key = (epoch, type(term), term.code, getattr(term, "rule", ""), *term.parameters.items())
         if key not in self._sentences:
-            anonymous = self.words("name.anonymous")
+            anonymous = self.wording("name.anonymous")
             shown = {
                 name: anonymous if not self.names and str(value).startswith(_SPIFFE) else value
                 for name, value in term.parameters.items()
             }
             by_rule = {
-                rule: text for policy in self._policies(epoch) for rule, text in policy.sentences.items()
+                rule: text for policy in self._list_policies(epoch) for rule, text in policy.sentences.items()
             }
-            sentence = describe_term(self.words, replace(term, parameters=shown), by_rule)
-            self._sentences[key] = without_new_characters(sentence)
+            sentence = describe_report_reason(self.wording, replace(term, parameters=shown), by_rule)
+            self._sentences[key] = escape_new_unicode_characters(sentence)
         return self._sentences[key]

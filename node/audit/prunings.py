@@ -6,14 +6,14 @@ from collections.abc import Iterable, Sequence
 
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.store_gaps import StoreCoverage
-from comity.node.audit.timeline import is_control
+from comity.node.audit.timeline import is_control_record
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.control_changes import number_in
+from comity.protocol.bodies.control_changes import get_int_parameter
 
 
-def controls_among(records: Iterable[StoredRecord], past: GovernanceHistory) -> list[StoredRecord]:
-    return [record for record in records if is_control(record, past)]
+def filter_control_records(records: Iterable[StoredRecord], past: GovernanceHistory) -> list[StoredRecord]:
+    return [record for record in records if is_control_record(record, past)]
 
 
 class PruningTracker:
@@ -28,14 +28,20 @@ class PruningTracker:
     def __init__(self, controls: Sequence[StoredRecord], words: Wording) -> None:
         self._words = words
         prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
-        upgrades = (number_in(control.body.parameters, "pruned") for control in controls)
-        self.before = max([0, *upgrades, *(number_in(pruning, "before") for pruning in prunings)])
-        counts = (number_in(control.body.parameters, "controls") - n for n, control in enumerate(controls))
+        upgrades = (get_int_parameter(control.body.parameters, "pruned") for control in controls)
+        self.before = max([0, *upgrades, *(get_int_parameter(pruning, "before") for pruning in prunings)])
+        counts = (
+            get_int_parameter(control.body.parameters, "controls") - n for n, control in enumerate(controls)
+        )
         gone = max([0, *counts])
         self.lacking = words("finding.controls_missing", count=gone) if gone else ""
-        self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
+        self._left = sorted(
+            [get_int_parameter(p, "position"), get_int_parameter(p, "records")] for p in prunings
+        )
 
-    def miss(self, place: int, record: bytes, coverage: StoreCoverage, *, is_named: bool = True) -> bool:
+    def count_missing_record(
+        self, place: int, record: bytes, coverage: StoreCoverage, *, is_named: bool = True
+    ) -> bool:
         """Count a missing record, in the order of the log. Returns whether a pruning covers it.
 
         Args:
@@ -45,7 +51,7 @@ class PruningTracker:
         if covering := next((pruning for pruning in reaching if pruning[1]), None):
             covering[1] -= 1
         elif reaching:
-            coverage.add(self._words("finding.more_than_pruned", id=record.hex()))
+            coverage.add_finding(self._words("finding.more_than_pruned", id=record.hex()))
         elif is_named:
-            coverage.add(self._words("finding.record_missing", id=record.hex(), place=place))
+            coverage.add_finding(self._words("finding.record_missing", id=record.hex(), place=place))
         return covering is not None

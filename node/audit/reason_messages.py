@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from comity.node.audit.wording import Wording
 from comity.node.messages.coded_reasons import ROWS_BY_MISSING
-from comity.node.messages.escaping import visible_word
+from comity.node.messages.escaping import escape_inline
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
@@ -18,15 +18,17 @@ from comity.protocol.decision_inputs.value_obligations import (
     SHARED,
     VALUE_OBLIGATIONS,
     Parameters,
-    columns_of,
-    manner_of,
-    period_of,
+    get_grace_period_days,
+    parse_obligation_option,
+    resolve_obligation_columns,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
 
 
-def describe_term(words: Wording, term: Cause | Need | Obligation, by_rule: Mapping[str, str]) -> str:
+def describe_report_reason(
+    words: Wording, term: Cause | Need | Obligation, by_rule: Mapping[str, str]
+) -> str:
     """Return a term as a labeled sentence. A term that has no sentence is shown as its code.
 
     Args:
@@ -37,9 +39,9 @@ def describe_term(words: Wording, term: Cause | Need | Obligation, by_rule: Mapp
         text = (_describe_cause(words, term, by_rule) or term.code.replace("_", " ")).rstrip(".")
         text = words("term.rule", text=text, rule=term.rule) if term.rule else text
     elif isinstance(term, Need):
-        label, text = "need", assets_as_written(_describe_need(words, term))
+        label, text = "need", unescape_asset_names(_describe_need(words, term))
     else:
-        label, text = "obligation", assets_as_written(_describe_obligation(words, term))
+        label, text = "obligation", unescape_asset_names(_describe_obligation(words, term))
     return words(f"term.{label}", text=(text or term.code).rstrip("."))
 
 
@@ -47,26 +49,26 @@ def _describe_cause(words: Wording, cause: Cause, by_rule: Mapping[str, str]) ->
     text = "" if cause.code == ROWS_BY_MISSING else by_rule.get(cause.rule, "")
     if not text:
         template = words.sections["cause"].get(cause.code, "")
-        text = _fill(template, cause.parameters)
+        text = _fill_template(template, cause.parameters)
         subject = _describe_subject(words, cause.parameters) if text and "{asset}" not in template else ""
-        text = assets_as_written(f"{text} ({subject})" if subject else text)
+        text = unescape_asset_names(f"{text} ({subject})" if subject else text)
     if "column_classes" not in cause.parameters:
         return text
     classes, assets = (
         str(cause.parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in")
     )
-    origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
+    origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)
     return words(
         "term.class_origins",
         text=text or words("term.forbidden_columns"),
-        classes=", ".join(map(visible_word, classes)),
+        classes=", ".join(map(escape_inline, classes)),
         origins=origins or words("term.inputs"),
     )
 
 
 def _describe_subject(words: Wording, parameters: Parameters) -> str:
     """Return the asset version and the check that a cause refers to."""
-    shown = {name: visible_word(str(value)) for name, value in parameters.items()}
+    shown = {name: escape_inline(str(value)) for name, value in parameters.items()}
     slot = shown.get("asset", "") + (f"@{shown['partition']}" if shown.get("partition") else "")
     generation = words("term.generation", generation=shown["generation"]) if "generation" in shown else ""
     check = words("term.check", check=shown["check"]) if "check" in shown else ""
@@ -74,9 +76,12 @@ def _describe_subject(words: Wording, parameters: Parameters) -> str:
 
 
 def _describe_need(words: Wording, need: Need) -> str:
-    text, phrases = _fill(words.sections["need"].get(need.code, ""), need.parameters), words.sections["term"]
+    text, phrases = (
+        _fill_template(words.sections["need"].get(need.code, ""), need.parameters),
+        words.sections["term"],
+    )
     reviewer = "".join(
-        _fill(phrases[name], need.parameters) for name in ("reviewer_member", "reviewer_class")
+        _fill_template(phrases[name], need.parameters) for name in ("reviewer_member", "reviewer_class")
     )
     return text + words("term.reviewer") + reviewer if reviewer and need.code == "code_review" else text
 
@@ -84,25 +89,29 @@ def _describe_need(words: Wording, need: Need) -> str:
 def _describe_obligation(words: Wording, obligation: Obligation) -> str:
     code, template = obligation.code, words.sections["obligation"].get(obligation.code, "")
     parameters = {
-        name: column_as_written(value) if name in ("column", "distinct") and isinstance(value, str) else value
+        name: unescape_column_name(value)
+        if name in ("column", "distinct") and isinstance(value, str)
+        else value
         for name, value in obligation.parameters.items()
     }
     if code in VALUE_OBLIGATIONS:
-        return visible_word(_describe_value_obligation(words, code, parameters))
+        return escape_inline(_describe_value_obligation(words, code, parameters))
     if code == "min_group_rows" and "columns" in parameters:
-        parameters["column"] = words("term.both_columns").join(columns_of(parameters))
+        parameters["column"] = words("term.both_columns").join(resolve_obligation_columns(parameters))
     if code == "min_group_rows" and "distinct" in parameters:
         template = words.sections["term"]["min_group_people"]
-    return _fill(template, parameters)
+    return _fill_template(template, parameters)
 
 
 def _describe_value_obligation(words: Wording, code: str, parameters: Parameters) -> str:
     try:
-        how, amount = manner_of(code, parameters)
+        how, amount = parse_obligation_option(code, parameters)
     except DecodeError:
         return ""
-    columns = ", ".join(columns_of(parameters)) or words("value.class_columns", name=parameters["class"])
-    days = period_of(code, parameters)
+    columns = ", ".join(resolve_obligation_columns(parameters)) or words(
+        "value.class_columns", name=parameters["class"]
+    )
+    days = get_grace_period_days(code, parameters)
     period = "" if days is None else words("value.period", count=days)
     variants = {
         FIXED: code if how else "empty",
@@ -112,9 +121,9 @@ def _describe_value_obligation(words: Wording, code: str, parameters: Parameters
     return words(f"value.{variants.get(code, code)}", columns=columns, amount=amount, period=period)
 
 
-def _fill(template: str, parameters: Parameters) -> str:
+def _fill_template(template: str, parameters: Parameters) -> str:
     """Fill in a template, or return an empty string if the term lacks one of its parameters."""
     try:
-        return template.format_map({name: visible_word(str(value)) for name, value in parameters.items()})
+        return template.format_map({name: escape_inline(str(value)) for name, value in parameters.items()})
     except KeyError:
         return ""

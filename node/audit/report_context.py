@@ -14,16 +14,16 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.offline import OnProgress
 from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.signed_folder import ROOTS, FolderStatement, sign
-from comity.node.audit.store_gaps import StoreCoverage, add_uncovered, check_votes
+from comity.node.audit.signed_folder import ROOTS, FolderStatement, sign_folder
+from comity.node.audit.store_gaps import StoreCoverage, add_coverage_limitations, check_partner_votes
 from comity.node.client import NodeError
 from comity.node.client.audit_client import AuditClient, CheckpointResponse, VoteComparisonResponse
-from comity.node.coalition.epoch_signing import certificate_for
-from comity.node.node_dir.keystore import load_seed, salt_key_of
+from comity.node.coalition.epoch_signing import find_node_certificate
+from comity.node.node_dir.keystore import derive_salt_key, load_seed
 from comity.node.node_dir.node_directory import NODE_KEY
-from comity.node.node_dir.restore_history import undone
+from comity.node.node_dir.restore_history import describe_restores
 from comity.node.signing.context import SigningContext, now
-from comity.node.store.history import HistoryReader, history
+from comity.node.store.history import HistoryReader, open_history
 from comity.protocol.errors import ConfigError
 
 LAG_MAX_S: Final = 30
@@ -40,21 +40,26 @@ class ReportContext:
     bundler: ReportBundleBuilder
     node: AuditClient
 
-    def heading(self) -> dict[str, Any]:
+    def build_statement_fields(self) -> dict[str, Any]:
         """The fields that every statement has."""
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
-    def cover(
+    def check_coverage(
         self, coverage: StoreCoverage, since: int, before: int, pruned: int, progress: OnProgress
     ) -> None:
         """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
         epochs = list(self.past.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
-        has_others, has_partners = self.hand.home.has_several, any(ids != {own} for ids in members)
-        add_uncovered(coverage, self.store, since, has_others=has_others, has_partners=has_partners)
-        coverage.uncovered += undone(self.hand.home, since)
+        has_others, has_partners = (
+            self.hand.home.has_multiple_coalitions,
+            any(ids != {own} for ids in members),
+        )
+        add_coverage_limitations(
+            coverage, self.store, since, has_others=has_others, has_partners=has_partners
+        )
+        coverage.uncovered += describe_restores(self.hand.home, since)
         joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
         # An epoch holds from its draft at the earliest.
@@ -62,10 +67,10 @@ class ReportContext:
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
             coverage.unasked[member] = "this member has left the coalition"
 
-        def ask(member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
+        def request_vote_page(member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
             progress(f"requesting votes from {member}", 0, 0)
             try:
-                return self.node.votes_checked(member, since, before, place)
+                return self.node.compare_member_votes(member, since, before, place)
             except NodeError:
                 return {
                     "votes": 0,
@@ -74,80 +79,96 @@ class ReportContext:
                     "problem": "the operator's node is not responding",
                 }
 
-        check_votes(coverage, sorted(members[-1] - {own}), ask, since, before)
+        check_partner_votes(coverage, sorted(members[-1] - {own}), request_vote_page, since, before)
 
-    def sign(self, folder: Path, statement: FolderStatement) -> None:
+    def sign_report(self, folder: Path, statement: FolderStatement) -> None:
         """Add the roots to a folder, and sign it with the node's key.
 
         Raises:
             ConfigError: the store has no certificate for that key.
         """
-        home, config = self.hand.home, self.hand.config()
-        seed = load_seed(home.key(NODE_KEY))
+        home, config = self.hand.home, self.hand.read_config()
+        seed = load_seed(home.get_key_path(NODE_KEY))
         signer = SigningKey.from_seed(seed)
-        certificates = (record.signed() for record in self.store.governance("node_certificate"))
-        certificate = certificate_for(certificates, config.node, signer.public)
+        certificates = (
+            record.to_signed_record() for record in self.store.list_governance_records("node_certificate")
+        )
+        certificate = find_node_certificate(certificates, config.node, signer.public_key)
         if certificate is None:
             raise ConfigError(
-                f"Cannot sign the report because the store has no certificate for {home.key(NODE_KEY)}."
+                f"Cannot sign the report because the store has no certificate for {home.get_key_path(NODE_KEY)}."
                 " Start the node once, and then try again."
             )
         (folder / ROOTS).write_bytes(home.roots.read_bytes())
         author = SigningIdentity(
-            config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition
+            config.member, signer, derive_salt_key(seed), certificate.id, self.store.coalition
         )
-        sign(folder, statement, author, self.store, self.bundler)
+        sign_folder(folder, statement, author, self.store, self.bundler)
 
 
-def begun_at() -> int:
+def get_report_start_time() -> int:
     """The last second that a new report can cover, by the clock that also dates it."""
     return now()
 
 
-def checkpoint(hand: SigningContext) -> CheckpointResponse:
+def request_checkpoint(hand: SigningContext) -> CheckpointResponse:
     """Have a running node sign its log, and ask its witnesses."""
     try:
-        return AuditClient(hand.reader()).checkpoint()
+        return AuditClient(hand.create_reader_client()).request_cosignatures()
     except NodeError:
         # The node is stopped, or of an earlier release. A reader knows the members, but not the other witnesses.
-        config = hand.config()
+        config = hand.read_config()
         named = [witness.key.partition("+")[0] for witness in config.witness_outside]
-        if config.witness_partners and hand.home.has_several and len(hand.coalition().members) == 1:
+        if (
+            config.witness_partners
+            and hand.home.has_multiple_coalitions
+            and len(hand.read_coalition_file().members) == 1
+        ):
             named.append("Partners")
         return {"cosigned": [], "problems": dict.fromkeys(named, "the operator's node is not running")}
 
 
-def cosigned_until(hand: SigningContext, before: int) -> CheckpointResponse:
+def wait_for_cosignatures(hand: SigningContext, before: int) -> CheckpointResponse:
     """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
     if now() == before - 1 and hand.home.socket.exists():
         # A running node can still add to the period's last second.
         time.sleep(1 - time.time() % 1 + _VOTES_ARRIVE_S)
-    asked = checkpoint(hand)
+    asked = request_checkpoint(hand)
     for _ in range(2 if asked["cosigned"] else 0):
-        with history(hand.home.store_at(hand.config().store), hand.coalition_id()) as store:
-            lags = [before - at for name, at in store.cosigned_at().items() if name in asked["cosigned"]]
+        with open_history(
+            hand.home.resolve_store_path(hand.read_config().store), hand.read_coalition_id()
+        ) as store:
+            lags = [
+                before - at
+                for name, at in store.read_latest_cosignature_times().items()
+                if name in asked["cosigned"]
+            ]
         lag = max((lag for lag in lags if lag <= LAG_MAX_S), default=0)
         if lag <= 0:
             break
         time.sleep(lag - time.time() % 1 + _VOTES_ARRIVE_S)
-        asked = checkpoint(hand)
+        asked = request_checkpoint(hand)
     return asked
 
 
 @contextmanager
-def sources(hand: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
+def open_report_context(hand: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
     """Open a home. Its node may run or not.
 
     Raises:
         ConfigError, StoreError: the home or its store cannot be read.
     """
-    config, coalition, node = hand.config(), hand.coalition_id(), AuditClient(hand.reader())
+    config, coalition, node = (
+        hand.read_config(),
+        hand.read_coalition_id(),
+        AuditClient(hand.create_reader_client()),
+    )
 
-    def fetch(ids: Sequence[bytes]) -> None:
+    def fetch_records(ids: Sequence[bytes]) -> None:
         # Rows say so if their records stay missing.
         with suppress(NodeError):
-            node.fetch([record_id.hex() for record_id in ids])
+            node.fetch_records([record_id.hex() for record_id in ids])
 
-    with history(hand.home.store_at(config.store), coalition) as store:
+    with open_history(hand.home.resolve_store_path(config.store), coalition) as store:
         past = GovernanceHistory(store.find, config.member, now(), names=names)
-        yield ReportContext(hand, store, past, ReportBundleBuilder(store, past, fetch), node)
+        yield ReportContext(hand, store, past, ReportBundleBuilder(store, past, fetch_records), node)

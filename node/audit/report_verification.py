@@ -21,27 +21,34 @@ from comity.attestation.bundles.roots import Roots
 from comity.node.audit import row_sources
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.bundling import RecordsById
-from comity.node.audit.completeness import derive_verdict
+from comity.node.audit.completeness import compute_log_verdict
 from comity.node.audit.file_encoding import (
-    finish_row,
-    json_line,
-    row_key,
-    rows_in,
-    rule_files,
-    rules_by_epoch,
-    sheet_head,
-    sheet_line,
+    encode_csv_header,
+    encode_csv_row,
+    encode_jsonl_row,
+    finalize_row,
+    get_row_key,
+    iter_policy_files,
+    list_policy_paths_by_epoch,
+    read_report_rows,
 )
-from comity.node.audit.html_report import page_of
+from comity.node.audit.html_report import render_html_report
 from comity.node.audit.legacy import rows_v1
 from comity.node.audit.log_files import LogManifest
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
-from comity.node.audit.rows import ReportRow, in_words
+from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
-from comity.node.audit.signed_folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
-from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement, audit_in
+from comity.node.audit.signed_folder import (
+    PROOF,
+    ROOTS,
+    STATEMENT,
+    VerifiedBundle,
+    build_folder_error,
+    read_verified_bundle,
+)
+from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement, read_report_statement
 from comity.node.audit.store_gaps import NAMED_MAX
 from comity.node.store.history import StoredRecord
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
@@ -81,15 +88,15 @@ class ReportCheckResult:
     notes: dict[str, None] = field(default_factory=dict[str, None])
 
     @property
-    def is_page_right(self) -> bool:
-        return self.audit.is_derived and not self.difference
+    def is_page_verified(self) -> bool:
+        return self.audit.has_frozen_wording and not self.difference
 
     @property
-    def unproved(self) -> int:
+    def unproved_row_count(self) -> int:
         return sum(self.audit.totals.values()) - self.totals.total()
 
 
-def check(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
+def verify_report(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
     """Check the rows of a folder against its bundles, and its other files against the rows.
 
     The caller has verified the statement, and so the digests of the files.
@@ -97,36 +104,42 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
     Raises:
         DecodeError, VerificationError: a file says something else than the records.
     """
-    audit = audit_in(folder)
-    verdict = derive_verdict(folder, audit, roots, rows_in(folder), told) if audit.log else None
+    audit = read_report_statement(folder)
+    verdict = compute_log_verdict(folder, audit, roots, read_report_rows(folder), told) if audit.log else None
     checking, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
-    sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
+    sheet, lines = hashlib.sha256(encode_csv_header(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
-    for _, same in groupby(rows_in(folder), key=lambda row: row.record):
+    for _, same in groupby(read_report_rows(folder), key=lambda row: row.record):
         rows = list(same)
         if (key := hash(rows[0].record)) in seen:
-            raise wrong(f"{LINES} lists the rows for record {rows[0].record[:16]} twice")
+            raise build_folder_error(f"{LINES} lists the rows for record {rows[0].record[:16]} twice")
         seen.add(key)
-        checking.compare(rows)
+        checking.verify_rows(rows)
         for row in rows:
-            tally.add(row)
-            sheet.update(sheet_line(audit, row))
-            lines.update(json_line(audit, row))
+            tally.add_row(row)
+            sheet.update(encode_csv_row(audit, row))
+            lines.update(encode_jsonl_row(audit, row))
         told("checking decisions", tally.rows, total)
     if sheet.hexdigest() != audit.files[CSV]:
-        derived = chain([sheet_head(audit)], (sheet_line(audit, row) for row in rows_in(folder)))
-        raise wrong(f"{CSV} does not match the rows in {LINES}{_difference(folder / CSV, derived)}")
-    if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
+        derived = chain(
+            [encode_csv_header(audit)], (encode_csv_row(audit, row) for row in read_report_rows(folder))
+        )
+        raise build_folder_error(
+            f"{CSV} does not match the rows in {LINES}{_describe_first_difference(folder / CSV, derived)}"
+        )
+    if audit.has_frozen_wording and lines.hexdigest() != audit.files[LINES]:
         # Another program might read a repeated key in another way.
-        spelled = (json_line(audit, row) for row in rows_in(folder))
-        raise wrong(f"{LINES} is not in canonical form{_difference(folder / LINES, spelled)}")
-    if tally.totals() != audit.totals:
-        raise wrong(f"the totals in {STATEMENT} do not match the rows in {LINES}")
-    if verdict is None or not audit.is_derived:
+        spelled = (encode_jsonl_row(audit, row) for row in read_report_rows(folder))
+        raise build_folder_error(
+            f"{LINES} is not in canonical form{_describe_first_difference(folder / LINES, spelled)}"
+        )
+    if tally.count_by_outcome() != audit.totals:
+        raise build_folder_error(f"the totals in {STATEMENT} do not match the rows in {LINES}")
+    if verdict is None or not audit.has_frozen_wording:
         checking.result.reworded.add(PAGE)
         return checking.result
     try:
-        _check_page(folder, checking.result, tally, verdict)
+        _verify_html_page(folder, checking.result, tally, verdict)
         checking.require_no_other_files()
     except VerificationError as exc:
         if not verdict.coverage.missing_count:
@@ -136,22 +149,24 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
     return checking.result
 
 
-def _check_page(folder: Path, checked: ReportCheckResult, tally: RowTally, verdict: LogVerdict) -> None:
+def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally, verdict: LogVerdict) -> None:
     audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
     derived = {
         "coalition": epochs[-1].coalition_name,
-        "epochs": rules_by_epoch(epochs, tally.epochs),
-        "totals": tally.totals(),
+        "epochs": list_policy_paths_by_epoch(epochs, tally.epochs),
+        "totals": tally.count_by_outcome(),
     }
     for key, value in derived.items():
         if msgspec.json.encode(getattr(audit, key)) != msgspec.json.encode(value):
-            raise wrong(f"`{key}` in {STATEMENT} does not match the signed records")
-    page = page_of(audit, tally, verdict)
+            raise build_folder_error(f"`{key}` in {STATEMENT} does not match the signed records")
+    page = render_html_report(audit, tally, verdict)
     if sha256(page).hex() != audit.files[PAGE]:
-        raise wrong(f"{PAGE} does not match the signed records{_difference(folder / PAGE, [page])}")
+        raise build_folder_error(
+            f"{PAGE} does not match the signed records{_describe_first_difference(folder / PAGE, [page])}"
+        )
 
 
-def _difference(path: Path, derived: Iterable[bytes]) -> str:
+def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
     """Name the first line of a file that differs from the derived bytes, and quote both from there."""
     lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
     with path.open("rb") as file:
@@ -177,49 +192,49 @@ class _RowChecker:
         self, folder: Path, roots: Roots, audit: ReportStatement, verdict: LogVerdict | None
     ) -> None:
         # A row's bundle could leave out a revocation that the log has.
-        timeline = verdict.records.values() if verdict and audit.is_derived else ()
+        timeline = verdict.records.values() if verdict and audit.has_frozen_wording else ()
         self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
         self._folder, self._roots = folder, roots
-        self.result = ReportCheckResult(audit, verified_bundle(folder, PROOF, roots), verdict)
+        self.result = ReportCheckResult(audit, read_verified_bundle(folder, PROOF, roots), verdict)
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
         self._name, self._held, self._targets = "", RecordsById(), list[StoredRecord]()
-        self._about = self._against = row_sources.by_subject(())
+        self._about = self._against = row_sources.index_by_subject(())
         self._past = GovernanceHistory(
             self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
         )
         self._findings = AdverseRecordFinder(self._past, self._against)
         self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 
-    def compare(self, rows: list[ReportRow]) -> None:
+    def verify_rows(self, rows: list[ReportRow]) -> None:
         """Require that the rows of one matter follow from their bundle, or say that they have none."""
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
-            unproved = self.result.audit.words("own.unproved")
+            unproved = self.result.audit.wording("own.unproved")
             if any(row.bundle or unproved not in row.own_word for row in rows):
-                raise wrong(
+                raise build_folder_error(
                     f"a row for record {record[:16]} has no bundle but is not marked as unverified; every"
                     " row of the audit report must have one or the other"
                 )
             return
         if bundle != self._name:
-            self._open(bundle)
-        audit, matter = self.result.audit, self._matter(rows[0])
-        today = matter.rows(self._past, self._findings)
+            self._load_bundles(bundle)
+        audit, matter = self.result.audit, self._load_row_source(rows[0])
+        today = matter.derive_rows(self._past, self._findings)
         if audit.v == 1:
-            self._match_rows(rows, rows_v1.rows_of(matter, self._past, self._findings))
+            self._match_rows(rows, rows_v1.derive_v1_rows(matter, self._past, self._findings))
         left = today if audit.v == 1 else self._match_rows(rows, today)
         of_asset: dict[str, list[ReportRow]] = {}
         for row in rows:
             of_asset.setdefault(row.asset, []).append(row)
-        is_whole = audit.log is not None and not audit.question.conditions()
-        for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.has(e)):
+        is_whole = audit.log is not None and not audit.question.list_filters()
+        for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.matches(e)):
             if audit.v != 1:
-                raise wrong(
+                raise build_folder_error(
                     f"{LINES} is missing the `{row.outcome}` row for {row.asset} at {row.at} (record {record[:16]})"
                 )
-            if rows_v1.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
-                self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row, audit.v)}")
+            if rows_v1.is_omitted_from_v1(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
+                self.result.left_out.append(f"{record[:16]}, {row.at}: {describe_row(row, audit.v)}")
 
     def require_no_other_files(self) -> None:
         """Refuse a signed file that nothing has checked, such as a second page."""
@@ -227,63 +242,71 @@ class _RowChecker:
         for path in sorted(self._files):
             is_unread = path not in self.derived_files
             if is_unread and (number := re.match(r"bundles/(\d+)", path)):
-                self._open(number[1])
-        keys = (stated.file(origin, "vkey") for origin in stated.logs)
-        for path in sorted(self._files.keys() - {ROOTS, *keys, *audit.required_files(), *self.derived_files}):
+                self._load_bundles(number[1])
+        keys = (stated.get_file_path(origin, "vkey") for origin in stated.logs)
+        for path in sorted(
+            self._files.keys() - {ROOTS, *keys, *audit.list_required_files(), *self.derived_files}
+        ):
             is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
             # The page then marks the policies as the operator's word.
-            if not (is_policy and self.result.unproved):
-                raise wrong(f"{STATEMENT} lists {path}, which cannot be derived from the signed records")
+            if not (is_policy and self.result.unproved_row_count):
+                raise build_folder_error(
+                    f"{STATEMENT} lists {path}, which cannot be derived from the signed records"
+                )
 
     def _match_rows(self, rows: list[ReportRow], derived: list[ReportRow]) -> list[ReportRow]:
         """Find each row among those that follow from the records. Returns the others."""
         expected: dict[tuple[str, str, str], list[ReportRow]] = {}
         for expected_row in derived:
-            expected.setdefault(row_key(expected_row), []).append(expected_row)
+            expected.setdefault(get_row_key(expected_row), []).append(expected_row)
         for row in rows:
             same = [
-                finish_row(
+                finalize_row(
                     self.result.audit, msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld
                 )
-                for candidate in expected.get(row_key(row), ())
+                for candidate in expected.get(get_row_key(row), ())
             ]
-            differences = [_differences(row, candidate) for candidate in same] or [
+            differences = [_list_differing_fields(row, candidate) for candidate in same] or [
                 ["asset, decision, or answer"]
             ]
             fields = min(differences, key=len)
-            if facts := [name for name in fields if name != "text" or self.result.audit.is_derived]:
-                raise wrong(
+            if facts := [name for name in fields if name != "text" or self.result.audit.has_frozen_wording]:
+                raise build_folder_error(
                     f"{LINES}: the row for {row.asset} (record {row.record[:16]}) differs from the signed records in"
                     f" these columns: {', '.join(facts)}"
                 )
-            del expected[row_key(row)][differences.index(fields)]
+            del expected[get_row_key(row)][differences.index(fields)]
             self.result.reworded.update((CSV, LINES) if fields else ())
             self.result.totals[row.outcome] += 1
         return [row for left in expected.values() for row in left]
 
-    def _matter(self, row: ReportRow) -> RowSource:
-        root = self._held.get(row_sources.id_of(row.record))
+    def _load_row_source(self, row: ReportRow) -> RowSource:
+        root = self._held.get(row_sources.parse_record_id(row.record))
         if root is not None and root.header.kind == "intent":
-            return row_sources.request(root, self._about, self._against, self._held.get)
-        if root is None or not row_sources.is_about_copies(root):
-            raise wrong(f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}")
-        wanted = row_sources.id_of(row.versions[0]) if row.versions else b""
+            return row_sources.collect_intent_records(root, self._about, self._against, self._held.get)
+        if root is None or not row_sources.is_copy_observation(root):
+            raise build_folder_error(
+                f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}"
+            )
+        wanted = row_sources.parse_record_id(row.versions[0]) if row.versions else b""
         version = next((target for target in self._targets if target.id == wanted), None)
-        if not row_sources.can_know(root, version, self._held.get):
-            raise wrong(f"record {row.record[:16]} was not signed by the writer of the version it refers to")
-        return row_sources.copy(root, version, self._against, self._held.get)
+        if not row_sources.has_authorized_signer(root, version, self._held.get):
+            raise build_folder_error(
+                f"record {row.record[:16]} was not signed by the writer of the version it refers to"
+            )
+        return row_sources.collect_copy_records(root, version, self._against, self._held.get)
 
-    def _open(self, name: str) -> None:
+    def _load_bundles(self, name: str) -> None:
         self._name, self._targets, result = name, list[StoredRecord](), self.result
         self._held.clear()
         for path in filter(
             re.compile(rf"bundles/{re.escape(name)}(-[0-9]+)?\.bundle").fullmatch, self._files
         ):
-            bundle = verified_bundle(self._folder, path, self._roots)
+            bundle = read_verified_bundle(self._folder, path, self._roots)
             self.derived_files.add(path)
             self._held.update(bundle.held)
             self._targets += bundle.targets
-            self._past.learn(bundle.epochs, bundle.held.values())
+            self._past.load_governance_records(bundle.epochs, bundle.held.values())
             result.bundles += 1
             result.records += bundle.report.records
             result.votes_rejudged += bundle.report.votes_rejudged
@@ -291,19 +314,19 @@ class _RowChecker:
             result.notes |= dict.fromkeys(
                 filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes))
             )
-        for path, data in rule_files(self._held.values()):
+        for path, data in iter_policy_files(self._held.values()):
             if self._files.get(path) != sha256(data).hex():
-                raise wrong(f"{path} does not match the signed text in the bundles")
+                raise build_folder_error(f"{path} does not match the signed text in the bundles")
             self.derived_files.add(path)
-        self._about = row_sources.by_subject(self._targets)
+        self._about = row_sources.index_by_subject(self._targets)
         adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))
-        self._against = row_sources.by_subject(
+        self._against = row_sources.index_by_subject(
             {record.id: record for record in (*adverse, *self._taken_back)}.values()
         )
         self._findings = AdverseRecordFinder(self._past, self._against)
 
 
-def _differences(row: ReportRow, expected: ReportRow) -> list[str]:
+def _list_differing_fields(row: ReportRow, expected: ReportRow) -> list[str]:
     pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
     return [
         name for name, (one, other) in zip(ReportRow.__struct_fields__, pairs, strict=True) if one != other

@@ -6,24 +6,24 @@ import re
 from collections.abc import Iterator, Sequence
 
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.rows import ReportRow, shortened
+from comity.node.audit.rows import ReportRow, format_truncated_list
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.engine_media_types import AS_VIEW, enforced, enforcement_of
+from comity.protocol.bodies.engine_media_types import AS_VIEW, get_enforcement_mode, summarize_enforcement
 from comity.protocol.bodies.execution import Content, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
     PLAIN,
     ClassifiedColumns,
-    exempting_key,
-    keys_of,
+    compute_exemption_key,
+    compute_matching_keys,
 )
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
 def describe_enforcement(content: Content, words: Wording) -> str:
     """Return how a permit was enforced on a database table, or an empty string for any other content."""
-    if not (enforcement := enforcement_of(content.media_type)):
+    if not (enforcement := get_enforcement_mode(content.media_type)):
         return ""
     dialect, contents = re.search(r"dialect=([\w.-]+)", content.media_type), words("engine.columns_and_hash")
     if content.bound_by == "nothing":
@@ -35,12 +35,12 @@ def describe_enforcement(content: Content, words: Wording) -> str:
     )
 
 
-def add_columns(
+def set_column_fields(
     row: ReportRow, past: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
 ) -> list[str]:
     """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
-    words = past.words
-    sentences = list(_set_withheld(row, [version.body for version in versions], words))
+    words = past.wording
+    sentences = list(_set_withheld_columns(row, [version.body for version in versions], words))
     if any(AS_VIEW in version.body.content.media_type for version in versions):
         sentences.append(words("row.view"))
     if not versions or row.realm.startswith("preview/"):
@@ -48,21 +48,23 @@ def add_columns(
     if not past.is_export(epoch, versions[0].body.asset):
         return sentences
     row.classes_left = tuple(
-        sorted({name for version in versions for name in classes_of_table(past, epoch, version)})
+        sorted({name for version in versions for name in find_version_classes(past, epoch, version)})
     )
     if not all(version.body.content.columns for version in versions):
         return [*sentences, words("row.export_unseen")]
     return [*sentences, words("row.export_personal")] if PERSONAL in row.classes_left else sentences
 
 
-def _set_withheld(row: ReportRow, versions: Sequence[MaterializationRecord], words: Wording) -> Iterator[str]:
+def _set_withheld_columns(
+    row: ReportRow, versions: Sequence[MaterializationRecord], words: Wording
+) -> Iterator[str]:
     """A row has the columns of its permit, unless the record of each version says which ones its table had."""
     by_permit = row.columns_withheld
-    counts = [enforced(version, [])[1].get("columns_unnamed") for version in versions]
-    names = {column_as_written(name) for version in versions for name in version.withheld}
+    counts = [summarize_enforcement(version, [])[1].get("columns_unnamed") for version in versions]
+    names = {unescape_column_name(name) for version in versions for name in version.withheld}
     had = [name for name in dict.fromkeys((*by_permit, *sorted(names))) if name in names]
     unnamed = max(filter(None, counts), default=0)
-    withheld = shortened(tuple(had), words)
+    withheld = format_truncated_list(tuple(had), words)
     if unnamed:
         withheld = words("row.more_columns" if had else "row.unnamed_columns", names=withheld, count=unnamed)
     if withheld:
@@ -70,24 +72,27 @@ def _set_withheld(row: ReportRow, versions: Sequence[MaterializationRecord], wor
     if counts and None not in counts:
         row.columns_withheld = tuple(had)
     elif by_permit:
-        yield words("row.permit_columns", columns=shortened(by_permit, words))
+        yield words("row.permit_columns", columns=format_truncated_list(by_permit, words))
 
 
-def classes_of_table(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
+def find_version_classes(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
     """The classes of a version and of the columns that it has. If its record names no columns, it may have any."""
     asset, columns, state = version.body.asset, version.body.content.columns, version.header.governance
-    classes = past.classes(epoch, asset, columns) - {PLAIN}
+    classes = past.find_asset_classes(epoch, asset, columns) - {PLAIN}
     if state is None:
         return classes
-    entries = (entry for entry in state.column_classes if _has_column(entry, asset, columns))
+    entries = (entry for entry in state.column_classes if _has_matching_column(entry, asset, columns))
     return classes.union(state.data_classes, (entry.column_class for entry in entries))
 
 
-def _has_column(entry: ClassifiedColumns, asset: str, columns: Sequence[str]) -> bool:
+def _has_matching_column(entry: ClassifiedColumns, asset: str, columns: Sequence[str]) -> bool:
     if not columns or entry.every:
         return True
     if entry.listing is not None and entry.origin != asset:
         # The state does not have these keys.
         return True
-    keys = entry.key_set()
-    return any(keys & keys_of(name) and exempting_key(asset, name) not in keys for name in columns)
+    keys = entry.to_key_set()
+    return any(
+        keys & compute_matching_keys(name) and compute_exemption_key(asset, name) not in keys
+        for name in columns
+    )

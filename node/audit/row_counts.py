@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from comity.node.audit.csv_escaping import cell_of
+from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.out_of_date_versions import OutOfDateVersions
 from comity.node.audit.row_filter import ReportQuery
 from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, ReportRow
-from comity.node.audit.templates import Requirement, templates
+from comity.node.audit.templates import Requirement, load_templates
 from comity.node.audit.wording import load_wording
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 SHOWN_MAX: Final = 1_000
 _USUAL: Final = ("execute", "voted")
@@ -26,7 +26,7 @@ class RowTally:
 
     def __init__(self, question: ReportQuery, form: int) -> None:
         self._is_by_table, self.words = form >= WITH_RETURNED, load_wording(form)
-        self.template = templates(form).get(question.template)
+        self.template = load_templates(form).get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
             (demand.by, demand.outcomes): Counter[tuple[str, ...]]() for demand in demands if demand.by
@@ -34,47 +34,52 @@ class RowTally:
         self.days = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
-        self._question, self._period = question, (date_of(question.since), date_of(question.before))
+        self._question, self._period = (
+            question,
+            (format_utc_timestamp(question.since), format_utc_timestamp(question.before)),
+        )
         self.old = OutOfDateVersions(self.words)
         self._kept: dict[bool, list[ReportRow]] = {True: [], False: []}
 
-    def add(self, row: ReportRow) -> None:
+    def add_row(self, row: ReportRow) -> None:
         self.rows += 1
         self.unproved += not row.bundle
         is_in_period = self._period[0] <= row.at < self._period[1]
-        self.outside += not (is_in_period and self._question.has(row))
+        self.outside += not (is_in_period and self._question.matches(row))
         self.days[row.at[:10], row.outcome] += 1
         self.epochs.add(row.epoch)
-        self.old.add(row)
+        self.old.add_row(row)
         for (by, outcomes), counts in self.groups.items():
             if "classes_left" in by and not row.classes_left:
                 continue
             if "columns_withheld" in by and self._is_by_table and not row.versions:
                 continue
             if not outcomes or row.outcome in outcomes:
-                counts[tuple(self._value(row, name) for name in by)] += 1
+                counts[tuple(self._get_group_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
         is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
         kept = self._kept[row.outcome in _USUAL and not is_notable]
         if len(kept) < SHOWN_MAX:
             kept.append(row)
 
-    def _value(self, row: ReportRow, name: str) -> str:
+    def _get_group_value(self, row: ReportRow, name: str) -> str:
         if name == "recipient" and row.classes_left:
             return row.recipient or self.words("page.not_recorded")
         if name == "columns_withheld" and self._is_by_table:
             # A record may only count a withheld column.
-            return cell_of(row.columns_withheld) or self.words("page.none_by_name")
+            return format_csv_cell(row.columns_withheld) or self.words("page.none_by_name")
         return (
-            row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))
+            row.at[: 10 if name == "day" else 7]
+            if name in ("day", "month")
+            else format_csv_cell(getattr(row, name))
         )
 
-    def totals(self) -> dict[str, int]:
+    def count_by_outcome(self) -> dict[str, int]:
         counts = Counter[str]()
         for (_, outcome), count in self.days.items():
             counts[outcome] += count
         return {outcome: counts[outcome] for outcome in OUTCOMES if counts[outcome]}
 
-    def shown(self) -> list[ReportRow]:
+    def select_displayed_rows(self) -> list[ReportRow]:
         """The rows of the page. If there are too many, plain permits are left out first."""
         return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from comity.attestation.policy.releases import EVERYBODY, class_within
+from comity.attestation.policy.releases import EVERYBODY, is_class_within
 from comity.node.audit.rows import ReportRow
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.serialization.identifiers import Timestamp, pattern_matches
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.serialization.identifiers import Timestamp, matches_pattern
+from comity.protocol.serialization.name_escaping import escape_asset_name
 
 
 class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,38 +33,38 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
     template: str = ""
     names: bool = False
 
-    def has(self, row: ReportRow) -> bool:
+    def matches(self, row: ReportRow) -> bool:
         """Whether a row meets all conditions."""
         asking = (row.requester, *row.on_behalf_of)
         others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
         return (
-            (not self.outcomes or self._has_outcome(row))
+            (not self.outcomes or self._matches_outcome(row))
             and (not self.purposes or row.purpose in self.purposes)
-            and (not self.classes or self._has_class(row))
-            and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
-            and (not self.people or is_named(self.people, (*asking, *others)))
-            and (not self.agents or is_named(self.agents, asking))
-            and (not self.partners or self._has_partner(row))
+            and (not self.classes or self._matches_class(row))
+            and (not self.assets or any(map(self._matches_asset, (row.asset, *row.inputs))))
+            and (not self.people or matches_any_name(self.people, (*asking, *others)))
+            and (not self.agents or matches_any_name(self.agents, asking))
+            and (not self.partners or self._matches_partner(row))
         )
 
-    def _has_outcome(self, row: ReportRow) -> bool:
+    def _matches_outcome(self, row: ReportRow) -> bool:
         # A request can be declined by one person, and then be permitted or refused.
         return row.outcome in self.outcomes or ("declined" in self.outcomes and bool(row.declined_by))
 
-    def _has_class(self, row: ReportRow) -> bool:
+    def _matches_class(self, row: ReportRow) -> bool:
         # Nothing shows that data without any known class have not this one.
         held = (*row.classes, *row.input_classes)
         is_unknown = not held and row.epoch is None
-        return is_unknown or any(class_within(name, wanted) for name in held for wanted in self.classes)
+        return is_unknown or any(is_class_within(name, wanted) for name in held for wanted in self.classes)
 
-    def _has_asset(self, written: str) -> bool:
-        asset = asset_spelled(written)
-        return any(pattern_matches(pattern, source_of(asset) or asset) for pattern in self.assets)
+    def _matches_asset(self, written: str) -> bool:
+        asset = escape_asset_name(written)
+        return any(matches_pattern(pattern, get_extract_source(asset) or asset) for pattern in self.assets)
 
-    def _has_partner(self, row: ReportRow) -> bool:
+    def _matches_partner(self, row: ReportRow) -> bool:
         return not {row.member, row.recipient, *row.owners}.isdisjoint((*self.partners, EVERYBODY))
 
-    def conditions(self) -> list[tuple[str, str]]:
+    def list_filters(self) -> list[tuple[str, str]]:
         """Return the conditions and their values. The names are keys of `filter` in `--json`, so they are fixed."""
         filters = {
             "class of the data, of an input or of a column": self.classes,
@@ -78,7 +78,7 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
         return [(name, " or ".join(values)) for name, values in filters.items() if values]
 
 
-def is_named(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
+def matches_any_name(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
     """Whether one of some names is wanted, as a whole or by its end."""
     ends = tuple(f"/{name.removeprefix('spiffe://')}" for name in wanted)
     return any(f"/{name.partition(' ')[0]}".endswith(ends) for name in names)

@@ -6,10 +6,15 @@ from collections.abc import Iterable, Iterator
 
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.deletions import DELETED
-from comity.attestation.state_machines.releases import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
+from comity.attestation.state_machines.releases import (
+    COPY_WAITS,
+    RELEASED_TO,
+    compute_release_subject,
+    list_copy_approval_ids,
+)
 from comity.node.audit.adverse_records import ADVERSE, RelatedRecordLookup
 from comity.node.audit.past_governance import RecordFinder
-from comity.node.audit.rows_from_records import ABOUT_COPIES, RowSource, named_by
+from comity.node.audit.rows_from_records import ABOUT_COPIES, RowSource, get_observed_version_id
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
@@ -25,7 +30,7 @@ NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
 _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
-def by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
+def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
     """Return a function that finds those of some records whose header names a subject."""
     index: dict[bytes, list[StoredRecord]] = {}
     for record in records:
@@ -34,14 +39,16 @@ def by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
     return lambda subject: index.get(subject, ())
 
 
-def adverse(store: HistoryReader) -> RelatedRecordLookup:
+def index_adverse_records(store: HistoryReader) -> RelatedRecordLookup:
     """Return a function that finds the adverse records about a subject, of any time."""
-    return by_subject(
-        record for record in store.governance(*ADVERSE) if record.kind.is_adverse(record.header.outcome)
+    return index_by_subject(
+        record
+        for record in store.list_governance_records(*ADVERSE)
+        if record.kind.is_adverse(record.header.outcome)
     )
 
 
-def request(
+def collect_intent_records(
     intent: StoredRecord, about: RelatedRecordLookup, against: RelatedRecordLookup, find: RecordFinder
 ) -> RowSource:
     """The matter of an intent. Only its own organization decides on it, and records its results.
@@ -60,29 +67,29 @@ def request(
             votes.append(record)
         elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
             decided.append(body.t)
-            versions = [r for r in about(record.id) if _is_version(r) and r.header.member == member]
+            versions = [r for r in about(record.id) if _is_committed_version(r) and r.header.member == member]
             undoings = [
                 r for version in versions for r in against(version.id) if r.header.kind == "actuation"
             ]
             needed += (record, *versions, *(r for r in undoings if r.header.member == member))
-        elif kind == "observation" and is_answer(record):
-            needed += (record, *_revocations(record, against))
+        elif kind == "observation" and is_approval_or_decline(record):
+            needed += (record, *_find_revocations(record, against))
     if decided:
         last = max(decided)
-        votes = [vote for vote in votes if vote.body.t > last and _was_asked(vote, intent, find)]
+        votes = [vote for vote in votes if vote.body.t > last and _matches_vote_request(vote, intent, find)]
     newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
     if newest or not decided:
-        needed += (*newest.values(), *_revocations(intent, against))
+        needed += (*newest.values(), *_find_revocations(intent, against))
     return RowSource(intent, needed)
 
 
-def is_answer(observation: StoredRecord) -> bool:
+def is_approval_or_decline(observation: StoredRecord) -> bool:
     return observation.body.claim in ("approval", DECLINED) and not observation.kind.is_adverse(
         observation.header.outcome
     )
 
 
-def _was_asked(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
+def _matches_vote_request(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
     """Whether a vote answers an ask. Otherwise any member could make a decided request look open."""
     ask = find(vote.body.ask)
     if ask is None or not isinstance(ask.body, VoteRequest):
@@ -90,79 +97,93 @@ def _was_asked(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> 
     return (ask.header.member, ask.body.intent, ask.body.t) == (intent.header.member, intent.id, vote.body.t)
 
 
-def _revocations(record: StoredRecord, against: RelatedRecordLookup) -> list[StoredRecord]:
+def _find_revocations(record: StoredRecord, against: RelatedRecordLookup) -> list[StoredRecord]:
     return [objection for objection in against(record.id) if objection.header.kind == "revocation"]
 
 
-def copy(
+def collect_copy_records(
     observation: StoredRecord, version: StoredRecord | None, against: RelatedRecordLookup, find: RecordFinder
 ) -> RowSource:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
     about: list[StoredRecord] = []
-    if version is not None and _is_version(version):
-        fits = named_by(observation) in (version.id, subject_of(version.body.asset))
+    if version is not None and _is_committed_version(version):
+        fits = get_observed_version_id(observation) in (
+            version.id,
+            compute_release_subject(version.body.asset),
+        )
         about = [version] if fits else []
-    named = (find(id_of(text)) for text in approvals_named(observation.body))
+    named = (find(parse_record_id(text)) for text in list_copy_approval_ids(observation.body))
     wanted = (RELEASED_TO, "approved", observation.header.subject)
-    statements = (record for record in named if record and is_about_copies(record))
+    statements = (record for record in named if record and is_copy_observation(record))
     about += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == wanted)
-    return RowSource(observation, [*about, *_revocations(observation, against)])
+    return RowSource(observation, [*about, *_find_revocations(observation, against)])
 
 
-def id_of(text: str) -> bytes:
+def parse_record_id(text: str) -> bytes:
     try:
         return bytes.fromhex(text)
     except ValueError:
         return b""
 
 
-def is_about_copies(record: StoredRecord) -> bool:
+def is_copy_observation(record: StoredRecord) -> bool:
     is_claimed = (
         record.header.kind == "observation" and (record.body.claim, record.header.outcome) in ABOUT_COPIES
     )
     return is_claimed and bool(record.header.subject)
 
 
-def can_know(observation: StoredRecord, version: StoredRecord | None, find: RecordFinder) -> bool:
+def has_authorized_signer(
+    observation: StoredRecord, version: StoredRecord | None, find: RecordFinder
+) -> bool:
     """A look or another claim in `NEED_VERSION` counts only from the version's writer. Anybody could sign it."""
     if observation.body.claim not in NEED_VERSION:
         return True
-    if version is None or not _is_version(version):
+    if version is None or not _is_committed_version(version):
         return False
-    is_own = (named_by(observation), observation.header.member) == (version.id, version.header.member)
+    is_own = (get_observed_version_id(observation), observation.header.member) == (
+        version.id,
+        version.header.member,
+    )
     above = find(observation.authority) if observation.authority is not None else None
     # A person signs a look, and the writer's node says that it has kept or deleted a version.
     is_by_person = above is not None and isinstance(above.body, Credential)
     return is_own and is_by_person == (observation.body.claim == LOOKED)
 
 
-def _is_version(record: StoredRecord) -> bool:
+def _is_committed_version(record: StoredRecord) -> bool:
     return record.header.outcome == "promoted" and isinstance(record.body, MaterializationRecord)
 
 
-def matters(
+def iter_row_sources(
     store: HistoryReader, noted: Iterable[StoredRecord], against: RelatedRecordLookup, since: int, before: int
 ) -> Iterator[RowSource]:
     """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
-    newest = {subject_of(asset): version for asset, version in store.newest_versions().items()}
+    newest = {
+        compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()
+    }
     for root in noted:
         if len(store.read) > READ_MAX:
             store.read.clear()
         store.read[root.id] = root
-        if is_about_copies(root):
-            subject = named_by(root)
+        if is_copy_observation(root):
+            subject = get_observed_version_id(root)
             version = (
-                _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
+                _find_version_at_approval(store.find, newest[subject], root)
+                if subject in newest
+                else store.find(subject)
             )
-            if can_know(root, version, store.find):
-                yield copy(root, version, against, store.find)
+            if has_authorized_signer(root, version, store.find):
+                yield collect_copy_records(root, version, against, store.find)
         elif root.header.kind == "intent":
-            matter = request(root, store.about, against, store.find)
-            if root.header.at >= since or any(since <= at < before for at in _times(matter, store)):
+            matter = collect_intent_records(root, store.find_by_subject, against, store.find)
+            if root.header.at >= since or any(
+                since <= at < before for at in _iter_event_times(matter, store)
+            ):
                 yield matter
 
 
-def intent_behind(store: HistoryReader, header: HeaderSummary) -> StoredRecord | None:
+def find_related_intent(store: HistoryReader, header: HeaderSummary) -> StoredRecord | None:
     """The intent that a vote, a decision, an answer, a version or a rollback is about."""
     if len(store.read) > READ_MAX:
         store.read.clear()
@@ -173,20 +194,22 @@ def intent_behind(store: HistoryReader, header: HeaderSummary) -> StoredRecord |
     return None
 
 
-def _times(matter: RowSource, store: HistoryReader) -> Iterator[int]:
+def _iter_event_times(matter: RowSource, store: HistoryReader) -> Iterator[int]:
     """The times at which something happened to a request, with those of all votes."""
-    votes = (record for record in store.about(matter.root.id) if record.header.kind == "vote")
+    votes = (record for record in store.find_by_subject(matter.root.id) if record.header.kind == "vote")
     return (record.header.at for record in (*matter.about, *votes) if record.header.kind in _EVENTS)
 
 
-def _version_at(find: RecordFinder, newest: bytes, observation: StoredRecord) -> StoredRecord | None:
+def _find_version_at_approval(
+    find: RecordFinder, newest: bytes, observation: StoredRecord
+) -> StoredRecord | None:
     """The version that was the newest when somebody agreed to copies, or else the first one that is held."""
     version = find(newest)
-    if version is None or not _is_version(version):
+    if version is None or not _is_committed_version(version):
         return None
     while version.header.at > observation.header.at and version.body.previous is not None:
         earlier = find(version.body.previous)
-        if earlier is None or not _is_version(earlier):
+        if earlier is None or not _is_committed_version(earlier):
             break
         version = earlier
     return version

@@ -11,19 +11,19 @@ from comity.attestation.bundles.roots import Roots
 from comity.node.audit import row_sources
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.bundling import ReportBundleBuilder
-from comity.node.audit.completeness import derive_verdict
+from comity.node.audit.completeness import compute_log_verdict
 from comity.node.audit.file_encoding import (
     RULE_KINDS,
-    finish_row,
-    json_line,
-    row_key,
-    rows_in,
-    rule_files,
-    rules_by_epoch,
-    sheet_head,
-    sheet_line,
+    encode_csv_header,
+    encode_csv_row,
+    encode_jsonl_row,
+    finalize_row,
+    get_row_key,
+    iter_policy_files,
+    list_policy_paths_by_epoch,
+    read_report_rows,
 )
-from comity.node.audit.html_report import page_of
+from comity.node.audit.html_report import render_html_report
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
@@ -32,7 +32,7 @@ from comity.node.audit.rows_from_records import RowSource
 from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement
 from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.protocol.serialization.name_escaping import escape_asset_name
 
 
 class ReportWriter:
@@ -53,80 +53,84 @@ class ReportWriter:
         self._targets: dict[bytes, None] = {}
         self._batches = 0
         self._rules: set[bytes] = set()
-        self._against = row_sources.adverse(store)
+        self._against = row_sources.index_adverse_records(store)
         self._findings = AdverseRecordFinder(past, self._against)
 
-    def write(self, noted: Iterable[StoredRecord], told: OnProgress, *, with_bundles: bool) -> None:
+    def write_rows(self, noted: Iterable[StoredRecord], told: OnProgress, *, with_bundles: bool) -> None:
         """Write the rows of the matters among some records, with their bundles and policies."""
         question, store = self.audit.question, self.store
         total = store.count("intent", question.since, question.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:
             (self.folder / name).mkdir()
         with (self.folder / CSV).open("wb") as sheet, (self.folder / LINES).open("wb") as lines:
-            sheet.write(sheet_head(self.audit))
+            sheet.write(encode_csv_header(self.audit))
             for done, matter in enumerate(
-                row_sources.matters(store, noted, self._against, question.since, question.before)
+                row_sources.iter_row_sources(store, noted, self._against, question.since, question.before)
             ):
-                rows = [row for row in matter.rows(self.past, self._findings) if question.has(row)]
-                targets = _targets(matter, rows, store) if rows else []
+                rows = [row for row in matter.derive_rows(self.past, self._findings) if question.matches(row)]
+                targets = _list_bundle_targets(matter, rows, store) if rows else []
                 if len(self._targets) + len(targets) > BUNDLE_TARGETS_MAX:
-                    self._flush(sheet, lines, with_bundles=with_bundles)
+                    self._flush_batch(sheet, lines, with_bundles=with_bundles)
                 if rows:
                     self._batch.append((matter, rows, targets))
                     self._targets.update(dict.fromkeys(targets))
                 if done % 100 == 0:
                     told("writing decisions", min(done, total), total)
-            self._flush(sheet, lines, with_bundles=with_bundles)
-        self.audit.totals = self.tally.totals()
+            self._flush_batch(sheet, lines, with_bundles=with_bundles)
+        self.audit.totals = self.tally.count_by_outcome()
         for number, epoch in enumerate(self.past.epochs.values()):
             if number in self.tally.epochs:
-                records = [rules for key in epoch.governing() if (rules := self.past.governing.get(key))]
-                self._write_rules(records)
-        self.audit.epochs = rules_by_epoch(self.past.epochs.values(), self.tally.epochs)
+                records = [
+                    rules
+                    for key in epoch.list_taxonomy_and_policies()
+                    if (rules := self.past.governing.get(key))
+                ]
+                self._write_policy_files(records)
+        self.audit.epochs = list_policy_paths_by_epoch(self.past.epochs.values(), self.tally.epochs)
 
-    def conclude(self, progress: OnProgress) -> LogVerdict:
+    def write_html_page(self, progress: OnProgress) -> LogVerdict:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
-        verdict = derive_verdict(self.folder, self.audit, roots, rows_in(self.folder), progress)
-        (self.folder / PAGE).write_bytes(page_of(self.audit, self.tally, verdict))
+        verdict = compute_log_verdict(self.folder, self.audit, roots, read_report_rows(self.folder), progress)
+        (self.folder / PAGE).write_bytes(render_html_report(self.audit, self.tally, verdict))
         return verdict
 
-    def _flush(self, sheet: BinaryIO, lines: BinaryIO, *, with_bundles: bool) -> None:
+    def _flush_batch(self, sheet: BinaryIO, lines: BinaryIO, *, with_bundles: bool) -> None:
         """Write the bundles of the matters that have gathered, and then their rows."""
         if not self._batch:
             return
         self._batches += 1
         name, fetches, proved = f"{self._batches:04}", self.bundler.fetches, set[bytes]()
-        for part, (targets, held) in enumerate(self.bundler.bundles(list(self._targets))):
+        for part, (targets, held) in enumerate(self.bundler.iter_bundles(list(self._targets))):
             proved.update(held)
-            self._write_rules(held.values())
+            self._write_policy_files(held.values())
             if with_bundles:
                 path = self.folder / "bundles" / f"{name}{f'-{part + 1}' if part else ''}.bundle"
-                path.write_bytes(self.bundler.encoded(targets, held))
+                path.write_bytes(self.bundler.encode_bundle(targets, held))
             self.store.read = {} if part else self.store.read
         of_stranger = AdverseRecordFinder(
             self.past, lambda i: [e for e in self._against(i) if e.id in self._targets]
         )
         for matter, first, targets in self._batch:
             rows, is_proved = first, with_bundles and self.bundler.unproved.isdisjoint(targets)
-            inputs = matter.root.body.inputs() if matter.root.header.kind == "intent" else ()
+            inputs = matter.root.body.collect_input_ids() if matter.root.header.kind == "intent" else ()
             # A stranger lacks the inputs that no ask relied on, and so the findings on them.
             if self.bundler.fetches > fetches or (
                 is_proved and (matter.proofs or not proved.issuperset(inputs))
             ):
                 findings = of_stranger if is_proved else self._findings
-                rows = self._rederived(matter, first, proved if is_proved else None, findings)
+                rows = self._rederive_rows(matter, first, proved if is_proved else None, findings)
             for row in rows:
                 versions = (
                     self.store.find(bytes.fromhex(hex_id)) for hex_id in row.versions if row.obligations
                 )
-                counted = sum(map(self.store.rows_withheld, filter(None, versions)))
-                self.tally.add(finish_row(self.audit, row, name if is_proved else "", counted))
-                sheet.write(sheet_line(self.audit, row))
-                lines.write(json_line(self.audit, row))
+                counted = sum(map(self.store.count_withheld_rows, filter(None, versions)))
+                self.tally.add_row(finalize_row(self.audit, row, name if is_proved else "", counted))
+                sheet.write(encode_csv_row(self.audit, row))
+                lines.write(encode_jsonl_row(self.audit, row))
         self._batch, self._targets, self.store.read = [], {}, {}
 
-    def _rederived(
+    def _rederive_rows(
         self,
         matter: RowSource,
         rows: list[ReportRow],
@@ -134,7 +138,7 @@ class ReportWriter:
         findings: AdverseRecordFinder,
     ) -> list[ReportRow]:
         """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
-        assets, chosen, find = {row.asset for row in rows}, set(map(row_key, rows)), self.store.find
+        assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
 
         def find_proved(wanted: bytes) -> StoredRecord | None:
             return find(wanted) if proved is None or wanted in proved else None
@@ -143,26 +147,26 @@ class ReportWriter:
         try:
             return [
                 row
-                for row in matter.rows(self.past, findings)
-                if row_key(row) in chosen
+                for row in matter.derive_rows(self.past, findings)
+                if get_row_key(row) in chosen
                 or row.recipient
-                or (row.asset in assets and self.audit.question.has(row))
+                or (row.asset in assets and self.audit.question.matches(row))
             ]
         finally:
             self.past.find = find
 
-    def _write_rules(self, records: Iterable[StoredRecord]) -> None:
+    def _write_policy_files(self, records: Iterable[StoredRecord]) -> None:
         new = [
             record for record in records if record.header.kind in RULE_KINDS and record.id not in self._rules
         ]
         self._rules.update(record.id for record in new)
-        for name, data in rule_files(new):
+        for name, data in iter_policy_files(new):
             (self.folder / name).write_bytes(data)
 
 
-def _targets(matter: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
+def _list_bundle_targets(matter: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
     """The records that prove some rows of a matter. The intent is a dependency of its decision."""
-    chosen, root = {asset_spelled(row.asset) for row in rows}, matter.root
+    chosen, root = {escape_asset_name(row.asset) for row in rows}, matter.root
     about = [r for r in matter.about if r.header.kind != "actuation" or r.body.asset in chosen]
     proofs = sorted({i for asset in {row.asset for row in rows} for i in matter.proofs.get(asset, ())})
     if root.header.kind != "intent":

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 OUTCOMES: Final = load_wording(NEWEST_FORM).sections["outcome"]
@@ -144,7 +144,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     records do not show whether anyone fetched an export."""
 
 
-def in_words(row: ReportRow, form: int = NEWEST_FORM) -> str:
+def describe_row(row: ReportRow, form: int = NEWEST_FORM) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     words = load_wording(form)
     to = words("name.every_member") if row.recipient == "*" else row.recipient
@@ -177,13 +177,13 @@ def is_first_fetch(row: ReportRow, words: Wording) -> bool:
 
 
 def _describe_request(row: ReportRow, words: Wording, form: int) -> list[str]:
-    def list_people(key: str, names: Strings) -> str:
+    def format_people(key: str, names: Strings) -> str:
         return words(key, names=", ".join(names)) if names else ""
 
     request = words(
         "row.request",
-        requester=_asker(row, words),
-        behalf=list_people("row.behalf", row.on_behalf_of),
+        requester=_describe_requester(row, words),
+        behalf=format_people("row.behalf", row.on_behalf_of),
         action=_describe_action(row, words),
         environment=words("row.environment", realm=row.realm) if row.realm != PRODUCTION else "",
         purpose=row.purpose,
@@ -196,14 +196,14 @@ def _describe_request(row: ReportRow, words: Wording, form: int) -> list[str]:
     has_columns = row.columns_withheld and form < WITH_RETURNED
     return [
         request,
-        "" if row.answer else _outcome_sentence(row, words),
-        list_people("row.approved_by", row.approved_by),
-        list_people("row.authors", row.authors),
-        list_people("row.reviewers", row.reviewers),
+        "" if row.answer else _describe_outcome(row, words),
+        format_people("row.approved_by", row.approved_by),
+        format_people("row.authors", row.authors),
+        format_people("row.reviewers", row.reviewers),
         *(words("row.forge_review", name=name) for name in row.forge_reviews),
         *(words("row.vouched_by", voucher=voucher) for voucher in row.vouched_by),
-        list_people(declined, row.declined_by),
-        words(columns, columns=shortened(row.columns_withheld, words)) if has_columns else "",
+        format_people(declined, row.declined_by),
+        words(columns, columns=format_truncated_list(row.columns_withheld, words)) if has_columns else "",
         words(partitions, count=row.partitions_withheld) if row.partitions_withheld else "",
         row.text,
         words("row.versions", count=len(row.versions)) if row.versions else "",
@@ -212,21 +212,23 @@ def _describe_request(row: ReportRow, words: Wording, form: int) -> list[str]:
 
 def _describe_action(row: ReportRow, words: Wording) -> str:
     if row.text.startswith(words("row.offered")) and not row.versions:
-        return words("row.read_offered", asset=source_of(row.asset) or row.asset)
+        return words("row.read_offered", asset=get_extract_source(row.asset) or row.asset)
     if not row.inputs:
         return words("row.make", asset=row.asset)
-    inputs = shortened(row.inputs, words)
-    return words("row.query" if source_of(row.asset) else "row.make_from", asset=row.asset, inputs=inputs)
+    inputs = format_truncated_list(row.inputs, words)
+    return words(
+        "row.query" if get_extract_source(row.asset) else "row.make_from", asset=row.asset, inputs=inputs
+    )
 
 
-def _outcome_sentence(row: ReportRow, words: Wording) -> str:
+def _describe_outcome(row: ReportRow, words: Wording) -> str:
     """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
     if row.outcome == "defer" and not row.votes:
         return words("row.no_votes")
     return words("row.outcome", outcome=words(f"outcome.{row.outcome}"))
 
 
-def _asker(row: ReportRow, words: Wording) -> str:
+def _describe_requester(row: ReportRow, words: Wording) -> str:
     """The requester, for people. All programs of a node share one credential, whatever its name says."""
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
@@ -236,6 +238,6 @@ def _asker(row: ReportRow, words: Wording) -> str:
     return words("row.program_requester", requester=row.requester, program=program)
 
 
-def shortened(names: Strings, words: Wording, most: int = 12) -> str:
+def format_truncated_list(names: Strings, words: Wording, most: int = 12) -> str:
     shown = ", ".join(names[:most])
     return words("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown

@@ -15,26 +15,26 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.attestation.evaluation.claims import PermittedGroup, mode_without_claim
+from comity.attestation.evaluation.claims import PermittedGroup, get_unpermitted_outcome_kind
 from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.policy.releases import EVERYBODY
-from comity.attestation.state_machines.deletions import DELETED, STORE, deletion_subject
+from comity.attestation.state_machines.deletions import DELETED, STORE, compute_deletion_subject
 from comity.attestation.state_machines.releases import (
     COPY_DECLINED,
     COPY_WAITS,
     MEMBER,
     RELEASED_TO,
     is_fetch,
-    only_allows_fetch,
+    is_fetch_permission_only,
 )
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.row_columns import add_columns, classes_of_table, describe_enforcement
+from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.rows import WITH_RETURNED, ReportRow, Strings
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.engine_media_types import is_only_checked
+from comity.protocol.bodies.engine_media_types import is_written_externally
 from comity.protocol.bodies.execution import (
     Content,
     GroupEvaluation,
@@ -43,12 +43,12 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
-from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, ranges_count
+from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import EXTRACT_TYPE
-from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 FINDINGS_SAID_MAX: Final = 12
 """Findings in the text of a row. The field `found_since` has all of them."""
@@ -75,20 +75,20 @@ class RowSource:
     about: list[StoredRecord]
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
-    def rows(self, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
+    def derive_rows(self, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
-            return list(IntentRowBuilder(self, past, findings).rows())
-        adverse = findings.behind([self.root], self.root.header.at)
-        row = copy_row(
+            return list(IntentRowBuilder(self, past, findings).iter_rows())
+        adverse = findings.find_adverse_records([self.root], self.root.header.at)
+        row = build_copy_row(
             self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
-        copied = [record for record in self.about if record.id == named_by(self.root)]
-        rests_on = [self.root, *_with_makers(past, copied), *self.approvals()]
+        copied = [record for record in self.about if record.id == get_observed_version_id(self.root)]
+        rests_on = [self.root, *_iter_versions_and_credentials(past, copied), *self.list_approvals()]
         self.add_findings(row, rests_on, self.root.header.at, past, findings)
         return [row]
 
-    def approvals(self) -> list[StoredRecord]:
+    def list_approvals(self) -> list[StoredRecord]:
         """The approvals of one version that the record of its copy names."""
         return [record for record in self.about if record.header.kind == "observation"]
 
@@ -101,33 +101,33 @@ class RowSource:
         findings: AdverseRecordFinder,
     ) -> None:
         """Add what has been found about the records that a row rests on."""
-        if adverse := findings.behind(records, at):
-            row.found_since = tuple(dict.fromkeys(finding.entry() for finding in adverse))
-            words, shown = past.words, adverse[:FINDINGS_SAID_MAX]
-            texts = [words("adverse.in_row", finding=finding.sentence(past)) for finding in shown]
+        if adverse := findings.find_adverse_records(records, at):
+            row.found_since = tuple(dict.fromkeys(finding.format_report_entry() for finding in adverse))
+            words, shown = past.wording, adverse[:FINDINGS_SAID_MAX]
+            texts = [words("adverse.in_row", finding=finding.format_sentence(past)) for finding in shown]
             omitted = len(adverse) - len(shown)
-            _add_text(row, *texts, words("row.more_findings", count=omitted) if omitted else "")
+            _append_row_text(row, *texts, words("row.more_findings", count=omitted) if omitted else "")
             self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
 
 
-def named_by(observation: StoredRecord) -> bytes:
+def get_observed_version_id(observation: StoredRecord) -> bytes:
     """The id of the version that a statement is about, or else its subject."""
     if observation.body.claim == DELETED:
         with suppress(ValueError):
             version = bytes.fromhex(str(observation.body.parameters.get("version")))
-            return version if observation.header.subject == (deletion_subject(version),) else b""
+            return version if observation.header.subject == (compute_deletion_subject(version),) else b""
     return observation.header.subject[0]
 
 
-def in_order(texts: Iterable[str]) -> Strings:
+def sort_unique(texts: Iterable[str]) -> Strings:
     return tuple(sorted(set(texts)))
 
 
-def _add_text(row: ReportRow, *sentences: str) -> None:
+def _append_row_text(row: ReportRow, *sentences: str) -> None:
     row.text = " ".join(dict.fromkeys(filter(None, (row.text, *sentences))))
 
 
-def _with_makers(
+def _iter_versions_and_credentials(
     past: GovernanceHistory, versions: Iterable[StoredRecord | None]
 ) -> Iterator[StoredRecord | None]:
     """Some versions, each with the credential under which it was made."""
@@ -140,19 +140,24 @@ def _is_approval(word: StoredRecord) -> bool:
     return word.body.claim == "approval" and word.header.outcome == "approved"
 
 
-def _reason(decline: StoredRecord, past: GovernanceHistory) -> str:
+def _format_decline_reason(decline: StoredRecord, past: GovernanceHistory) -> str:
     # People write anything as a reason, names too.
     why = decline.body.parameters.get("reason", "") if past.names else ""
     if not why:
         return ""
-    return past.words("row.reason", name=past.approver(decline), at=date_of(decline.header.at), reason=why)
+    return past.wording(
+        "row.reason",
+        name=past.describe_approver(decline),
+        at=format_utc_timestamp(decline.header.at),
+        reason=why,
+    )
 
 
-def _classes(
+def _collect_classes(
     past: GovernanceHistory, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
     """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
-    classes = past.classes(epoch, asset, columns)
+    classes = past.find_asset_classes(epoch, asset, columns)
     if state is not None:
         classes |= {*state.data_classes, *(column.column_class for column in state.column_classes)}
     return classes
@@ -171,7 +176,7 @@ class IntentRowBuilder:
             decisions, key=lambda decision: (decision.body.t, decision.header.at, decision.id)
         )
         self.votes = by_kind.get("vote", [])
-        words = filter(past.approver, by_kind.get("observation", ()))
+        words = filter(past.describe_approver, by_kind.get("observation", ()))
         # Within one second, an approval comes after a decline.
         self.words = sorted(words, key=lambda answer: (answer.header.at, _is_approval(answer)))
         self._results: dict[str, list[StoredRecord]] = {}
@@ -180,38 +185,40 @@ class IntentRowBuilder:
         self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
         self._cast: dict[bytes, list[StoredRecord]] = {}
         self._code: dict[bytes, list[ValidCodeStatements]] = {}
-        self._holder = past.holder(self.intent.body.credential)
+        self._holder = past.describe_credential_holder(self.intent.body.credential)
 
-    def rows(self) -> Iterator[ReportRow]:
+    def iter_rows(self) -> Iterator[ReportRow]:
         """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
         answers = [word for word in self.words if _is_approval(word) or word.body.claim == DECLINED]
         newest = {decision.body.ask: decision for decision in self.decisions}
-        declines = self._standing_declines() if answers else []
+        declines = self._list_active_declines() if answers else []
         for index, group in enumerate(self.intent.body.classes):
             under: dict[bytes, list[StoredRecord]] = {}
-            for version in self.results_of(group):
+            for version in self.list_materializations(group):
                 under.setdefault(version.body.permit, []).append(version)
             # A node narrows a permit to what its other coalitions permit. Both records are one decision.
             rows = [
-                self._decision_row(index, group, decision, under.get(decision.id, []))
+                self._build_decision_row(index, group, decision, under.get(decision.id, []))
                 for decision in self.decisions
                 if decision is newest[decision.body.ask] or decision.id in under
             ]
             if self.votes or not self.decisions:
-                rows.append(self._undecided_row(index, group, declines))
-            answer_rows = [self._answer_row(word, rows, stands=word in declines) for word in answers]
+                rows.append(self._build_undecided_row(index, group, declines))
+            answer_rows = [
+                self._build_approver_response_row(word, rows, stands=word in declines) for word in answers
+            ]
             # The rows of its declines stand for a request that waits after them.
             kept = (row for row in rows if row.outcome != "declined")
             yield from sorted((*answer_rows, *kept), key=lambda row: row.at)
 
-    def judged(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
+    def build_base_row(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
         """The row of a decision, or of the newest votes, without people, results and findings."""
         intent, header = self.intent.body, self.intent.header
-        asked_at = date_of(header.at)
+        asked_at = format_utc_timestamp(header.at)
         row = ReportRow(
             at=asked_at,
             outcome="",
-            asset=assets_as_written(group.asset),
+            asset=unescape_asset_names(group.asset),
             member=header.member,
             requester=self._holder[0],
             requester_kind=self._holder[1],
@@ -226,23 +233,25 @@ class IntentRowBuilder:
             orchestrator=intent.run.orchestrator,
         )
         if group.media_type == EXTRACT_TYPE:
-            row.text = self.past.words("row.offered")
+            row.text = self.past.wording("row.offered")
         elif group.media_type in PADDED:
-            row.text = self.past.words("row.pooled", query=row.code[:16])
+            row.text = self.past.wording("row.pooled", query=row.code[:16])
         self._add_votes(row, index, group, decision)
         return row
 
-    def _decision_row(
+    def _build_decision_row(
         self, index: int, group: PartitionGroup, decision: StoredRecord, results: list[StoredRecord]
     ) -> ReportRow:
-        row, relied = self.judged(index, group, decision), self.relied(decision)
-        row.columns_withheld = tuple(map(column_as_written, row.columns_withheld))
+        row, relied = self.build_base_row(index, group, decision), self.get_evidence_ids(decision)
+        row.columns_withheld = tuple(map(unescape_column_name, row.columns_withheld))
         approvals = [word for word in self.words if _is_approval(word) and word.id in (relied or ())]
         # The clock of a person may be ahead.
         until = max((decision.body.t, *(word.header.at for word in approvals)))
-        self._add_people(row, [word for word in approvals if not self._was_taken_back(word, decision)], until)
-        self._add_code(row, index, group, decision)
-        versions = self.add_results(row, results)
+        self._add_approvers_and_decliners(
+            row, [word for word in approvals if not self._was_approval_revoked(word, decision)], until
+        )
+        self._add_authors_and_reviewers(row, index, group, decision)
+        versions = self.add_versions(row, results)
         contents = [version.body.content for version in versions]
         is_elsewhere = (
             not versions and row.member != self.past.member and row.outcome in ("execute", "restrict")
@@ -251,78 +260,86 @@ class IntentRowBuilder:
         is_uncounted |= any(content.media_type in PADDED for content in contents)
         row.rows_made = None if is_elsewhere or is_uncounted else sum(c.rows for c in contents)
         if row.outcome == "restrict" and any(not content.columns for content in contents):
-            row.own_word = f"{row.own_word} {self.past.words('own.unseen')}".lstrip()
-        self._add_enforcement(row, contents)
+            row.own_word = f"{row.own_word} {self.past.wording('own.unseen')}".lstrip()
+        self._add_enforcement_text(row, contents)
         if self.past.form >= WITH_RETURNED:
-            _add_text(row, *add_columns(row, self.past, decision.body.epoch, versions))
+            _append_row_text(row, *set_column_fields(row, self.past, decision.body.epoch, versions))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
-        rests_on = (decision, *self._votes_of(decision), *named, *versions)
+        rests_on = (decision, *self._get_votes(decision), *named, *versions)
         self._add_findings(row, group, rests_on, decision.body.t)
         return row
 
-    def _add_enforcement(self, row: ReportRow, contents: list[Content]) -> None:
+    def _add_enforcement_text(self, row: ReportRow, contents: list[Content]) -> None:
         """Add how the permit was enforced on database tables. Nothing is withheld from a table that is only checked."""
-        words, forbidden = self.past.words, row.columns_withheld
+        words, forbidden = self.past.wording, row.columns_withheld
         absent = words("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
         for content in contents:
             if enforcement := describe_enforcement(content, words):
-                is_checked = is_only_checked(content.media_type)
+                is_checked = is_written_externally(content.media_type)
                 row.columns_withheld = () if is_checked else forbidden
                 if enforcement not in row.text:
-                    _add_text(row, enforcement, absent if is_checked else "")
+                    _append_row_text(row, enforcement, absent if is_checked else "")
 
-    def _add_code(
+    def _add_authors_and_reviewers(
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
         """Add the authors and reviewers that the votes have counted."""
-        past, key, votes = self.past, decision.id if decision is not None else b"", self._votes_of(decision)
+        past, key, votes = self.past, decision.id if decision is not None else b"", self._get_votes(decision)
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
-            named = (past.find(i) for vote in votes for i in self.relied(vote) or ())
+            named = (past.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
             is_signed = any(record and getattr(record.body, "claim", "") in OUTCOMES for record in named)
-            self._code[key] = self.findings.code(votes) if is_signed else []
+            self._code[key] = self.findings.list_counted_code_statements(votes) if is_signed else []
         for code in self._code.get(key, [])[index : index + 1]:
-            signed = {a.chain.subject: past.holder(a.chain.links[0].id)[0] for a in code.authorships}
+            signed = {
+                a.chain.subject: past.describe_credential_holder(a.chain.links[0].id)[0]
+                for a in code.authorships
+            }
             # A review may name any person.
             unsigned = (
-                name.removeprefix("spiffe://") if past.names else past.words("name.anonymous")
-                for name in code.facts().authors
+                name.removeprefix("spiffe://") if past.names else past.wording("name.anonymous")
+                for name in code.to_code_facts().authors
                 if name not in signed
             )
-            listed = (past.words("name.unsigned_author", name=name) for name in unsigned)
-            row.authors = in_order((*signed.values(), *listed))
+            listed = (past.wording("name.unsigned_author", name=name) for name in unsigned)
+            row.authors = sort_unique((*signed.values(), *listed))
             reviews = [
-                (review.by_person, past.approver(stored))
+                (review.by_person, past.describe_approver(stored))
                 for review in code.reviews
                 if (stored := past.find(review.record.id))
             ]
-            row.reviewers = in_order(who for by_person, who in reviews if by_person)
-            row.forge_reviews = in_order(who for by_person, who in reviews if not by_person)
+            row.reviewers = sort_unique(who for by_person, who in reviews if by_person)
+            row.forge_reviews = sort_unique(who for by_person, who in reviews if not by_person)
 
-    def _was_taken_back(self, approval: StoredRecord, decision: StoredRecord) -> bool:
+    def _was_approval_revoked(self, approval: StoredRecord, decision: StoredRecord) -> bool:
         """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
-        known = {record_id for vote in self._votes_of(decision) for record_id in vote.body.adverse}
+        known = {record_id for vote in self._get_votes(decision) for record_id in vote.body.adverse}
         return any(
-            finding.record.id in known for finding in self.findings.behind([approval], decision.body.t)
+            finding.record.id in known
+            for finding in self.findings.find_adverse_records([approval], decision.body.t)
         )
 
-    def _undecided_row(self, index: int, group: PartitionGroup, declines: list[StoredRecord]) -> ReportRow:
-        row, is_revoked = self.judged(index, group, None), self.findings.is_revoked
-        self._add_people(
+    def _build_undecided_row(
+        self, index: int, group: PartitionGroup, declines: list[StoredRecord]
+    ) -> ReportRow:
+        row, is_revoked = self.build_base_row(index, group, None), self.findings.is_revoked
+        self._add_approvers_and_decliners(
             row, [word for word in self.words if _is_approval(word) and not is_revoked(word)], None
         )
-        row.outcome = self.standing(row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines))
+        row.outcome = self.get_undecided_outcome(
+            row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines)
+        )
         row.rows_made = None if row.outcome == "voted" else 0
-        self._add_code(row, index, group, None)
+        self._add_authors_and_reviewers(row, index, group, None)
         if self.decisions:
-            row.own_word = self.past.words("own.no_later_decision")
-            _add_text(row, self.past.words("row.asked_again"))
-        votes = self._votes_of(None)
+            row.own_word = self.past.wording("own.no_later_decision")
+            _append_row_text(row, self.past.wording("row.asked_again"))
+        votes = self._get_votes(None)
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
         return row
 
-    def standing(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
+    def get_undecided_outcome(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
         """The outcome of a row without a decision. A decline shows only while the votes ask for an approval."""
         if is_withdrawn:
             return "withdrawn"
@@ -332,9 +349,15 @@ class IntentRowBuilder:
             return "voted"
         return "expired" if self.intent.body.expires <= self.past.now else "defer"
 
-    def _answer_row(self, word: StoredRecord, rows: list[ReportRow], *, stands: bool) -> ReportRow:
+    def _build_approver_response_row(
+        self, word: StoredRecord, rows: list[ReportRow], *, stands: bool
+    ) -> ReportRow:
         """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
-        at, who, is_approval = date_of(word.header.at), (self.past.approver(word),), _is_approval(word)
+        at, who, is_approval = (
+            format_utc_timestamp(word.header.at),
+            (self.past.describe_approver(word),),
+            _is_approval(word),
+        )
         is_waiting = stands and rows[-1].outcome == "declined"
         beside = rows[-1] if is_waiting else next((row for row in rows if row.at >= at), rows[-1])
         row = msgspec.structs.replace(
@@ -350,41 +373,43 @@ class IntentRowBuilder:
             row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
             row.partitions_withheld, row.rows_made = 0, 0
             row.decision = row.own_word = row.text = ""
-            _add_text(row, "" if is_approval else self.reason(word))
-        if (void := self.past.void_from(word)) is not None:
-            _add_text(row, self.past.words("row.void_answer", epoch=void))
+            _append_row_text(row, "" if is_approval else self.format_decline_reason(word))
+        if (void := self.past.find_key_removal_epoch(word)) is not None:
+            _append_row_text(row, self.past.wording("row.void_answer", epoch=void))
         waited, row.found_since = row.found_since, ()
         self.matter.add_findings(row, [word], word.header.at, self.past, self.findings)
-        row.found_since = in_order((*waited, *row.found_since))
+        row.found_since = sort_unique((*waited, *row.found_since))
         return row
 
-    def _standing_declines(self) -> list[StoredRecord]:
+    def _list_active_declines(self) -> list[StoredRecord]:
         """The declines that were neither withdrawn, nor followed by an approval of the same person."""
         declines: dict[str, list[StoredRecord]] = {}
         for word in self.words:
             if _is_approval(word):
-                declines.pop(self.past.approver(word), None)
+                declines.pop(self.past.describe_approver(word), None)
             elif word.body.claim == DECLINED and not self.findings.is_revoked(word):
-                declines.setdefault(self.past.approver(word), []).append(word)
+                declines.setdefault(self.past.describe_approver(word), []).append(word)
         return [word for words in declines.values() for word in words]
 
-    def _add_people(self, row: ReportRow, approvals: list[StoredRecord], until: int | None) -> None:
+    def _add_approvers_and_decliners(
+        self, row: ReportRow, approvals: list[StoredRecord], until: int | None
+    ) -> None:
         """Add who approved, and who had declined until a time, whatever they said later."""
         declines = [
             word
             for word in self.words
             if word.body.claim == DECLINED and (until is None or word.header.at <= until)
         ]
-        voids = ((word, self.past.void_from(word)) for word in approvals)
+        voids = ((word, self.past.find_key_removal_epoch(word)) for word in approvals)
         counting = (word for word, void in voids if void is None or row.epoch is None or row.epoch < void)
-        row.approved_by = in_order(map(self.past.approver, counting))
-        row.declined_by = in_order(map(self.past.approver, declines))
-        _add_text(row, *map(self.reason, declines))
+        row.approved_by = sort_unique(map(self.past.describe_approver, counting))
+        row.declined_by = sort_unique(map(self.past.describe_approver, declines))
+        _append_row_text(row, *map(self.format_decline_reason, declines))
 
-    def reason(self, decline: StoredRecord) -> str:
-        return _reason(decline, self.past)
+    def format_decline_reason(self, decline: StoredRecord) -> str:
+        return _format_decline_reason(decline, self.past)
 
-    def relied(self, decision: StoredRecord | None) -> set[bytes] | None:
+    def get_evidence_ids(self, decision: StoredRecord | None) -> set[bytes] | None:
         """The ids that the ask of a decision or of a vote names; None if no ask is held."""
         ask = self.past.find(decision.body.ask) if decision is not None else None
         return set(ask.body.relied) if ask is not None and isinstance(ask.body, VoteRequest) else None
@@ -395,12 +420,12 @@ class IntentRowBuilder:
         """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
         past, intent = self.past, self.intent
         own = map(past.find, (intent.body.credential, *intent.header.subject))
-        inputs = _with_makers(past, map(past.find, group.all_inputs()))
+        inputs = _iter_versions_and_credentials(past, map(past.find, group.collect_input_ids()))
         # An ask also names the inputs of the other assets of its intent.
         others = (e for e in more if e and (e.header.kind != "actuation" or e.body.intent == intent.id))
         self.matter.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
 
-    def _votes_of(self, decision: StoredRecord | None) -> list[StoredRecord]:
+    def _get_votes(self, decision: StoredRecord | None) -> list[StoredRecord]:
         """The votes of a decision; without one, the newest vote of each member."""
         key = decision.id if decision is not None else b""
         if key not in self._cast:
@@ -414,111 +439,119 @@ class IntentRowBuilder:
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
         claim = self._claims.get((decision.id, index)) if decision is not None else None
-        votes = self._votes_of(decision)
+        votes = self._get_votes(decision)
         judged: list[GroupEvaluation] = [vote.body.judgements[index] for vote in votes]
         newest: Any = decision or max(votes, key=lambda vote: vote.body.t, default=None)
         epoch = newest.body.epoch if newest is not None else b""
         state = claim.state if claim is not None else judged[0].state if judged else None
         if newest is not None:
-            row.at, row.epoch = date_of(newest.body.t), self.past.number(epoch)
+            row.at, row.epoch = format_utc_timestamp(newest.body.t), self.past.get_epoch_number(epoch)
         row.votes = tuple(f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, judged, strict=True))
-        row.classes = in_order(_classes(self.past, epoch, group.asset, state, group.columns))
+        row.classes = sort_unique(_collect_classes(self.past, epoch, group.asset, state, group.columns))
         row.owners = state.owners if state is not None else ()
         causes: list[Cause | Need] = [term for judgement in judged for term in judgement.outcome.causes]
         causes += (term for judgement in judged for term in judgement.outcome.needs)
-        row.causes = in_order(term.code for term in causes)
+        row.causes = sort_unique(term.code for term in causes)
         self._add_inputs(row, group, epoch)
-        sentences = [self.past.sentence(epoch, term) for term in causes]
+        sentences = [self.past.describe_reason(epoch, term) for term in causes]
         if decision is None:
-            row.own_word = self.past.words("own.no_decision")
+            row.own_word = self.past.wording("own.no_decision")
         else:
-            row.own_word = self.past.words("own.alone") if len(votes) == 1 else ""
+            row.own_word = self.past.wording("own.alone") if len(votes) == 1 else ""
             # A permit may leave out some assets of its intent.
-            left_out = mode_without_claim(judgement.outcome for judgement in judged)
+            left_out = get_unpermitted_outcome_kind(judgement.outcome for judgement in judged)
             is_refusal = decision.header.kind == "refusal"
             row.outcome = str(
                 claim.mode if claim is not None else OutcomeKind.REFUSE if is_refusal else left_out
             )
             row.decision = decision.id.hex()
             row.vouched_by = (
-                in_order(self.findings.vouched(decision.body, group)) if claim is not None else ()
+                sort_unique(self.findings.format_permit_vouchers(decision.body, group))
+                if claim is not None
+                else ()
             )
         if claim is not None and claim.mode is OutcomeKind.RESTRICT:
             sentences += self._add_restrictions(row, PermittedGroup(group, claim))
         sentences += (
-            self.past.words(
-                "row.column_copy", column=column_as_written(note.name), source=column_as_written(source)
+            self.past.wording(
+                "row.column_copy", column=unescape_column_name(note.name), source=unescape_column_name(source)
             )
             for note in group.column_notes
             for source in note.copy_of
         )
-        _add_text(row, *sentences)
+        _append_row_text(row, *sentences)
 
     def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
-        for version in group.all_inputs():
+        for version in group.collect_input_ids():
             record = self.past.find(version)
             if record is None or not isinstance(record.body, MaterializationRecord):
-                names.add(self.past.words("name.missing_version"))
+                names.add(self.past.wording("name.missing_version"))
                 continue
             names.add(record.body.asset)
             columns = record.body.content.columns
-            classes |= _classes(self.past, epoch, record.body.asset, record.header.governance, columns)
+            classes |= _collect_classes(
+                self.past, epoch, record.body.asset, record.header.governance, columns
+            )
         groups = self.intent.body.classes
         for parent in (groups[i] for i in group.parents if i < len(groups)):
             names.add(parent.asset)
-            classes |= self.past.classes(epoch, parent.asset, parent.columns)
+            classes |= self.past.find_asset_classes(epoch, parent.asset, parent.columns)
         for crossing in group.crossings:
-            names.add(crossing.asset or self.past.words("name.outside_data"))
-            classes |= _classes(self.past, b"", "", crossing.state, ())
-        row.inputs, row.input_classes = in_order(map(assets_as_written, names)), in_order(classes)
+            names.add(crossing.asset or self.past.wording("name.outside_data"))
+            classes |= _collect_classes(self.past, b"", "", crossing.state, ())
+        row.inputs, row.input_classes = sort_unique(map(unescape_asset_names, names)), sort_unique(classes)
 
     def _add_restrictions(self, row: ReportRow, permitted: PermittedGroup) -> list[str]:
         """Add what a permit leaves out. Returns the sentences of its obligations."""
         claim = permitted.claim
-        row.columns_withheld = tuple(permitted.columns_withheld(self.past.find))
-        row.partitions_withheld = len(permitted.group.items) - ranges_count(claim.extent.items)
+        row.columns_withheld = tuple(permitted.list_withheld_columns(self.past.find))
+        row.partitions_withheld = len(permitted.group.items) - count_range_indices(claim.extent.items)
         row.obligations = tuple(
             " ".join((term.code, *(f"{name}={value}" for name, value in sorted(term.parameters.items()))))
             for term in claim.obligations
         )
-        return [self.past.sentence(b"", term) for term in claim.obligations]
+        return [self.past.describe_reason(b"", term) for term in claim.obligations]
 
-    def results_of(self, group: PartitionGroup) -> list[StoredRecord]:
+    def list_materializations(self, group: PartitionGroup) -> list[StoredRecord]:
         # Partitions of one asset that declare other columns are in other classes.
         of_asset = self._results.get(group.asset, ())
-        return [record for record in of_asset if group.index_of(record.body.partition) is not None]
+        return [
+            record for record in of_asset if group.find_partition_index(record.body.partition) is not None
+        ]
 
-    def add_results(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
+    def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
         """Add versions, and the records that take them back. Returns the versions."""
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)
         later = (record.header for record in results if record.header.outcome != "promoted")
-        row.taken_back = in_order(f"{header.outcome} {header.subject[0].hex()}" for header in later)
+        row.taken_back = sort_unique(f"{header.outcome} {header.subject[0].hex()}" for header in later)
         return versions
 
 
-def _copy_outcome(root: StoredRecord, past: GovernanceHistory) -> str:
+def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
     """The outcome of a statement about copies, or `fetched`. Forms before 6 know no shares."""
     outcome = ABOUT_COPIES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
         return outcome
     if past.form < WITH_RETURNED:
         return outcome
-    if only_allows_fetch(root.body):
+    if is_fetch_permission_only(root.body):
         return "may_fetch"
     return "fetched" if is_fetch(root.body) else outcome
 
 
-def copy_row(matter: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]) -> ReportRow:
+def build_copy_row(
+    matter: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]
+) -> ReportRow:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
-    root, header, words = matter.root, matter.root.header, past.words
-    event = _copy_outcome(root, past)
+    root, header, words = matter.root, matter.root.header, past.wording
+    event = _classify_copy_event(root, past)
     outcome = "copied" if event == "fetched" else event
-    who = past.approver(root) or past.signer(root)
+    who = past.describe_approver(root) or past.describe_signer(root)
     version = next((record for record in matter.about if record.header.kind == "actuation"), None)
     row = ReportRow(
-        at=date_of(header.at),
+        at=format_utc_timestamp(header.at),
         outcome="result_approved" if outcome == "copy_approved" and root.body.shown else outcome,
         asset=words("name.missing_asset"),
         member=header.member,
@@ -530,20 +563,22 @@ def copy_row(matter: RowSource, past: GovernanceHistory, revocations: Iterable[S
     if version is not None and (state := version.header.governance) is not None:
         epoch = getattr(getattr(past.find(version.body.permit), "body", None), "epoch", b"")
         row.asset, row.purpose, row.owners = (
-            assets_as_written(version.body.asset),
+            unescape_asset_names(version.body.asset),
             state.purpose,
             state.owners,
         )
-        row.classes = in_order(_classes(past, epoch, version.body.asset, state, version.body.content.columns))
+        row.classes = sort_unique(
+            _collect_classes(past, epoch, version.body.asset, state, version.body.content.columns)
+        )
         if outcome == "copied" and past.form >= WITH_RETURNED:
-            row.classes_left = in_order(classes_of_table(past, epoch, version))
+            row.classes_left = sort_unique(find_version_classes(past, epoch, version))
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED else 0
     if outcome == "copied":
         row.own_word = words("own.copied", member=header.member)
         if event == "fetched":
             row.own_word = words("own.fetched", member=header.member, marker=words("own.fetched_marker"))
-        row.approved_by = in_order(map(past.approver, matter.approvals()))
+        row.approved_by = sort_unique(map(past.describe_approver, matter.list_approvals()))
     elif outcome == "deleted":
         is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
         action = words("row.deleted_files", count=files) if files else words("row.found_no_file")
@@ -556,13 +591,18 @@ def copy_row(matter: RowSource, past: GovernanceHistory, revocations: Iterable[S
     elif outcome == "looked":
         row.looked_by = (who,)
     elif outcome not in ("result_waits", "may_fetch"):
-        row.taken_back = in_order(f"revoked {date_of(record.header.at)}" for record in revocations)
+        row.taken_back = sort_unique(
+            f"revoked {format_utc_timestamp(record.header.at)}" for record in revocations
+        )
         if outcome == "result_declined":
-            row.declined_by, row.text = (who,), _reason(root, past)
+            row.declined_by, row.text = (who,), _format_decline_reason(root, past)
         else:
-            row.approved_by, row.text = (who,), words("row.approval_expires", at=date_of(root.body.not_after))
+            row.approved_by, row.text = (
+                (who,),
+                words("row.approval_expires", at=format_utc_timestamp(root.body.not_after)),
+            )
     if version is not None and row.outcome in ("result_approved", "result_declined"):
         is_same = root.body.shown in (None, version.body.content.digest)
-        if not (is_same and header.member == version.member and past.approver(root)):
-            _add_text(row, words("row.invalid_answer"))
+        if not (is_same and header.member == version.member and past.describe_approver(root)):
+            _append_row_text(row, words("row.invalid_answer"))
     return row

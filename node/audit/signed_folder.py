@@ -26,7 +26,7 @@ from comity.attestation.bundles.offline import BundleReport, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.node_dir.private_files import read_file
-from comity.node.store.history import HistoryReader, StoredRecord, as_stored
+from comity.node.store.history import HistoryReader, StoredRecord, decode_stored_record
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -61,7 +61,7 @@ class FolderStatement(msgspec.Struct, kw_only=True):
 
 
 @contextmanager
-def new_folder(out: Path) -> Generator[Path, None, None]:
+def create_output_folder(out: Path) -> Generator[Path, None, None]:
     """A folder for its owner alone, which gets its name when it is whole.
 
     Raises:
@@ -86,12 +86,12 @@ def new_folder(out: Path) -> Generator[Path, None, None]:
         shutil.rmtree(draft, ignore_errors=True)
 
 
-def digest_of(path: Path) -> str:
+def hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def sign(
+def sign_folder(
     folder: Path,
     statement: FolderStatement,
     author: SigningIdentity,
@@ -100,15 +100,15 @@ def sign(
 ) -> None:
     """Add the statement about all files of a folder, and its proof."""
     paths = sorted(path for path in folder.rglob("*") if path.is_file())
-    statement.files = {path.relative_to(folder).as_posix(): digest_of(path) for path in paths}
+    statement.files = {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
     data = msgspec.json.format(msgspec.json.encode(statement), indent=1) + b"\n"
     body = Observation(salt=NO_SALT, claim=statement.claim, shown=sha256(data))
-    record = author.write("observation", body, statement.made, outcome="observed")
-    signed: Any = as_stored(record.encoded())
+    record = author.create_record("observation", body, statement.made, outcome="observed")
+    signed: Any = decode_stored_record(record.to_bytes())
     store.read[record.id] = signed
-    ((targets, held),) = bundler.bundles([record.id])
+    ((targets, held),) = bundler.iter_bundles([record.id])
     (folder / STATEMENT).write_bytes(data)
-    (folder / PROOF).write_bytes(bundler.encoded(targets, held))
+    (folder / PROOF).write_bytes(bundler.encode_bundle(targets, held))
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class VerifiedBundle:
     held: dict[bytes, StoredRecord]
 
 
-def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
+def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
     """Raises: DecodeError, VerificationError: as `verify_bundle`. The message names the file."""
     data, _ = read_file(folder / name, BUNDLE_BYTES_MAX)
     try:
@@ -130,12 +130,12 @@ def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
         exc.args = (f"{name}: {exc}",)
         raise
     form = msgspec.msgpack.decode(data, type=SerializedBundle)
-    held = {record.id: record for record in map(as_stored, form.records) if record is not None}
-    epochs = [epoch for epoch in map(as_stored, form.epochs) if epoch is not None]
+    held = {record.id: record for record in map(decode_stored_record, form.records) if record is not None}
+    epochs = [epoch for epoch in map(decode_stored_record, form.epochs) if epoch is not None]
     return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
 
 
-def verified_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, list[str]]:
+def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, list[str]]:
     """The statement of a folder whose signature and files are right, and the files that it does not list.
 
     Raises:
@@ -146,27 +146,27 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, lis
         raise ConfigError(
             f"{folder} does not contain {STATEMENT}. Specify a directory created by `comity audit` or `comity usage`."
         )
-    proof = verified_bundle(folder, PROOF, roots)
+    proof = read_verified_bundle(folder, PROOF, roots)
     signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
-        raise wrong(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
-    statement = decoded(data, FolderStatement, STATEMENT)
+        raise build_folder_error(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
+    statement = decode_report_json(data, FolderStatement, STATEMENT)
     certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
     signed_as = (signed.header.member, signed.header.at, signed.body.claim)
     if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(
         certificate, NodeCertificate
     ):
-        raise wrong(f"{STATEMENT} was not signed by a node that belongs to {statement.member}")
+        raise build_folder_error(f"{STATEMENT} was not signed by a node that belongs to {statement.member}")
     for name, digest in statement.files.items():
         if not _NAME.fullmatch(name) or not (folder / name).is_file():
-            raise wrong(f"the file {name} is missing")
-        if digest_of(folder / name) != digest:
-            raise wrong(f"the file {name} was changed after it was signed{_CONVERTED}")
+            raise build_folder_error(f"the file {name} is missing")
+        if hash_file(folder / name) != digest:
+            raise build_folder_error(f"the file {name} was changed after it was signed{_CONVERTED}")
     there = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir())
     return statement, sorted(set(there) - {STATEMENT, PROOF, *statement.files})
 
 
-def decoded(data: bytes, form: type[T], name: str) -> T:
+def decode_report_json(data: bytes, form: type[T], name: str) -> T:
     try:
         return msgspec.json.decode(data, type=form)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
@@ -175,5 +175,5 @@ def decoded(data: bytes, form: type[T], name: str) -> T:
         ) from exc
 
 
-def wrong(detail: str) -> VerificationError:
+def build_folder_error(detail: str) -> VerificationError:
     return VerificationError("folder_wrong", detail)

@@ -10,7 +10,7 @@ from typing import Final
 
 from comity.node.audit.log_files import OBSERVATIONS, LogManifest
 from comity.node.audit.row_filter import ReportQuery
-from comity.node.audit.signed_folder import STATEMENT, FolderStatement, decoded, wrong
+from comity.node.audit.signed_folder import STATEMENT, FolderStatement, build_folder_error, decode_report_json
 from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.store.history import HeaderSummary
@@ -38,39 +38,39 @@ class ReportStatement(FolderStatement, kw_only=True):
     epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
 
     @property
-    def words(self) -> Wording:
+    def wording(self) -> Wording:
         """The frozen wording of this report's format."""
         return load_wording(self.v)
 
     @property
-    def is_derived(self) -> bool:
+    def has_frozen_wording(self) -> bool:
         """Whether a verifier can derive all sentences. Earlier releases changed theirs within one form."""
         return self.v >= FIRST_FROZEN
 
     @property
-    def has_all_rows(self) -> bool:
+    def must_include_all_rows(self) -> bool:
         """Whether the report has to prove that it leaves out no row."""
         has_headers = self.log is not None and self.log.headers is not None
-        return has_headers and not self.question.conditions()
+        return has_headers and not self.question.list_filters()
 
-    def shows_body_of(self, header: HeaderSummary) -> bool:
+    def includes_observation_body(self, header: HeaderSummary) -> bool:
         """Whether a leaf has a line in `OBSERVATIONS`. A header does not say whether an observation needs a row."""
         if (header.kind, header.member) != ("observation", self.member):
             return False
         if not self.question.since <= header.at < self.question.before:
             return False
-        return self.is_derived and self.has_all_rows
+        return self.has_frozen_wording and self.must_include_all_rows
 
-    def required_files(self) -> set[str]:
-        observations = [OBSERVATIONS] if self.is_derived and self.has_all_rows else []
-        return {PAGE, CSV, LINES, *observations, *(self.log.files() if self.log else ())}
+    def list_required_files(self) -> set[str]:
+        observations = [OBSERVATIONS] if self.has_frozen_wording and self.must_include_all_rows else []
+        return {PAGE, CSV, LINES, *observations, *(self.log.list_required_files() if self.log else ())}
 
 
-def audit_in(folder: Path) -> ReportStatement:
+def read_report_statement(folder: Path) -> ReportStatement:
     """The statement of a report, after `verified_statement`."""
-    audit = decoded((folder / STATEMENT).read_bytes(), ReportStatement, STATEMENT)
+    audit = decode_report_json((folder / STATEMENT).read_bytes(), ReportStatement, STATEMENT)
     if (audit.log is None) != (audit.v in (1, 2)):
-        raise wrong(f"{STATEMENT} does not have the fields that format {audit.v} requires")
-    if unlisted := audit.required_files() - audit.files.keys():
-        raise wrong(f"{STATEMENT} does not list the required file {min(unlisted)}")
+        raise build_folder_error(f"{STATEMENT} does not have the fields that format {audit.v} requires")
+    if unlisted := audit.list_required_files() - audit.files.keys():
+        raise build_folder_error(f"{STATEMENT} does not list the required file {min(unlisted)}")
     return audit

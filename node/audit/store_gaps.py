@@ -11,8 +11,8 @@ from comity.node.audit.wording import NEWEST_FORM, load_wording
 from comity.node.client.audit_client import MissingIntent, VoteComparisonResponse
 from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import ASK_PAST_S
-from comity.protocol.serialization.name_escaping import assets_as_written
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 NAMED_MAX: Final = 1_000
 """Findings that are named. Further ones are counted."""
@@ -46,17 +46,17 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
     def is_complete(self) -> bool:
         return not self.missing_count and not self.unasked
 
-    def add(self, finding: str) -> None:
+    def add_finding(self, finding: str) -> None:
         self.missing_count += 1
         if len(self.missing) < NAMED_MAX:
             self.missing.append(finding)
 
-    def restores(self) -> list[str]:
+    def get_restore_notes(self) -> list[str]:
         """The sentences about a restore. A store cannot see which of its newest records it has lost by one."""
         legacy = [sentence for sentence in self.uncovered if sentence.startswith(_LEGACY_RESTORE_PREFIX)]
         return self.restore_notes or legacy
 
-    def in_words(self, *, is_short: bool) -> str:
+    def summarize(self, *, is_short: bool) -> str:
         """The result in one sentence."""
         if self.missing_count:
             return f"Records are missing from this node's store. Number of findings: {self.missing_count}."
@@ -68,30 +68,32 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
         return f"{own}.{others}"
 
 
-def check_own(coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range) -> None:
+def check_own_record_gaps(
+    coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range
+) -> None:
     """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
-    for count, before, after in store.gaps(numbers):
+    for count, before, after in store.iter_log_gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
         if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
-            coverage.add(
+            coverage.add_finding(
                 f"The store is missing {count} of the records that this node signed"
-                f" between {_described(store, before)} and {_described(store, after)}."
+                f" between {_describe_record(store, before)} and {_describe_record(store, after)}."
             )
 
 
-def _described(store: HistoryReader, record: StoredRecord | None) -> str:
+def _describe_record(store: HistoryReader, record: StoredRecord | None) -> str:
     if record is None:
         return "the start of its history"
     intent = store.find(getattr(record.body, "intent", record.id))
     about = ""
     if intent is not None and intent.header.kind == "intent":
-        about = f" (intent {intent.id.hex()[:16]}, {assets_as_written(intent.body.classes[0].asset)})"
+        about = f" (intent {intent.id.hex()[:16]}, {unescape_asset_names(intent.body.classes[0].asset)})"
     kind = load_wording(NEWEST_FORM).format_name("kind", record.header.kind)
-    return f"the {kind} dated {date_of(record.header.at)}{about}"
+    return f"the {kind} dated {format_utc_timestamp(record.header.at)}{about}"
 
 
-def check_votes(
+def check_partner_votes(
     coverage: StoreCoverage, members: Collection[str], ask: VotePageFetcher, since: int, before: int
 ) -> None:
     """Add the intents on which other members voted in a period, and that the store lacks."""
@@ -110,16 +112,16 @@ def check_votes(
         if counted or member not in coverage.unasked:
             coverage.votes[member] = counted
     for intent, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
-        coverage.add(
-            f"The store is missing intent {intent['intent']} (dated {date_of(intent['at'])}), in which"
+        coverage.add_finding(
+            f"The store is missing intent {intent['intent']} (dated {format_utc_timestamp(intent['at'])}), in which"
             f" {intent['member']} requested permission to materialize"
-            f" {', '.join(map(assets_as_written, intent['assets']))} (purpose: {intent['purpose']})."
+            f" {', '.join(map(unescape_asset_names, intent['assets']))} (purpose: {intent['purpose']})."
             f" Voted on by {', '.join(dict.fromkeys(voters))}."
             + (" This node may have been offline at the time." if intent["member"] in members else "")
         )
 
 
-def add_uncovered(
+def add_coverage_limitations(
     coverage: StoreCoverage, store: HistoryReader, since: int, *, has_others: bool, has_partners: bool
 ) -> None:
     """Add a sentence for each kind of activity that leaves no record in the store, or whose records are gone.
@@ -145,16 +147,18 @@ def add_uncovered(
             "Partners send this node all of their refusals but only a few of their permits. Their remaining requests"
             " are listed with the outcome `voted`."
         )
-    if (pruned := store.pruned_before()) > since:
+    if (pruned := store.read_prune_cutoff()) > since:
         limits.append(
-            f"The time before {date_of(pruned)} is not covered, because `comity node prune` removed records from that"
+            f"The time before {format_utc_timestamp(pruned)} is not covered,"
+            " because `comity node prune` removed records from that"
             " period."
         )
-    if (restored := store.restored_at()) >= max(since, 1):
+    if (restored := store.read_restore_time()) >= max(since, 1):
         covered = "covered only if another member has them" if has_partners else "not covered"
         coverage.restore_notes = [
             (
-                f"The store was restored or copied at {date_of(restored)}. Records created after the backup was taken"
+                f"The store was restored or copied at {format_utc_timestamp(restored)}."
+                " Records created after the backup was taken"
                 f" are {covered}. A revocation, decline, or finding from that time may therefore be missing, and"
                 " anything that it blocked may have been permitted again."
             )

@@ -16,20 +16,20 @@ import msgspec
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.wording import Wording
-from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
+from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.control_changes import CONTROLS, number_in
+from comity.protocol.bodies.control_changes import CONTROLS, get_int_parameter
 from comity.protocol.bodies.governance import Credential, Epoch
 from comity.protocol.decision_inputs.governance_index import TAKING_BACK
-from comity.protocol.serialization.kinds import kinds_with
-from comity.protocol.serialization.name_escaping import assets_as_written
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.kinds import list_kinds_with_trait
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 HeadlineQuestion: TypeAlias = Literal["enforced", "whole", "witnessed"]
 """The parts of the headline."""
 NAMED_MAX: Final = 20
 """Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
-_LOGGED: Final = frozenset(kinds_with("logged"))
+_LOGGED: Final = frozenset(list_kinds_with_trait("logged"))
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
@@ -69,12 +69,12 @@ class ArrivalWindow(msgspec.Struct, frozen=True):
     held: int = 0
 
 
-def is_of_timeline(kind: str, subject: Sequence[bytes]) -> bool:
+def belongs_in_timeline(kind: str, subject: Sequence[bytes]) -> bool:
     """Whether `timeline_of` needs a record, by its header."""
     return kind in _LOGGED or (kind == "observation" and any(digest in CONTROLS for digest in subject))
 
 
-def timeline_of(
+def build_timeline(
     records: Sequence[StoredRecord],
     past: GovernanceHistory,
     since: int,
@@ -88,21 +88,26 @@ def timeline_of(
         past: it also finds the records that these revoke or suspend, and the authority over all of them.
         arrivals: by the id of a record, in hex.
     """
-    controls, words = [record for record in records if is_control(record, past)], past.words
-    events = [*_log_events(controls, words), *_revocation_events(records, past, since, before)]
-    changes = list(_audit_modes(controls))
+    controls, words = [record for record in records if is_control_record(record, past)], past.wording
+    events = [*_iter_log_events(controls, words), *_iter_revocation_events(records, past, since, before)]
+    changes = list(_iter_audit_mode_changes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditModeScope()), *changes], changes, strict=False):
         change = (
             "ends" if mode == AuditModeScope() else "begins" if earlier == AuditModeScope() else "changes"
         )
-        assets = _asset_words(earlier if change == "ends" else mode, words)
+        assets = _describe_audit_mode_assets(earlier if change == "ends" else mode, words)
         events.append(
-            _event(record, f"audit_mode_{change}", words(f"timeline.audit_mode_{change}", assets=assets))
+            _build_event(
+                record, f"audit_mode_{change}", words(f"timeline.audit_mode_{change}", assets=assets)
+            )
         )
     places = {record.id.hex(): place for place, record in enumerate(records)}
     observed, lacking = (
         list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
-        for spans in (_audit_mode_spans(controls, changes, before, words), _lacking_spans(controls, words))
+        for spans in (
+            _iter_audit_mode_intervals(controls, changes, before, words),
+            _iter_incomplete_intervals(controls, words),
+        )
     )
     if (more := len(observed) - NAMED_MAX) > 0:
         observed[NAMED_MAX:] = [HeadlineCaveat(words("doubt.audit_mode_more", count=more), ("enforced",))]
@@ -110,19 +115,19 @@ def timeline_of(
     begun = min((control.header.at for control in controls), default=0)
     places |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < begun}
     shown = [event for event in events if since <= event.at < before]
-    for event in _rule_events(records, past):
+    for event in _iter_rule_change_events(records, past):
         arrival = arrivals.get(event.record, ArrivalWindow())
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
-            text = f"{event.text} {_arrival_sentence(arrival, event.at, words)}"
+            text = f"{event.text} {_describe_arrival_window(arrival, event.at, words)}"
             shown.append(msgspec.structs.replace(event, text=text))
     return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
 
 
-def _arrival_sentence(arrival: ArrivalWindow, signed: int, words: Wording) -> str:
+def _describe_arrival_window(arrival: ArrivalWindow, signed: int, words: Wording) -> str:
     """Say when rules reached the node. They were not in force there before."""
-    lacked, held = date_of(arrival.lacked), date_of(arrival.held)
+    lacked, held = format_utc_timestamp(arrival.lacked), format_utc_timestamp(arrival.held)
     if not arrival.held:
         return words("timeline.arrival_unknown")
     is_bounded = signed < arrival.lacked <= arrival.held
@@ -131,11 +136,11 @@ def _arrival_sentence(arrival: ArrivalWindow, signed: int, words: Wording) -> st
     )
 
 
-def _event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
+def _build_event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
     return TimelineEvent(record.header.at, what, record.id.hex(), text)
 
 
-def is_control(record: StoredRecord, past: GovernanceHistory) -> bool:
+def is_control_record(record: StoredRecord, past: GovernanceHistory) -> bool:
     """Whether the node states a change of control in a record. A person or a partner cannot state one for it."""
     if record.header.kind != "observation" or record.member != past.member or record.authority is None:
         return False
@@ -144,32 +149,38 @@ def is_control(record: StoredRecord, past: GovernanceHistory) -> bool:
     return is_of_node and [CONTROLS.get(digest) for digest in record.header.subject] == [record.body.claim]
 
 
-def _log_events(controls: Sequence[StoredRecord], words: Wording) -> Iterator[TimelineEvent]:
+def _iter_log_events(controls: Sequence[StoredRecord], words: Wording) -> Iterator[TimelineEvent]:
     for control in controls:
         claim, values = control.body.claim, control.body.parameters
         if claim == "log_begins":
             by_cause = words.sections["log_begins"]
-            yield _event(control, claim, by_cause.get(values.get("cause"), by_cause["start"]))
-        if number_in(values, "restored"):
-            yield _event(control, "restore", _restore_sentence(control, words))
+            yield _build_event(control, claim, by_cause.get(values.get("cause"), by_cause["start"]))
+        if get_int_parameter(values, "restored"):
+            yield _build_event(control, "restore", _describe_restore(control, words))
         if claim == "records_lost":
-            yield _event(control, claim, _loss_sentence(control, words))
+            yield _build_event(control, claim, _describe_record_loss(control, words))
         if claim == "pruned":
-            count, limit = number_in(values, "records"), date_of(number_in(values, "before"))
-            yield _event(control, claim, words("timeline.pruned", before=limit, count=count))
+            count, limit = (
+                get_int_parameter(values, "records"),
+                format_utc_timestamp(get_int_parameter(values, "before")),
+            )
+            yield _build_event(control, claim, words("timeline.pruned", before=limit, count=count))
 
 
-def _restore_sentence(record: StoredRecord, words: Wording) -> str:
-    backup, at = (date_of(number_in(record.body.parameters, name)) for name in ("backup", "restored"))
+def _describe_restore(record: StoredRecord, words: Wording) -> str:
+    backup, at = (
+        format_utc_timestamp(get_int_parameter(record.body.parameters, name))
+        for name in ("backup", "restored")
+    )
     return words("timeline.restore", at=at, backup=backup)
 
 
-def _loss_sentence(record: StoredRecord, words: Wording) -> str:
-    signed, held = (number_in(record.body.parameters, name) for name in ("signed", "held"))
+def _describe_record_loss(record: StoredRecord, words: Wording) -> str:
+    signed, held = (get_int_parameter(record.body.parameters, name) for name in ("signed", "held"))
     return words("timeline.records_lost", held=held, signed=signed)
 
 
-def _lacking_spans(
+def _iter_incomplete_intervals(
     controls: Sequence[StoredRecord], words: Wording
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times about which the log may not say everything: the first second, the last second, and why."""
@@ -179,48 +190,62 @@ def _lacking_spans(
     log, last = None, 0
     for control in controls:
         claim, values, at = control.body.claim, control.body.parameters, control.header.at
-        pruned = max(pruned, number_in(values, "before" if claim == "pruned" else "pruned"))
+        pruned = max(pruned, get_int_parameter(values, "before" if claim == "pruned" else "pruned"))
         if values.get("earlier"):
-            yield 0, at, HeadlineCaveat(words("doubt.audit_mode_earlier", at=date_of(at)), ("enforced",))
+            yield (
+                0,
+                at,
+                HeadlineCaveat(words("doubt.audit_mode_earlier", at=format_utc_timestamp(at)), ("enforced",)),
+            )
         if claim == "records_lost":
             yield (
                 *ends.get(values.get("log"), (0, max(at, last))),
-                HeadlineCaveat(_loss_sentence(control, words)),
+                HeadlineCaveat(_describe_record_loss(control, words)),
             )
         if claim == "log_begins":
-            backup, restored = number_in(values, "backup"), number_in(values, "restored")
+            backup, restored = get_int_parameter(values, "backup"), get_int_parameter(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
-            log, when = values.get("log"), date_of(at)
+            log, when = values.get("log"), format_utc_timestamp(at)
             if restored:
-                doubt = HeadlineCaveat(_restore_sentence(control, words))
+                doubt = HeadlineCaveat(_describe_restore(control, words))
                 yield min(backup, restored, at), max(backup, restored, at), doubt
             if values.get("cause") == "lost":
                 yield 0, at, HeadlineCaveat(words("doubt.store_lost", at=when))
             if values.get("cause") == "upgrade":
                 yield 0, at, HeadlineCaveat(words("doubt.upgrade", at=when))
         last = max(last, at)
-    yield 0, pruned - 1, HeadlineCaveat(words("doubt.pruned", before=date_of(pruned)), ("whole",))
+    yield (
+        0,
+        pruned - 1,
+        HeadlineCaveat(words("doubt.pruned", before=format_utc_timestamp(pruned)), ("whole",)),
+    )
 
 
-def _audit_modes(controls: Sequence[StoredRecord]) -> Iterator[tuple[StoredRecord, AuditModeScope]]:
+def _iter_audit_mode_changes(
+    controls: Sequence[StoredRecord],
+) -> Iterator[tuple[StoredRecord, AuditModeScope]]:
     """Each change of audit mode, with the last record that states it."""
     records, earlier = (
         [control for control in controls if control.body.claim == "audit_mode"],
         AuditModeScope(),
     )
-    for record, mode in zip(records, audit_modes(r.body.parameters for r in records), strict=True):
+    for record, mode in zip(
+        records, parse_audit_mode_records(r.body.parameters for r in records), strict=True
+    ):
         if mode is not None and mode != earlier:
             yield record, (earlier := mode)
 
 
-def _audit_mode_spans(
+def _iter_audit_mode_intervals(
     controls: Sequence[StoredRecord],
     changes: Sequence[tuple[StoredRecord, AuditModeScope]],
     before: int,
     words: Wording,
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
-    times = [max(control.header.at, number_in(control.body.parameters, "latest")) for control in controls]
+    times = [
+        max(control.header.at, get_int_parameter(control.body.parameters, "latest")) for control in controls
+    ]
     latest = dict(zip((control.id for control in controls), accumulate(times, max), strict=True))
     backwards = accumulate((control.header.at for control in reversed(controls)), min)
     earliest = dict(zip((control.id for control in reversed(controls)), backwards, strict=True))
@@ -229,16 +254,16 @@ def _audit_mode_spans(
             first, last = earliest[record.id], latest[end.id] if end is not None else before
             text = words(
                 "doubt.audit_mode" if end is not None else "doubt.audit_mode_open",
-                first=date_of(first),
-                last=date_of(last) if end is not None else "",
-                assets=_asset_words(mode, words),
+                first=format_utc_timestamp(first),
+                last=format_utc_timestamp(last) if end is not None else "",
+                assets=_describe_audit_mode_assets(mode, words),
             )
             yield first, last, HeadlineCaveat(text, ("enforced",))
 
 
-def _asset_words(mode: AuditModeScope, words: Wording) -> str:
+def _describe_audit_mode_assets(mode: AuditModeScope, words: Wording) -> str:
     named, follows_exception = "", False
-    for pattern in map(assets_as_written, mode.patterns[:NAMED_MAX]):
+    for pattern in map(unescape_asset_names, mode.patterns[:NAMED_MAX]):
         is_exception = pattern.startswith("!")
         if named:
             named += words("patterns.also") if follows_exception and not is_exception else ", "
@@ -250,7 +275,9 @@ def _asset_words(mode: AuditModeScope, words: Wording) -> str:
     return words("patterns.both", named=named, others=others) if named and others else named or others
 
 
-def _rule_events(records: Sequence[StoredRecord], past: GovernanceHistory) -> Iterator[TimelineEvent]:
+def _iter_rule_change_events(
+    records: Sequence[StoredRecord], past: GovernanceHistory
+) -> Iterator[TimelineEvent]:
     owners: dict[str, object] = {}
     for record in records:
         body = record.body
@@ -258,15 +285,19 @@ def _rule_events(records: Sequence[StoredRecord], past: GovernanceHistory) -> It
             # An organization signs its policy again after a change of its key.
             terms = (body.consents, body.rules)
             if owners.get(record.member) != terms:
-                yield _event(record, "rules", past.words("timeline.owner_policy", member=record.member))
+                yield _build_event(
+                    record, "rules", past.wording("timeline.owner_policy", member=record.member)
+                )
             owners[record.member] = terms
         elif record.id in past.epochs:
-            for what, change in _describe_changes(body, past.epochs.get(body.previous), past.words):
-                text = past.words("timeline.epoch", epoch=past.number(record.id), change=change)
-                yield _event(record, what, text)
+            for what, change in _describe_epoch_changes(body, past.epochs.get(body.previous), past.wording):
+                text = past.wording("timeline.epoch", epoch=past.get_epoch_number(record.id), change=change)
+                yield _build_event(record, what, text)
 
 
-def _describe_changes(epoch: Epoch, previous: Epoch | None, words: Wording) -> Iterator[tuple[str, str]]:
+def _describe_epoch_changes(
+    epoch: Epoch, previous: Epoch | None, words: Wording
+) -> Iterator[tuple[str, str]]:
     """Yield each change that an epoch makes, as the event's `what` and a phrase."""
     keys = {member.id: member.keys for member in (previous.members if previous else ())}
     members = {member.id for member in epoch.members}
@@ -277,11 +308,11 @@ def _describe_changes(epoch: Epoch, previous: Epoch | None, words: Wording) -> I
         yield "members", words("timeline.adds" if added else "timeline.removes", members=added or removed)
     if rekeyed := [member.id for member in epoch.members if keys.get(member.id, member.keys) != member.keys]:
         yield "members", words("timeline.changes_keys", members=", ".join(rekeyed))
-    if previous is not None and previous.governing() != epoch.governing():
+    if previous is not None and previous.list_taxonomy_and_policies() != epoch.list_taxonomy_and_policies():
         yield "rules", words("timeline.changes_rules")
 
 
-def _revocation_events(
+def _iter_revocation_events(
     records: Sequence[StoredRecord], past: GovernanceHistory, since: int, before: int
 ) -> Iterator[TimelineEvent]:
     against: defaultdict[bytes, list[StoredRecord]] = defaultdict(list)
@@ -296,9 +327,9 @@ def _revocation_events(
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
             for record in (record for record in adverse if record.authority is None):
                 kind, short = record.header.kind, subject.hex()[:16]
-                text = past.words("timeline.unknown_target", member=record.member, kind=kind, id=short)
-                yield _event(record, kind, text)
+                text = past.wording("timeline.unknown_target", member=record.member, kind=kind, id=short)
+                yield _build_event(record, kind, text)
         elif target.header.kind != "intent":
-            for finding in (f for f in findings.behind([target], 0) if f.target.id == subject):
-                text = finding.sentence(past)
-                yield _event(finding.record, finding.record.header.kind, text[0].upper() + text[1:])
+            for finding in (f for f in findings.find_adverse_records([target], 0) if f.target.id == subject):
+                text = finding.format_sentence(past)
+                yield _build_event(finding.record, finding.record.header.kind, text[0].upper() + text[1:])

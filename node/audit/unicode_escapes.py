@@ -6,7 +6,7 @@ import re
 from typing import Final
 from unicodedata import ucd_3_2_0
 
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 _UNSEEN: Final = re.compile(
     r"[\x00-\x1f\x7f-\xa0\xad\u034f\u0600-\u0605\u061c\u06dd\u070f\u0890\u0891\u08e2\u115f\u1160\u1680\u17b4\u17b5"
@@ -20,11 +20,11 @@ def _escape(character: str) -> str:
     return character.encode("unicode_escape").decode("ascii")
 
 
-def visible_on_page(text: str) -> str:
+def escape_invisible_characters(text: str) -> str:
     """As `visible`, but unassigned characters stay. A browser draws a box for them."""
-    return _UNSEEN.sub(lambda match: _escape(match[0]), assets_as_written(text))
+    return _UNSEEN.sub(lambda match: _escape(match[0]), unescape_asset_names(text))
 
 
-def without_new_characters(text: str) -> str:
+def escape_new_unicode_characters(text: str) -> str:
     """A result of `visible`, with an escape for each character that another Python may not know."""
     return "".join(_escape(sign) if ucd_3_2_0.category(sign) == "Cn" else sign for sign in text)

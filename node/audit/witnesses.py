@@ -12,44 +12,46 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from comity.attestation.logs.notes import Verifier
-from comity.node.audit.log_files import LogManifest, LogTimestamp, bounds, headers_of
+from comity.node.audit.log_files import LogManifest, LogTimestamp, find_period_bounds, read_record_headers
 from comity.node.audit.log_verdict import LogVerdict, WitnessConfirmation, WitnessSummary
 from comity.node.audit.statement import ReportStatement
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
-def read_witnesses(verdict: LogVerdict, audit: ReportStatement, keyless: Collection[str]) -> None:
+def check_witness_cosignatures(verdict: LogVerdict, audit: ReportStatement, keyless: Collection[str]) -> None:
     """Add the keys that have cosigned, and a doubt for each witness that should have."""
     stated, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
-    latest, first, words = audit.made + COSIGNED_AHEAD_S, stated.size - log.size, audit.words
+    latest, first, words = audit.made + COSIGNED_AHEAD_S, stated.size - log.size, audit.wording
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
-        verdict.doubt(words("doubt.cosigned_ahead", name=name))
-    verdict.witnesses = _witnesses(mark for mark in verdict.marks if mark.at <= latest)
+        verdict.add_doubt(words("doubt.cosigned_ahead", name=name))
+    verdict.witnesses = _summarize_witnesses(mark for mark in verdict.marks if mark.at <= latest)
     if not log.signed:
-        verdict.doubt(words("doubt.no_checkpoint"), "whole")
+        verdict.add_doubt(words("doubt.no_checkpoint"), "whole")
     ordered = sorted(verdict.witnesses, key=lambda witness: (witness.records, witness.until))
     newest = {witness.member or witness.name: witness for witness in ordered}
     # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
     outside = (name for name, witness in newest.items() if not witness.member and witness.records > first)
-    for name in sorted({*_members(verdict.epochs[-1:]), *outside} - {audit.member}):
+    for name in sorted({*_collect_member_ids(verdict.epochs[-1:]), *outside} - {audit.member}):
         if (witness := newest.get(name)) is None:
-            verdict.doubt(words("doubt.not_cosigned", name=name))
+            verdict.add_doubt(words("doubt.not_cosigned", name=name))
             continue
         # A witness that has just cosigned may have a clock that is behind.
         is_fresh = witness.records >= first + log.signed and witness.name in stated.fresh
         if witness.until < before - (LATE_S if is_fresh else 0):
             advice = "" if stated.fresh else f" {words('doubt.node_not_running')}"
-            verdict.doubt(words("doubt.cosigned_until", name=name, at=date_of(witness.until)) + advice)
+            verdict.add_doubt(
+                words("doubt.cosigned_until", name=name, at=format_utc_timestamp(witness.until)) + advice
+            )
     for name in sorted(keyless):
-        verdict.doubt(words("doubt.unknown_witness", name=name))
+        verdict.add_doubt(words("doubt.unknown_witness", name=name))
     if all(witness.until < before + LATE_S for witness in verdict.witnesses):
         for name, why in stated.silent.items():
-            verdict.doubt(words("doubt.silent", name=name, why=why))
+            verdict.add_doubt(words("doubt.silent", name=name, why=why))
 
 
-def _witnesses(marks: Iterable[LogTimestamp]) -> list[WitnessSummary]:
+def _summarize_witnesses(marks: Iterable[LogTimestamp]) -> list[WitnessSummary]:
     by_key: dict[Verifier, WitnessSummary] = {}
     for mark in sorted(marks, key=lambda mark: (mark.place, mark.at)):
         if (key := mark.witness) is not None:
@@ -60,42 +62,42 @@ def _witnesses(marks: Iterable[LogTimestamp]) -> list[WitnessSummary]:
     return list(by_key.values())
 
 
-def _members(epochs: Iterable[Epoch]) -> set[str]:
+def _collect_member_ids(epochs: Iterable[Epoch]) -> set[str]:
     return {member.id for epoch in epochs for member in epoch.members}
 
 
-def _members_since(epochs: Sequence[Epoch], at: int) -> set[str]:
+def _collect_member_ids_since(epochs: Sequence[Epoch], at: int) -> set[str]:
     """The members at a time, and all later members."""
     first = max((number for number, epoch in enumerate(epochs) if epoch.started <= at), default=0)
-    return _members(epochs[first:])
+    return _collect_member_ids(epochs[first:])
 
 
-def confirm(
+def add_witness_confirmation(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, named: Sequence[Verifier] = ()
 ) -> None:
     """Derive the confirmation from the cosignatures of members, and of the keys that the reader has named."""
     stated, counted = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
     for mark in verdict.marks:
-        if name := _counts_as(mark, verdict, audit, named):
+        if name := _get_trusted_witness_name(mark, verdict, audit, named):
             counted[name].append(mark)
     marks = [mark for of_witness in counted.values() for mark in of_witness]
     keys = {str(mark.witness) for mark in marks}
     verdict.witnesses = [replace(witness, confirmed=witness.key in keys) for witness in verdict.witnesses]
     verdict.unwitnessed = stated.size - max((mark.place for mark in marks), default=0)
     verdict.confirmation = WitnessConfirmation(
-        until=_confirmed_until(counted, folder, audit)
-        if _covers_period(marks, audit)
+        until=_compute_confirmed_times(counted, folder, audit)
+        if _headers_cover_period(marks, audit)
         else dict.fromkeys(counted, 0),
-        members=sorted(_members(verdict.epochs[-1:]) - {audit.member}),
+        members=sorted(_collect_member_ids(verdict.epochs[-1:]) - {audit.member}),
         unconfirmed=sorted({str(mark.witness) for mark in verdict.marks if mark.witness} - keys),
-        is_alone=_members_since(verdict.epochs, audit.question.since) <= {audit.member},
+        is_alone=_collect_member_ids_since(verdict.epochs, audit.question.since) <= {audit.member},
     )
     cosigning = {mark.witness.key for mark in marks if mark.witness}
     for key in (key for key in named if key.key not in cosigning):
-        verdict.coverage.add(f"The report has no cosignature from the witness {key}.")
+        verdict.coverage.add_finding(f"The report has no cosignature from the witness {key}.")
 
 
-def _counts_as(
+def _get_trusted_witness_name(
     mark: LogTimestamp, verdict: LogVerdict, audit: ReportStatement, named: Sequence[Verifier]
 ) -> str:
     """The name under which a mark counts; empty if the operator alone could have made it."""
@@ -107,25 +109,25 @@ def _counts_as(
             return mark.member or key.name
     if mark.at > audit.made + COSIGNED_AHEAD_S:
         return ""
-    return mark.member if mark.member in _members_since(verdict.epochs, mark.at) else ""
+    return mark.member if mark.member in _collect_member_ids_since(verdict.epochs, mark.at) else ""
 
 
-def _covers_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
+def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
     """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
     stated = audit.log or LogManifest()
     if not marks or stated.headers is None:
         return False
-    begin, end = bounds(marks, audit.question.since, audit.question.before, stated.size)
+    begin, end = find_period_bounds(marks, audit.question.since, audit.question.before, stated.size)
     return stated.headers[0] <= begin.place and end <= stated.headers[1]
 
 
-def _confirmed_until(
+def _compute_confirmed_times(
     counted: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
 ) -> dict[str, int]:
     """By witness: the time of its last cosignature, or the second before the oldest record that this lacks."""
     last = {name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(counted.items())}
     lacking = dict.fromkeys((place for place, _ in last.values()), INT_MAX)
-    for place, _, header in headers_of(folder, audit.log or LogManifest()):
+    for place, _, header in read_record_headers(folder, audit.log or LogManifest()):
         if header is not None:
             lacking |= {end: min(at, header.at) for end, at in lacking.items() if end <= place}
     return {name: max(1, min(at, lacking[place] - 1)) for name, (place, at) in last.items()}

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phrases
 from comity.node.store.history import HeaderSummary
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 NEWEST_FORM: Final = 7
 
@@ -46,17 +46,17 @@ class Wording:
     def describe_record(self, header: HeaderSummary, record: bytes) -> str:
         """Return a reference to a record, with its kind, ID, and time."""
         kind = self.format_name("kind", header.kind)
-        return self("record.dated", kind=kind, id=record.hex(), at=date_of(header.at))
+        return self("record.dated", kind=kind, id=record.hex(), at=format_utc_timestamp(header.at))
 
 
 @cache
 def load_wording(form: int) -> Wording:
     """Return the phrases of a report format."""
     if form <= LAST_LEGACY_FORMAT:
-        return Wording(read_legacy_phrases(form, read_frozen))
-    return Wording(read_frozen(f"phrases_{form}.toml"))
+        return Wording(read_legacy_phrases(form, read_frozen_toml))
+    return Wording(read_frozen_toml(f"phrases_{form}.toml"))
 
 
-def read_frozen(name: str) -> dict[str, Any]:
+def read_frozen_toml(name: str) -> dict[str, Any]:
     """Parse a TOML file in the `frozen` directory."""
     return tomllib.loads((files("comity.node.audit") / "frozen" / name).read_text(encoding="utf-8"))

@@ -21,7 +21,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
-from comity.node.node_dir.private_files import translated
+from comity.node.node_dir.private_files import translate_os_errors
 from comity.protocol.errors import ConfigError, DecodeError
 
 ENTRIES_MAX: Final = 50_000
@@ -51,7 +51,7 @@ _ENCRYPTED: Final = 0x41
 
 def is_zip(path: Path) -> bool:
     """Whether a path is a file that begins like a zip file. Raises: ConfigError: the file is unreadable."""
-    with translated(path, "read"):
+    with translate_os_errors(path, "read"):
         if not path.is_file():
             return False
         with path.open("rb") as file:
@@ -59,7 +59,7 @@ def is_zip(path: Path) -> bool:
 
 
 @contextmanager
-def unpacked(path: Path) -> Generator[Path]:
+def extract_if_zipped(path: Path) -> Generator[Path]:
     """Yield a temporary folder with the report of a zip file. Yield any other path itself.
 
     Raises:
@@ -70,9 +70,9 @@ def unpacked(path: Path) -> Generator[Path]:
         yield path
         return
     with tempfile.TemporaryDirectory(prefix="comity-", ignore_cleanup_errors=True) as folder:
-        with translated(path, f"unpacked in {tempfile.gettempdir()}"), _BoundedFile(path) as file:
+        with translate_os_errors(path, f"unpacked in {tempfile.gettempdir()}"), _BoundedFile(path) as file:
             try:
-                _unpack(file, path.stat().st_size, Path(folder))
+                _extract_report(file, path.stat().st_size, Path(folder))
             except (ConfigError, DecodeError) as exc:
                 raise type(exc)(f"{path}: {exc}") from exc
             except (BadZipFile, EOFError, NotImplementedError, ValueError, struct.error, zlib.error) as exc:
@@ -93,14 +93,14 @@ class _BoundedFile(io.FileIO):
         return super().read(size)
 
 
-def _unpack(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
+def _extract_report(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
     with ZipFile(file) as archive:
         entries = archive.infolist()
-        _require_limits(entries, zip_bytes, folder)
+        _require_within_limits(entries, zip_bytes, folder)
         _require_no_gaps(file, entries, archive.start_dir)
-        files = _files(entries)
-        root = _report_folder(files.values())
-        targets = {entry: folder / _checked_target(name, root) for entry, name in files.items()}
+        files = _list_file_entries(entries)
+        root = _find_report_folder(files.values())
+        targets = {entry: folder / _resolve_extraction_path(name, root) for entry, name in files.items()}
         for entry in entries:
             # Opening compares the entry's own header with the list, also for an entry that is left out.
             with archive.open(entry) as source:
@@ -110,7 +110,7 @@ def _unpack(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
                         shutil.copyfileobj(source, copy)
 
 
-def _require_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path) -> None:
+def _require_within_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path) -> None:
     size = sum(entry.file_size for entry in entries)
     if len(entries) > ENTRIES_MAX:
         raise ConfigError(f"The zip file has more than {ENTRIES_MAX:,} entries. {_ASK_FOR_REPORT}")
@@ -147,36 +147,36 @@ def _require_adjacent(end: int, start: int) -> None:
         raise BadZipFile("entries overlap or have unexpected data between them")
 
 
-def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
+def _list_file_entries(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
     """The name of each file, without Finder's metadata."""
     files: dict[ZipInfo, PurePosixPath] = {}
     taken: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
     for entry in entries:
-        name = _checked_name(entry)
+        name = _validate_entry_name(entry)
         if entry.filename.endswith(("/", "\\")):
             continue
         for owner in ((name, entry), *((parent, None) for parent in name.parents)):
-            first = taken.setdefault(_folded(str(owner[0])), owner)
+            first = taken.setdefault(_normalize_file_name(str(owner[0])), owner)
             if first != owner:
-                raise _unsafe(owner[0], f"collides with {str(first[0])!r:.200}")
+                raise _build_unsafe_entry_error(owner[0], f"collides with {str(first[0])!r:.200}")
         if not _OF_FINDER.search(str(name)):
             files[entry] = name
     return files
 
 
-def _checked_name(entry: ZipInfo) -> PurePosixPath:
+def _validate_entry_name(entry: ZipInfo) -> PurePosixPath:
     name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
     if _ESCAPING.search(name):
-        raise _unsafe(name, "points outside the extraction directory")
+        raise _build_unsafe_entry_error(name, "points outside the extraction directory")
     if name.count("/") > DEPTH_MAX:
-        raise _unsafe(name, f"is nested more than {DEPTH_MAX} directories deep")
+        raise _build_unsafe_entry_error(name, f"is nested more than {DEPTH_MAX} directories deep")
     if stat.S_IFMT(entry.external_attr >> 16) not in (0, stat.S_IFREG, stat.S_IFDIR):
-        raise _unsafe(name, "is a link or a special file")
+        raise _build_unsafe_entry_error(name, "is a link or a special file")
     while extra[3:]:
         kind, size = struct.unpack_from("<HH", extra)
         second = bytes(extra[9 : 4 + size]).decode().replace("\\", "/") if kind == _UNICODE_PATH else name
         if _NOT_ASCII.sub("?", second) != _NOT_ASCII.sub("?", name):
-            raise _unsafe(name, f"has the conflicting alternate name {second!r:.200}")
+            raise _build_unsafe_entry_error(name, f"has the conflicting alternate name {second!r:.200}")
         extra = extra[4 + size :]
     # Finder writes UTF-8 without the flag for it.
     with suppress(UnicodeError):
@@ -184,13 +184,13 @@ def _checked_name(entry: ZipInfo) -> PurePosixPath:
     return PurePosixPath(name)
 
 
-def _folded(name: str) -> str:
+def _normalize_file_name(name: str) -> str:
     """Equal for names that Windows or macOS takes for one file."""
     folded = unicodedata.normalize("NFKD", _IGNORED_BY_HFS.sub("", name)).upper().casefold()
     return "/".join(part.rstrip(". ") for part in folded.split("/"))
 
 
-def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
+def _find_report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
     folders = sorted(name.parent for name in names if name.name == "statement.json")
     if not folders:
         raise ConfigError(
@@ -204,17 +204,19 @@ def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
     return folders[0]
 
 
-def _checked_target(name: PurePosixPath, root: PurePosixPath) -> str:
+def _resolve_extraction_path(name: PurePosixPath, root: PurePosixPath) -> str:
     """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
     target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
     if _DEVICE.search(target):
-        raise _unsafe(name, "uses a reserved Windows device name")
+        raise _build_unsafe_entry_error(name, "uses a reserved Windows device name")
     if _UNPORTABLE.search(target):
-        raise _unsafe(name, "has a name that Windows would reject or alter")
-    if _folded(target).endswith("/report.html"):
-        raise _unsafe(name, "is a report page that is not at the top level of the report directory")
+        raise _build_unsafe_entry_error(name, "has a name that Windows would reject or alter")
+    if _normalize_file_name(target).endswith("/report.html"):
+        raise _build_unsafe_entry_error(
+            name, "is a report page that is not at the top level of the report directory"
+        )
     return os.fsdecode(target.encode())
 
 
-def _unsafe(name: object, problem: str) -> DecodeError:
+def _build_unsafe_entry_error(name: object, problem: str) -> DecodeError:
     return DecodeError(f"The entry {str(name)!r:.200} {problem}. {_ASK_FOR_REPORT}")

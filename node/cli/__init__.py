@@ -16,24 +16,24 @@ def main() -> None:
     # The objects that imports make stay. Python would look through them for garbage again and again, and at its end.
     gc.set_threshold(500_000, 20, 20)
     atexit.register(gc.freeze)
-    write_any_character(sys.stdout)
-    from comity.node.cli.assembly import FOLDERS, assembled
-    from comity.node.cli.terminal.commands import skip_unnamed
+    escape_unencodable_output(sys.stdout)
+    from comity.node.cli.assembly import FOLDERS, build_app
+    from comity.node.cli.terminal.commands import stub_unused_commands
 
     # Help, and the hints for a wrong word, need all commands.
-    app = assembled([name for name in sys.argv[1:2] if name in FOLDERS] or FOLDERS)
-    skip_unnamed(app, sys.argv[1:])
+    app = build_app([name for name in sys.argv[1:2] if name in FOLDERS] or FOLDERS)
+    stub_unused_commands(app, sys.argv[1:])
     app()
 
 
-def write_any_character(stream: object) -> None:
+def escape_unencodable_output(stream: object) -> None:
     """Let a stream escape the characters that its encoding lacks, as in JSON. By default, they end the command."""
-    codecs.register_error("comity.json", _json_escaped)
+    codecs.register_error("comity.json", _escape_as_json)
     if isinstance(stream, io.TextIOWrapper):
         stream.reconfigure(errors="comity.json")
 
 
-def _json_escaped(error: UnicodeError) -> tuple[str, int]:
+def _escape_as_json(error: UnicodeError) -> tuple[str, int]:
     if not isinstance(error, UnicodeEncodeError):
         raise error
     units = error.object[error.start : error.end].encode("utf-16-be", "surrogatepass").hex()

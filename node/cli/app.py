@@ -1,5 +1,5 @@
 """`comity` with all of its commands, for the manual and for programs that call them."""
 
-from comity.node.cli.assembly import FOLDERS, assembled
+from comity.node.cli.assembly import FOLDERS, build_app
 
-app = assembled(FOLDERS)
+app = build_app(FOLDERS)

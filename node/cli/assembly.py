@@ -34,7 +34,7 @@ _FURTHER_MODULES: Final = {
 """Modules with further commands of a group, in the order of its help."""
 
 
-def assembled(names: Collection[str]) -> typer.Typer:
+def build_app(names: Collection[str]) -> typer.Typer:
     """`comity` with some of its commands."""
     app = typer.Typer(
         name="comity",
@@ -52,16 +52,16 @@ def assembled(names: Collection[str]) -> typer.Typer:
         add_completion=False,
         pretty_exceptions_enable=False,
     )
-    app.callback()(_options)
+    app.callback()(_declare_global_options)
     for name in names:
-        app.add_typer(_command(name))
+        app.add_typer(_load_command(name))
     if "audit-mode" in names:
-        app.add_typer(_command("audit-mode"), name="observe")
+        app.add_typer(_load_command("audit-mode"), name="observe")
     return app
 
 
 @functools.cache
-def _command(name: str) -> typer.Typer:
+def _load_command(name: str) -> typer.Typer:
     modules = (name.replace("-", "_"), *_FURTHER_MODULES.get(name, ()))
     apps: list[typer.Typer] = [
         importlib.import_module(f"comity.node.cli.{FOLDERS[name]}.{module}").app for module in modules
@@ -71,7 +71,7 @@ def _command(name: str) -> typer.Typer:
     return apps[0]
 
 
-def _print_all(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so
+def _print_all_commands(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so
     if value:
         context.meta[HELP_ALL] = True
         typer.echo(context.get_help())
@@ -84,14 +84,15 @@ def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
         raise typer.Exit
 
 
-def _options(
+def _declare_global_options(
     *,
     version: Annotated[
         bool,
         typer.Option("--version", callback=_print_version, is_eager=True, help=("Show the Comity version.")),
     ] = False,
     help_all: Annotated[
-        bool, typer.Option("--help-all", callback=_print_all, is_eager=True, help="List all commands.")
+        bool,
+        typer.Option("--help-all", callback=_print_all_commands, is_eager=True, help="List all commands."),
     ] = False,
 ) -> None:
     """Options of `comity` itself."""

@@ -126,8 +126,11 @@ __all__ = [
     "WithheldData",
     "WithheldForm",
     "WorkerAccess",
+    "compute_continuation_id",
     "continuation_of",
     "continues",
+    "is_continuation",
+    "read_worker_access",
     "worker_access",
 ]
 

@@ -29,7 +29,7 @@ class CancellationToken:
         self._socket: socket.socket | None = None
         self._is_set = False
 
-    def set(self) -> None:
+    def cancel(self) -> None:
         with self._lock:
             self._is_set = True
             if self._socket is not None:
@@ -37,7 +37,7 @@ class CancellationToken:
                     # Not the method of TLS, whose state the other thread uses.
                     socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
-    def watch(self, connected: socket.socket) -> None:
+    def attach_socket(self, connected: socket.socket) -> None:
         """Raises: ConnectionAbortedError: the call is cancelled already."""
         with self._lock:
             if self._is_set:
@@ -52,40 +52,40 @@ class _CancellableAddress:
     address: NodeAddress
     cancel: CancellationToken
 
-    def connection(self, timeout_s: float) -> http.client.HTTPConnection:
-        connection: Any = self.address.connection(timeout_s)
+    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
+        connection: Any = self.address.create_connection(timeout_s)
         connect = connection.connect
 
-        def watched() -> None:
+        def connect_and_attach() -> None:
             connect()
-            self.cancel.watch(connection.sock)
+            self.cancel.attach_socket(connection.sock)
 
-        connection.connect = watched
+        connection.connect = connect_and_attach
         return cast("http.client.HTTPConnection", connection)
 
-    def failure(self, exc: OSError, timeout_s: float) -> NodeError:
-        return self.address.failure(exc, timeout_s)
+    def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
+        return self.address.translate_error(exc, timeout_s)
 
 
 class AgentClient(DerivedClient):
     """A client for the routes of agents."""
 
-    def agent_credentials(self, key: str) -> list[AgentCredential]:
+    def list_agent_credentials(self, key: str) -> list[AgentCredential]:
         """The credentials of an agent of the node's organization, the newest first. `key` is its public key in hex."""
-        return self._json(f"/v1/agent-credentials/{key}")
+        return self._request_json(f"/v1/agent-credentials/{key}")
 
     def call_tool(self, form: ToolCallRequest, cancel: CancellationToken | None = None) -> dict[str, Any]:
         """Call a tool. The answer has the form that `TOOLS` names for it."""
         patient = AgentClient(self)
         patient.timeout_s = CALL_S
         patient._address = _CancellableAddress(self._address, cancel or CancellationToken())
-        answer = patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form))
+        answer = patient._request_bytes("POST", "/v1/agent-calls", msgspec.json.encode(form))
         return msgspec.json.decode(answer, type=dict[str, Any])
 
-    def agents(self) -> list[AgentSummary]:
-        return self._json("/v1/agents")
+    def list_agents(self) -> list[AgentSummary]:
+        return self._request_json("/v1/agents")
 
-    def agent(self, name: str, before: str = "", since: int = 0, limit: int = 50) -> AgentDetails:
+    def get_agent(self, name: str, before: str = "", since: int = 0, limit: int = 50) -> AgentDetails:
         """An agent by its SPIFFE id or the end of it, with one page of its calls."""
         query = urllib.parse.urlencode({"before": before, "since": since, "limit": limit}, errors="replace")
-        return self._json(f"/v1/agents/{urllib.parse.quote(name, safe='', errors='replace')}?{query}")
+        return self._request_json(f"/v1/agents/{urllib.parse.quote(name, safe='', errors='replace')}?{query}")

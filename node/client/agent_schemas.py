@@ -28,22 +28,29 @@ WAIT_S_USUAL: Final = 20
 """With the 30 s of a query, a call stays within the minute after which common clients give up."""
 
 
-def _doc(text: str, **bounds: Any) -> msgspec.Meta:
+def _build_field_metadata(text: str, **bounds: Any) -> msgspec.Meta:
     return msgspec.Meta(description=text, **bounds)
 
 
 _Sql: TypeAlias = Annotated[
-    str, _doc("A single SELECT statement in DuckDB SQL.", min_length=1, max_length=STATEMENT_CHARS_MAX)
+    str,
+    _build_field_metadata(
+        "A single SELECT statement in DuckDB SQL.", min_length=1, max_length=STATEMENT_CHARS_MAX
+    ),
 ]
 _Purpose: TypeAlias = Annotated[
     str,
-    _doc(
+    _build_field_metadata(
         "Purpose of the request. Required only if your credential allows more than one purpose.",
         max_length=64,
     ),
 ]
-_Asset: TypeAlias = Annotated[str, _doc("Asset name, such as drafts/by_age.", max_length=255)]
-_Request: TypeAlias = Annotated[str, _doc("The `request` ID returned by an earlier call.", max_length=64)]
+_Asset: TypeAlias = Annotated[
+    str, _build_field_metadata("Asset name, such as drafts/by_age.", max_length=255)
+]
+_Request: TypeAlias = Annotated[
+    str, _build_field_metadata("The `request` ID returned by an earlier call.", max_length=64)
+]
 
 
 class _Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -56,10 +63,15 @@ class AssetsArguments(_Arguments, frozen=True):
     Call this tool first. If a column's type is not shown, run `DESCRIBE table` with `query` to get it.
     """
 
-    containing: Annotated[str, _doc("Only list assets whose name contains this string.", max_length=255)] = ""
+    containing: Annotated[
+        str, _build_field_metadata("Only list assets whose name contains this string.", max_length=255)
+    ] = ""
     purpose: _Purpose = ""
     after: Annotated[
-        str, _doc("For pagination, the last `asset` in the previous, truncated response.", max_length=512)
+        str,
+        _build_field_metadata(
+            "For pagination, the last `asset` in the previous, truncated response.", max_length=512
+        ),
     ] = ""
 
 
@@ -71,7 +83,9 @@ class QueryArguments(_Arguments, frozen=True):
     """
 
     sql: _Sql
-    rows: Annotated[int, _doc("Maximum number of rows to return.", ge=1, le=ROWS_MAX)] = ROWS_USUAL
+    rows: Annotated[int, _build_field_metadata("Maximum number of rows to return.", ge=1, le=ROWS_MAX)] = (
+        ROWS_USUAL
+    )
     purpose: _Purpose = ""
 
 
@@ -98,7 +112,9 @@ class WaitArguments(_Arguments, frozen=True):
     """Wait for the decision on a deferred `query` or `make`, then run it. Call again if it is still deferred."""
 
     request: _Request
-    seconds: Annotated[int, _doc("Maximum number of seconds to wait.", ge=0, le=600)] = WAIT_S_USUAL
+    seconds: Annotated[int, _build_field_metadata("Maximum number of seconds to wait.", ge=0, le=600)] = (
+        WAIT_S_USUAL
+    )
 
 
 class WhyArguments(_Arguments, frozen=True):
@@ -128,7 +144,7 @@ class ToolCallRequest:
     tickets: str = ""
     """Launch tickets for this call's `run`, as in `StepForm`. They prove which agent is making the call."""
 
-    def run(self) -> str:
+    def compute_run_id(self) -> str:
         """The id of the request. A ticket for it is good for nothing else."""
         encoded = msgspec.json.encode([self.tool, self.arguments, self.nonce], order="sorted")
         return f"mcp-{sha256(encoded).hex()[:32]}"

@@ -74,13 +74,15 @@ class AuditClient(DerivedClient):
         super().__init__(client)
         self.timeout_s = 2 * FETCH_S
 
-    def votes_checked(self, member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
-        return self._json(f"/v1/members/{member}/votes?since={since}&before={before}&place={place}")
+    def compare_member_votes(
+        self, member: str, since: int, before: int, place: str
+    ) -> VoteComparisonResponse:
+        return self._request_json(f"/v1/members/{member}/votes?since={since}&before={before}&place={place}")
 
-    def checkpoint(self) -> CheckpointResponse:
+    def request_cosignatures(self) -> CheckpointResponse:
         return self._post("/v1/checkpoints", {}, CheckpointResponse)
 
-    def fetch(self, ids: list[str]) -> None:
+    def fetch_records(self, ids: list[str]) -> None:
         for first in range(0, len(ids), FETCHED_MAX):
             self._post(
                 "/v1/fetches", FetchRecordsRequest(ids[first : first + FETCHED_MAX]), FetchRecordsResponse

@@ -15,7 +15,11 @@ from typing import Final
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches, pattern_within, patterns_overlap
+from comity.protocol.serialization.identifiers import (
+    are_patterns_overlapping,
+    is_pattern_within,
+    matches_pattern,
+)
 
 OBSERVED_FILE: Final = "observed.json"
 BYTES_MAX: Final = 1_048_576
@@ -37,33 +41,33 @@ class AuditModePatterns:
 
     def covers(self, asset: str) -> bool:
         """Whether an asset is in audit mode. `asset` is a whole id."""
-        matching = (rule for rule in reversed(self.patterns) if pattern_matches(_pattern_of(rule), asset))
-        return not _is_exception(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
+        matching = (
+            rule for rule in reversed(self.patterns) if matches_pattern(_strip_exclusion_prefix(rule), asset)
+        )
+        return not _is_exclusion(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
 
-    def under(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
+    def split_by_policy_coverage(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
         """The patterns that overlap those of a coalition's policies, and the number of the others."""
         wild = [pattern for pattern in governed if "*" in pattern]
         named = tuple(
             rule
             for rule in self.patterns
-            if (bare := _pattern_of(rule)) in governed
-            or any(patterns_overlap(bare, pattern) for pattern in (governed if "*" in bare else wild))
+            if (bare := _strip_exclusion_prefix(rule)) in governed
+            or any(are_patterns_overlapping(bare, pattern) for pattern in (governed if "*" in bare else wild))
         )
-        others = {rule for rule in self.patterns if not _is_exception(rule)}.difference(named)
-        return () if all(map(_is_exception, named)) else named, len(others)
+        others = {rule for rule in self.patterns if not _is_exclusion(rule)}.difference(named)
+        return () if all(map(_is_exclusion, named)) else named, len(others)
 
-    def in_lower_case(self) -> AuditModePatterns:
-        return AuditModePatterns(
-            tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case()
-        )
+    def to_lowercase(self) -> AuditModePatterns:
+        return AuditModePatterns(tuple(map(str.lower, self.patterns)), self.wish and self.wish.to_lowercase())
 
-    def start(self, pattern: str) -> AuditModePatterns:
+    def with_included(self, pattern: str) -> AuditModePatterns:
         return self._with_rule(pattern)
 
-    def end(self, pattern: str) -> AuditModePatterns:
+    def with_excluded(self, pattern: str) -> AuditModePatterns:
         return self._with_rule(_NOT + pattern)
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """The patterns for people."""
         text = ""
         for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
@@ -71,50 +75,55 @@ class AuditModePatterns:
                 ""
                 if not text
                 else "; also "
-                if _is_exception(before) and not _is_exception(pattern)
+                if _is_exclusion(before) and not _is_exclusion(pattern)
                 else ", "
             )
-            text += between + (f"except {_pattern_of(pattern)}" if _is_exception(pattern) else pattern)
+            text += between + (
+                f"except {_strip_exclusion_prefix(pattern)}" if _is_exclusion(pattern) else pattern
+            )
         return text
 
     def _with_rule(self, rule: str) -> AuditModePatterns:
         """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
-        pattern = _pattern_of(rule)
-        rules = [old for old in self.patterns if not pattern_within(_pattern_of(old), pattern)]
+        pattern = _strip_exclusion_prefix(rule)
+        rules = [old for old in self.patterns if not is_pattern_within(_strip_exclusion_prefix(old), pattern)]
         against = [
             index
             for index, old in enumerate(rules)
-            if _is_exception(old) != _is_exception(rule) and patterns_overlap(_pattern_of(old), pattern)
+            if _is_exclusion(old) != _is_exclusion(rule)
+            and are_patterns_overlapping(_strip_exclusion_prefix(old), pattern)
         ]
         place = against[-1] + 1 if against else 0
         if not any(
-            _is_exception(old) == _is_exception(rule) and pattern_within(pattern, _pattern_of(old))
+            _is_exclusion(old) == _is_exclusion(rule)
+            and is_pattern_within(pattern, _strip_exclusion_prefix(old))
             for old in rules[place:]
         ):
             # The rules from here on do not contradict it, so it can stand with those of its kind.
-            while place < len(rules) and _is_exception(rules[place]) != _is_exception(rule):
+            while place < len(rules) and _is_exclusion(rules[place]) != _is_exclusion(rule):
                 place += 1
-            while place < len(rules) and _is_exception(rules[place]) == _is_exception(rule):
+            while place < len(rules) and _is_exclusion(rules[place]) == _is_exclusion(rule):
                 place += 1
             rules.insert(place, rule)
         kept: list[str] = []
         for new in rules:
-            if not _is_exception(new) or any(
-                not _is_exception(old) and patterns_overlap(old, _pattern_of(new)) for old in kept
+            if not _is_exclusion(new) or any(
+                not _is_exclusion(old) and are_patterns_overlapping(old, _strip_exclusion_prefix(new))
+                for old in kept
             ):
                 kept.append(new)
         return AuditModePatterns(tuple(kept))
 
 
-def _is_exception(rule: str) -> bool:
+def _is_exclusion(rule: str) -> bool:
     return rule.startswith(_NOT)
 
 
-def _pattern_of(rule: str) -> str:
+def _strip_exclusion_prefix(rule: str) -> str:
     return rule.removeprefix(_NOT)
 
 
-def read_observed(home: Path) -> AuditModePatterns:
+def read_audit_mode_patterns(home: Path) -> AuditModePatterns:
     """The assets in audit mode; none without the file. An unreadable or malformed file raises `ConfigError`."""
     path = home / OBSERVED_FILE
     try:

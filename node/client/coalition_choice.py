@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.protocol.errors import ConfigError
 
 COALITION: Final = "Comity-Coalition"
@@ -37,12 +37,12 @@ class CoalitionMembership:
     part: MembershipStatus = "member"
 
 
-def present(coalitions: Sequence[CoalitionMembership]) -> list[CoalitionMembership]:
+def filter_active_coalitions(coalitions: Sequence[CoalitionMembership]) -> list[CoalitionMembership]:
     """The coalitions that the organization takes part in, or else all."""
     return [entry for entry in coalitions if entry.part == "member"] or list(coalitions)
 
 
-def chosen(coalitions: Sequence[CoalitionMembership], named: str = "") -> CoalitionMembership:
+def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "") -> CoalitionMembership:
     """The coalition with a name or an id, or the only one if none is named.
 
     Raises:
@@ -56,7 +56,7 @@ def chosen(coalitions: Sequence[CoalitionMembership], named: str = "") -> Coalit
     ]
     if not fitting:
         has = (
-            f"Its coalitions are: {listed(coalitions)}."
+            f"Its coalitions are: {format_coalition_list(coalitions)}."
             if coalitions
             else "It has not joined any coalition yet."
         )
@@ -66,20 +66,20 @@ def chosen(coalitions: Sequence[CoalitionMembership], named: str = "") -> Coalit
             409,
             "To list its coalitions, run: comity coalition list",
         )
-    first, *others = present(fitting)
+    first, *others = filter_active_coalitions(fitting)
     if others:
-        message = f"More than one coalition matches: {listed([first, *others])}."
+        message = f"More than one coalition matches: {format_coalition_list([first, *others])}."
         hint = f"Choose one with --coalition NAME or the {COALITION_VARIABLE} environment variable."
         raise AmbiguousCoalitionError("coalition_missing", message, 409, hint)
     return first
 
 
-def label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
+def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
     """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
-    alike = present([other for other in coalitions if other.name == entry.name])
+    alike = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
     return entry.name if alike == [entry] else entry.coalition[:16]
 
 
-def listed(coalitions: Sequence[CoalitionMembership]) -> str:
-    words = ((entry.name, label(entry, coalitions)) for entry in coalitions)
-    return first_of([name if name == word else f"{word} ({name})" for name, word in words])
+def format_coalition_list(coalitions: Sequence[CoalitionMembership]) -> str:
+    words = ((entry.name, get_coalition_label(entry, coalitions)) for entry in coalitions)
+    return format_truncated_list([name if name == word else f"{word} ({name})" for name, word in words])

@@ -51,7 +51,7 @@ class ColumnCopy:
     is_whole: bool = True
     """False if the column contains only some of the source's values, mixed with other values."""
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         return f"`{self.column}` contains {'the' if self.is_whole else 'some'} values from `{self.source}`"
 
 
@@ -111,7 +111,7 @@ class ColumnShape:
     resembles: str = ""
     """For text with few distinct values, a guess at what they represent, such as "postal addresses"."""
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         """Such as "text, nearly all distinct"."""
         what = _TYPE_WORDS[self.type]
         if self.digits > 1:

@@ -26,7 +26,7 @@ from comity.node.client.node_errors import (
     NodeTimeoutError,
     NodeUnreachableError,
 )
-from comity.node.os_utils.process_lock import has_process
+from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"
@@ -57,11 +57,11 @@ _BASE64: Final = re.compile(r"MI[A-Za-z0-9+/=\s]{62,}")
 class NodeAddress(Protocol):
     """A place where a node listens."""
 
-    def connection(self, timeout_s: float) -> http.client.HTTPConnection:
+    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
         """A connection for one request, which is not open yet."""
         ...
 
-    def failure(self, exc: OSError, timeout_s: float) -> NodeError:
+    def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
         """The error that a failed connection stands for."""
         ...
 
@@ -78,12 +78,12 @@ class UnixAddress:
     def __str__(self) -> str:
         return str(self.path)
 
-    def connection(self, timeout_s: float) -> http.client.HTTPConnection:
+    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
         return _UnixConnection(self.path, timeout_s)
 
-    def failure(self, exc: OSError, timeout_s: float) -> NodeError:
+    def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
         if isinstance(exc, FileNotFoundError | ConnectionRefusedError):
-            if has_process(self.path.parent):
+            if is_node_process_running(self.path.parent):
                 return NodeStartingError(
                     f"The Comity node in {self.path.parent} is still starting.",
                     hint="To wait for it, run `comity node status --until quorum`.",
@@ -155,10 +155,10 @@ class TlsAddress:
     def __str__(self) -> str:
         return f"https://{f'[{self.host}]' if ':' in self.host else self.host}:{self.port}"
 
-    def connection(self, timeout_s: float) -> http.client.HTTPConnection:
+    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
         return _TlsConnection(self.host, self.port, self.context, timeout_s)
 
-    def failure(self, exc: OSError, timeout_s: float) -> NodeError:
+    def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
         if isinstance(exc, ssl.SSLCertVerificationError):
             return NodeCertificateError(
                 f"Cannot verify the node's certificate at {self}: {exc.verify_message}",
@@ -206,7 +206,7 @@ class WorkerAccess:
     token: str = field(repr=False)
     ca: str = field(repr=False)
 
-    def address(self) -> TlsAddress:
+    def parse_address(self) -> TlsAddress:
         """The address of the node.
 
         Raises:
@@ -224,10 +224,13 @@ class WorkerAccess:
         rest = (parts.username, parts.password, parts.path.strip("/"), parts.query, parts.fragment)
         if parts.scheme != "https" or not host or not port or any(rest):
             raise ConfigError(wanted)
-        return TlsAddress(host, port, _tls_context(self.ca))
+        return TlsAddress(host, port, _create_tls_context(self.ca))
+
+    # Aliases for the names in earlier releases.
+    address = parse_address
 
 
-def worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess | None:
+def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess | None:
     """The access that the environment gives to a worker; None if it names no node for one.
 
     Raises:
@@ -251,14 +254,14 @@ def worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess |
     return WorkerAccess(*variables.values())
 
 
-def _tls_context(ca: str) -> ssl.SSLContext:
+def _create_tls_context(ca: str) -> ssl.SSLContext:
     """A context that trusts these certificates, and no others."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # An organization may name the authority that issues its certificates without the root above it.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
-        context.load_verify_locations(cadata=_certificates(ca))
+        context.load_verify_locations(cadata=_load_ca_certificates(ca))
     except (ssl.SSLError, ValueError) as exc:
         raise ConfigError(
             f"{CA_VARIABLE} is not a valid certificate. Set it to the value printed by `comity worker"
@@ -267,7 +270,7 @@ def _tls_context(ca: str) -> ssl.SSLContext:
     return context
 
 
-def _certificates(ca: str) -> bytes:
+def _load_ca_certificates(ca: str) -> bytes:
     """The certificates in DER, one after the other.
 
     The text is that of a PEM file, its path, or the base64 of one certificate. Files with variables and secrets of
@@ -289,3 +292,7 @@ def _read_ca_file(path: Path) -> str:
     if len(data) > CA_BYTES_MAX:
         raise ConfigError(f"{CA_VARIABLE}: {path} is larger than {CA_BYTES_MAX} bytes.")
     return data.decode("ascii", errors="replace")
+
+
+# Aliases for the names in earlier releases.
+worker_access = read_worker_access

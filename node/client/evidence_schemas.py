@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from comity.node.client.problems import id_in_form
+from comity.node.client.problems import parse_hex_id
 
 if TYPE_CHECKING:
     from comity.protocol.bodies.execution import ContextMeasurement
@@ -30,7 +30,9 @@ class StepMeasurement:
     """The kind of evidence that the step will send to `/v1/evidence`. The first vote request waits up to 30 s for it.
     """
 
-    def measurement(self, sources: Iterable[bytes] = (), *, with_lock: bool = True) -> ContextMeasurement:
+    def to_context_measurement(
+        self, sources: Iterable[bytes] = (), *, with_lock: bool = True
+    ) -> ContextMeasurement:
         """The measurement as a record has it, with the digests of the sources of the outputs.
 
         Raises:
@@ -41,14 +43,17 @@ class StepMeasurement:
         return ContextMeasurement(
             python=self.python[:255],
             platform=self.platform[:255],
-            distributions=id_in_form(self.distributions, "context.distributions"),
+            distributions=parse_hex_id(self.distributions, "context.distributions"),
             distributions_count=self.distributions_count,
-            code=id_in_form(self.code, "context.code"),
+            code=parse_hex_id(self.code, "context.code"),
             code_files=self.code_files,
-            image=id_in_form(self.image, "context.image") if self.image else None,
-            lock=id_in_form(self.lock, "context.lock") if self.lock and with_lock else None,
+            image=parse_hex_id(self.image, "context.image") if self.image else None,
+            lock=parse_hex_id(self.lock, "context.lock") if self.lock and with_lock else None,
             sources=tuple(sorted(set(sources))),
         )
+
+    # Aliases for the names in earlier releases.
+    measurement = to_context_measurement
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,7 @@ class ExpiringItem:
     """Why `comity renew` cannot renew it, and what to do instead."""
 
     @property
-    def is_made_to_end(self) -> bool:
+    def is_short_lived(self) -> bool:
         """Whether its life is too short for a notice. No step runs without the node's certificate and credential."""
         return self.ends - self.began < MADE_TO_END_S and not self.is_default
 

@@ -67,10 +67,10 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         """Its declared or selected columns; empty unless all are known."""
         return self.columns or (() if "*" in self.selected else self.selected)
 
-    def leaves(self, *, is_closed: bool = False) -> str:
+    def find_export_reason(self, *, is_closed: bool = False) -> str:
         """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
         folder = self.folder if is_closed else ""
-        sign = sign_of_leaving(
+        sign = detect_export(
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
         )
         if sign or not is_closed:
@@ -91,7 +91,7 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
     return ""
 
 
-def managers_elsewhere(stores: Sequence[Sequence[str]]) -> set[str]:
+def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
     """The keys of the IO managers that write to another service, except one that keeps most of a project's assets.
 
     Others may read there. That is only a reason to warn. `stores` has an entry for each asset, as `sign_of_leaving`.
@@ -100,7 +100,7 @@ def managers_elsewhere(stores: Sequence[Sequence[str]]) -> set[str]:
     return {key for key, count in counts.items() if 2 * count <= len(stores)}
 
 
-def sign_of_leaving(
+def detect_export(
     asset: str, *, group: str = "", folder: str = "", store: Sequence[str] = (), published: bool = False
 ) -> str:
     """Why others probably get an asset's data; empty if nothing says so.

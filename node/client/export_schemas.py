@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnShape
-from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 
 ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
@@ -55,19 +55,21 @@ class ExportTerms:
     """Always empty in responses. The step reads these values from its project's policy."""
 
     @property
-    def has_list(self) -> bool:
+    def has_allowlist(self) -> bool:
         """Whether only the permit's columns may be written, in any letter case."""
         return self.kind in ("unplaced", "unlisted", "listed")
 
-    def review_for(self, columns: list[str]) -> str:
+    def format_review_commands(self, columns: list[str]) -> str:
         """The commands, each in backticks, of the coalitions whose lists lack some of these columns."""
         lacking = [
-            review for review, listed in self.decided.items() if names_among(columns, listed) != columns
+            review
+            for review, listed in self.decided.items()
+            if filter_listed_columns(columns, listed) != columns
         ]
         return " and ".join(f"`{review}`" for review in lacking or [self.review])
 
     @property
-    def is_searched(self) -> bool:
+    def is_scanned_for_pii(self) -> bool:
         return self.kind in ("listed", "any")
 
 

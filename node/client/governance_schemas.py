@@ -46,7 +46,7 @@ class ReleaseRequest:
     """Whether the file to be copied is sealed. If not, a version that the policy seals is not copied."""
 
 
-def copy_codes(causes: Iterable[CodedReason]) -> list[str]:
+def list_copy_refusal_codes(causes: Iterable[CodedReason]) -> list[str]:
     """The codes of a refused copy. One of them begins with `copy_`, which tells it from a refused step."""
     codes = {cause.code for cause in causes}
     return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})

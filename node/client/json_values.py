@@ -12,21 +12,23 @@ if TYPE_CHECKING:
     from comity.node.client.step_schemas import CodedReason, ExecutionModePrediction, PermittedOutput
 
 
-def plain(value: object) -> Any:
+def to_json_value(value: object) -> Any:
     """Any form as JSON values. Bytes become hex. Absent fields, salts and `critical` are left out."""
     match value:
         case bytes():
             return value.hex()
         case msgspec.Struct():
             return {
-                name: plain(getattr(value, name))
+                name: to_json_value(getattr(value, name))
                 for name in value.__struct_fields__
                 if getattr(value, name) is not None and name not in ("salt", "critical")
             }
         case tuple() | list() | frozenset():
-            return [plain(part) for part in cast("Iterable[object]", value)]
+            return [to_json_value(part) for part in cast("Iterable[object]", value)]
         case dict():
-            return {str(key): plain(part) for key, part in cast("dict[object, object]", value).items()}
+            return {
+                str(key): to_json_value(part) for key, part in cast("dict[object, object]", value).items()
+            }
         case _:
             return value
 
@@ -35,9 +37,9 @@ plain_term: Final[Callable[[CodedReason], ReasonEntry]] = msgspec.to_builtins
 plain_way: Final[Callable[[ExecutionModePrediction], ExecutionModeEntry]] = msgspec.to_builtins
 
 
-def plain_output(output: PermittedOutput) -> PermittedPart:
+def to_permitted_part(output: PermittedOutput) -> PermittedPart:
     """A permitted output for people, without the keys of columns: only the bridge can use those."""
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
     del part["exempt"], part["export"]
-    return cast("PermittedPart", part | ({"is_listed": True} if output.has_list else {}))
+    return cast("PermittedPart", part | ({"is_listed": True} if output.has_allowlist else {}))

@@ -69,7 +69,7 @@ class SealedVersions:
     """In the response, the versions that the node has no record of."""
 
 
-def ciphers(module: str = "cobblestone") -> Any:
+def import_crypto_module(module: str = "cobblestone") -> Any:
     """A module of `cryptography` that only sealing needs.
 
     Raises:
@@ -84,12 +84,12 @@ def ciphers(module: str = "cobblestone") -> Any:
         ) from None
 
 
-def _suite() -> Any:
-    hpke = ciphers("hazmat.primitives.hpke")
+def _create_hpke_suite() -> Any:
+    hpke = import_crypto_module("hazmat.primitives.hpke")
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
-def wrap(keys: KeysByHeader, recipient: bytes) -> bytes:
+def wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
     """Encrypt keys for the process that has the private half of a public key.
 
     Raises:
@@ -99,7 +99,9 @@ def wrap(keys: KeysByHeader, recipient: bytes) -> bytes:
 
     try:
         public = X25519PublicKey.from_public_bytes(recipient)
-        return bytes(_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_INFO))
+        return bytes(
+            _create_hpke_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_INFO)
+        )
     except ValueError:
         raise ConfigError("The recipient key is not a valid X25519 key.") from None
 
@@ -110,7 +112,7 @@ class KeyUnwrapper:
     def __init__(self) -> None:
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-        ciphers()
+        import_crypto_module()
         self._private = X25519PrivateKey.generate()
         self.public = self._private.public_key().public_bytes_raw()
 
@@ -119,7 +121,7 @@ class KeyUnwrapper:
         from cryptography.exceptions import InvalidTag
 
         try:
-            pairs = _suite().decrypt(wrapped, self._private, info=_INFO)
+            pairs = _create_hpke_suite().decrypt(wrapped, self._private, info=_INFO)
             return dict(msgspec.msgpack.decode(pairs, type=_Pairs))
         except (InvalidTag, ValueError, msgspec.DecodeError):
             raise ConfigError("Cannot decrypt the keys received from the asset's writer.") from None

@@ -136,14 +136,14 @@ class AbandonRunResponse:
     withdrawn: list[str]
 
 
-def continuation_of(run: str, part: int = 0) -> str:
+def compute_continuation_id(run: str, part: int = 0) -> str:
     """The id of a run that replaces another run. `part` counts from 0."""
     return str(uuid.uuid5(_NAMESPACE, f"{run}/{part}"))
 
 
-def continues(run: str, first: str) -> bool:
+def is_continuation(run: str, first: str) -> bool:
     """Whether a run replaces another run."""
-    return any(continuation_of(first, part) == run for part in range(CONTINUATIONS_MAX))
+    return any(compute_continuation_id(first, part) == run for part in range(CONTINUATIONS_MAX))
 
 
 # Aliases for the names in earlier releases.
@@ -154,3 +154,5 @@ LaunchForm = LaunchRequest
 LaunchedStep = LaunchStepSpec
 RunStanding = HeldRunStatus
 StandingsForm = RunStatusRequest
+continuation_of = compute_continuation_id
+continues = is_continuation

@@ -40,7 +40,7 @@ class ListFilter:
     member: str = ""
     limit: int = 0
 
-    def query(self) -> str:
+    def to_query_string(self) -> str:
         """The query of a request; empty if everything is wanted."""
         fields = {"class" if name == "data_class" else name: value for name, value in asdict(self).items()}
         filters = {name: value for name, value in fields.items() if value}

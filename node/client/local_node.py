@@ -64,58 +64,60 @@ class LocalNode:
     ruled: bool
 
     @property
-    def state(self) -> Path:
+    def state_dir(self) -> Path:
         """The folder of the project in the user's state folder."""
-        return state_folder() / hashlib.sha256(os.fsencode(self.project)).hexdigest()[:12]
+        return get_state_root() / hashlib.sha256(os.fsencode(self.project)).hexdigest()[:12]
 
     @property
     def home(self) -> Path:
-        return self.state / ("preview" if self.ruled else "observed")
+        return self.state_dir / ("preview" if self.ruled else "observed")
 
     @property
-    def data(self) -> Path:
+    def data_dir(self) -> Path:
         """The data that the project makes under its rules."""
-        return self.state / "data"
+        return self.state_dir / "data"
 
     @property
-    def log(self) -> Path:
-        return self.state / "node.log"
+    def log_path(self) -> Path:
+        return self.state_dir / "node.log"
 
     @property
-    def rules(self) -> Path:
+    def rules_dir(self) -> Path:
         return self.project / RULES_FOLDER
 
     @property
-    def samples(self) -> Path:
+    def samples_dir(self) -> Path:
         """The made-up rows that stand for partners' assets."""
-        return self.rules / "samples"
+        return self.rules_dir / "samples"
 
-    def in_words(self) -> str:
+    def format_startup_message(self) -> str:
         """The sentences for the log of the step that starts the node."""
         if self.ruled:
             return (
-                f"Starting a local node with the rules in {self.rules}. This is a preview, and its data is"
-                f" stored in {self.data}"
+                f"Starting a local node with the rules in {self.rules_dir}. This is a preview, and its data is"
+                f" stored in {self.data_dir}"
             )
         return (
             "Starting a local node. The project has no rules yet, so steps run unchanged and the node only"
-            f" observes them. To create your first rules, run: comity policy template {self.rules}"
+            f" observes them. To create your first rules, run: comity policy template {self.rules_dir}"
         )
 
-    def said_of_reviews(self) -> str:
+    def format_skipped_rules_notice(self) -> str:
         """The sentence for the step that starts the node or brings new rules into force, if a rule needs a review."""
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (
-                self.digest_in_force() != self.rules_digest() or not is_listening(self.home)
+                self.read_active_digest() != self.compute_rules_digest() or not is_listening(self.home)
             )
-            if is_new and any(_NEEDS_REVIEW.search(path.read_bytes()) for path in self.rules.glob("*.cedar")):
+            if is_new and any(
+                _NEEDS_REVIEW.search(path.read_bytes()) for path in self.rules_dir.glob("*.cedar")
+            ):
                 return (
                     "The local node skips rules that require a code review or a voucher. Those rules still"
                     " apply in production."
                 )
         return ""
 
-    def rules_digest(self) -> str:
+    def compute_rules_digest(self) -> str:
         """The digest of the files with the rules. A change of it brings the rules into force anew.
 
         Raises:
@@ -124,21 +126,21 @@ class LocalNode:
         digest = hashlib.sha256()
         if self.ruled:
             try:
-                files = (file for file in self.rules.iterdir() if file.suffix in (".toml", ".cedar"))
+                files = (file for file in self.rules_dir.iterdir() if file.suffix in (".toml", ".cedar"))
                 for path in sorted(files):
                     digest.update(f"{path.name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}\0".encode())
             except OSError as exc:
                 raise ConfigError(f"Cannot read {exc.filename}: {exc.strerror}.") from exc
         return digest.hexdigest()
 
-    def digest_in_force(self) -> str:
+    def read_active_digest(self) -> str:
         """The digest of the rules by which the node decides; empty before it has any."""
         try:
             return (self.home / _IN_FORCE).read_text()
         except OSError:
             return ""
 
-    def keep_digest(self, digest: str) -> None:
+    def save_active_digest(self, digest: str) -> None:
         (self.home / _IN_FORCE).write_text(digest)
 
     def start(self) -> None:
@@ -147,8 +149,8 @@ class LocalNode:
         Raises:
             ConfigError: the rules have an error, which is named with its file and line; or the node does not start.
         """
-        if self.digest_in_force() != self.rules_digest() or not is_listening(self.home):
-            self._run("start")
+        if self.read_active_digest() != self.compute_rules_digest() or not is_listening(self.home):
+            self._spawn_if_needed("start")
         # `latest_local_node` looks at the time.
         (self.home / _IN_FORCE).touch()
 
@@ -159,36 +161,36 @@ class LocalNode:
             ConfigError: the node does not start.
         """
         if not is_listening(self.home):
-            self._run("resume")
+            self._spawn_if_needed("resume")
 
-    def _run(self, action: str) -> None:
+    def _spawn_if_needed(self, action: str) -> None:
         try:
-            self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with _locked(self.state / "start.lock", self.log) as lock:
+            self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with _acquire_start_lock(self.state_dir / "start.lock", self.log_path) as lock:
                 # Another process may have started it meanwhile.
                 if not is_listening(self.home) or (
-                    action == "start" and self.digest_in_force() != self.rules_digest()
+                    action == "start" and self.read_active_digest() != self.compute_rules_digest()
                 ):
                     # Under the lock: the program of another process must not find this file empty.
-                    (self.state / _PROJECT_FILE).write_text(str(self.project))
+                    (self.state_dir / _PROJECT_FILE).write_text(str(self.project))
                     self._spawn(action, lock)
         except OSError as exc:
-            raise ConfigError(f"Cannot start the local node in {self.state}: {exc}") from exc
+            raise ConfigError(f"Cannot start the local node in {self.state_dir}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
         """Run `comity.node.local_node`, and wait until it reports that the node answers, or an error."""
-        if self.log.exists() and self.log.stat().st_size > LOG_BYTES_MAX:
-            self.log.unlink()
+        if self.log_path.exists() and self.log_path.stat().st_size > LOG_BYTES_MAX:
+            self.log_path.unlink()
         words = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))
         with (
-            self.log.open("ab") as log,
+            self.log_path.open("ab") as log,
             # It leaves the node to a child of its own, and ends at once.
             subprocess.Popen(  # noqa: S603  the words are ours
                 words,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                cwd=self.state,
+                cwd=self.state_dir,
                 env={name: value for name, value in os.environ.items() if not name.startswith("COMITY_")},
                 # Neither Ctrl-C nor the end of this process ends the node.
                 start_new_session=True,
@@ -199,11 +201,11 @@ class LocalNode:
             if process.stdout is None or not select.select([process.stdout], [], [], START_S)[0]:
                 os.killpg(process.pid, signal.SIGKILL)
                 raise ConfigError(
-                    f"The local node did not start within {START_S:g} s. Check its log: {self.log}"
+                    f"The local node did not start within {START_S:g} s. Check its log: {self.log_path}"
                 )
             line = process.stdout.readline(_ANSWER_BYTES)
         if not line:
-            raise ConfigError(f"The local node failed to start. Check its log: {self.log}")
+            raise ConfigError(f"The local node failed to start. Check its log: {self.log_path}")
         report = json.loads(line)
         if "error" in report:
             raise ConfigError(str(report["error"]))
@@ -223,7 +225,7 @@ def is_listening(home: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _locked(path: Path, log: Path) -> Generator[int, None, None]:
+def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
     """Hold the lock of those who start the node. Yields its file descriptor."""
     # Every command imports this module, and Windows has no fcntl.
     import fcntl
@@ -260,7 +262,7 @@ def is_development(environment: Mapping[str, str], *, notebook: bool = False) ->
     return (is_hinted or environment.get(LOCAL_VARIABLE) == "1") and not environment.get(LAUNCHED_VARIABLE)
 
 
-def local_node_for(code: Path) -> LocalNode:
+def find_local_node_for_code(code: Path) -> LocalNode:
     """The local node of a project, by the folder of its code.
 
     The rules are beside the code, or in a folder above it, up to the root of the repository or of the Python project.
@@ -277,7 +279,7 @@ def local_node_for(code: Path) -> LocalNode:
     return LocalNode(above[root], ruled=False)
 
 
-def local_node_at(home: Path) -> LocalNode | None:
+def find_local_node_by_directory(home: Path) -> LocalNode | None:
     """The local node with this home; None if the home is that of another node."""
     try:
         project = Path((home.parent / _PROJECT_FILE).read_text())
@@ -286,14 +288,14 @@ def local_node_at(home: Path) -> LocalNode | None:
     return next((n for n in (LocalNode(project, True), LocalNode(project, False)) if n.home == home), None)
 
 
-def latest_local_node(folder: Path) -> LocalNode | None:
+def find_latest_local_node(folder: Path) -> LocalNode | None:
     """The local node that was used last, of the project that a folder is in. None if that project has none."""
     folder = folder.resolve()
-    here = local_node_for(folder)
+    here = find_local_node_for_code(folder)
     candidates: list[tuple[int, float, LocalNode]] = []
     with contextlib.suppress(ConfigError, OSError):
-        for mark in state_folder().glob(f"*/*/{_IN_FORCE}"):
-            node = local_node_at(mark.parent)
+        for mark in get_state_root().glob(f"*/*/{_IN_FORCE}"):
+            node = find_local_node_by_directory(mark.parent)
             if node is None:
                 continue
             # Code may lie below the root of a repository, and have its rules there.
@@ -305,7 +307,7 @@ def latest_local_node(folder: Path) -> LocalNode | None:
     return max(candidates, key=lambda candidate: candidate[:2])[2] if candidates else None
 
 
-def state_folder() -> Path:
+def get_state_root() -> Path:
     """The folder of all local nodes of this user.
 
     Raises:

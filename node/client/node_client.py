@@ -31,16 +31,16 @@ from comity.node.client.connections import (
     UnixAddress,
     WorkerAccess,
 )
-from comity.node.client.local_node import LocalNode, local_node_at
+from comity.node.client.local_node import LocalNode, find_local_node_by_directory
 from comity.node.client.node_errors import (
     HINTS,
     InvalidRequestError,
     InvalidResponseError,
     InvalidTokenError,
     NodeNotRunningError,
-    error_of_answer,
+    parse_error_response,
 )
-from comity.node.os_utils.process_lock import how_to_stop
+from comity.node.os_utils.process_lock import format_stop_instructions
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
@@ -187,7 +187,9 @@ class NodeClient:
         self._coalition = ""
 
     @classmethod
-    def of_home(cls, home: Path | str, role: Role = "bridge", timeout_s: float = TIMEOUT_S) -> NodeClient:
+    def from_directory(
+        cls, home: Path | str, role: Role = "bridge", timeout_s: float = TIMEOUT_S
+    ) -> NodeClient:
         """Create a client for the node in the node directory `home`.
 
         Raises:
@@ -204,7 +206,7 @@ class NodeClient:
             with path.open("rb") as file:
                 data = file.read(TOKEN_BYTES_MAX + 1)
         except OSError as exc:
-            how = how_to_stop(Path(home) / _SOCKET_NAME)
+            how = format_stop_instructions(Path(home) / _SOCKET_NAME)
             first = f"stop the node ({how}), then " if how else ""
             cure = (
                 f"To create the token, {first}start the node with `comity node start --home"
@@ -232,22 +234,22 @@ class NodeClient:
             raise ConfigError(f"{path}: {exc}") from exc
         client._token_file = path
         # The commands of an operator know what to do without a node.
-        client._local = local_node_at(Path(home)) if role != "operator" else None
+        client._local = find_local_node_by_directory(Path(home)) if role != "operator" else None
         return client
 
     @classmethod
-    def of_worker(cls, access: WorkerAccess, timeout_s: float = WORKER_TIMEOUT_S) -> NodeClient:
+    def from_worker_access(cls, access: WorkerAccess, timeout_s: float = WORKER_TIMEOUT_S) -> NodeClient:
         """Create a client that connects over TLS with a worker token. It can do whatever the `bridge` role can.
 
         Raises:
             ConfigError: the address, token, or certificate is invalid.
         """
-        address = access.address()
+        address = access.parse_address()
         client = cls(Path(), access.token, timeout_s)
         client._address = address
         return client
 
-    def within(self, coalition: str) -> NodeClient:
+    def with_coalition(self, coalition: str) -> NodeClient:
         """Return a client scoped to one coalition, by name or ID. This never affects who decides on a step."""
         client = copy.copy(self)
         client._coalition = coalition  # noqa: SLF001  # an object of this class
@@ -269,144 +271,144 @@ class NodeClient:
 
         return self._post("/v1/steps", form, StepResponse, wait_s=form.wait_s)
 
-    def step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
+    def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
         """Get an intent's status, waiting up to `wait_s` seconds for the step to be able to proceed or to end."""
         from comity.node.client.step_schemas import StepResponse
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
-        return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepResponse, wait_s=wait_s)
+        return self._get(f"/v1/steps/{_quote_url_part(intent)}{query}", StepResponse, wait_s=wait_s)
 
-    def compared_columns(self, intent: str) -> ComparedColumns:
+    def get_compared_columns(self, intent: str) -> ComparedColumns:
         """Get the classified columns of a permitted step's inputs."""
         from comity.node.client.column_schemas import ComparedColumns
 
-        return self._get(f"/v1/steps/{_quoted(intent)}/columns", ComparedColumns)
+        return self._get(f"/v1/steps/{_quote_url_part(intent)}/columns", ComparedColumns)
 
-    def contact_columns(self, form: ContactColumns) -> ContactColumns:
+    def report_contact_columns(self, form: ContactColumns) -> ContactColumns:
         """Report which columns of an output in audit mode appear to contain personal data."""
         from comity.node.client.column_schemas import ContactColumns
 
         return self._post("/v1/contact-columns", form, ContactColumns)
 
-    def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
+    def report_returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
         """Report the columns that a step returned for an export."""
         from comity.node.client.export_schemas import ReturnedColumns
 
         return self._post("/v1/returned-columns", form, ReturnedColumns)
 
-    def endings(self) -> list[ExpiringItem]:
+    def list_expiring_items(self) -> list[ExpiringItem]:
         """List your organization's certificates, credentials, and other expiring items that were not renewed."""
         from comity.node.client.expiry_schemas import ExpiringItem
 
         return self._get("/v1/endings", list[ExpiringItem])
 
-    def exports(self) -> ExportsResponse:
+    def list_exports(self) -> ExportsResponse:
         """List your organization's exports with their kept, masked, withheld, and undecided columns."""
         from comity.node.client.export_schemas import ExportsResponse
 
         return self._get("/v1/exports", ExportsResponse)
 
-    def read(self, form: ReadRequest) -> ReadResponse:
+    def verify_input(self, form: ReadRequest) -> ReadResponse:
         """Have the node verify an input's bytes before you deserialize them."""
         from comity.node.client.step_schemas import ReadResponse
 
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
 
-    def launch(self, form: LaunchRequest) -> LaunchResponse:
+    def submit_launch(self, form: LaunchRequest) -> LaunchResponse:
         """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
         from comity.node.client.launch_schemas import LaunchResponse
 
         return self._post("/v1/launches", form, LaunchResponse, wait_s=form.wait_s)
 
-    def standings(self, form: RunStatusRequest) -> list[HeldRunStatus]:
+    def get_run_statuses(self, form: RunStatusRequest) -> list[HeldRunStatus]:
         """Get the status of held runs."""
         from comity.node.client.launch_schemas import HeldRunStatus
 
         return self._post("/v1/launches/standings", form, list[HeldRunStatus])
 
-    def held_runs(self) -> list[str]:
+    def list_held_runs(self) -> list[str]:
         """List the runs that the node is tracking as held, up to `RUNS_ASKED_MAX`."""
         return self._get("/v1/launches/held", list[str])
 
-    def end_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
+    def abandon_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
         """Tell the node that a held run will not continue. Return the intents that were withdrawn with it."""
         from comity.node.client.launch_schemas import AbandonRunResponse
 
         return self._post("/v1/launches/ended", form, AbandonRunResponse)
 
-    def start(self, form: StartRequest) -> StartResponse:
+    def start_output(self, form: StartRequest) -> StartResponse:
         """Start work on an output. Raise `NotPermittedError` if the permit no longer allows it."""
         from comity.node.client.step_schemas import StartResponse
 
         return self._post("/v1/starts", form, StartResponse)
 
-    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
+    def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a materialized output. The response contains the sidecar to store next to it."""
         from comity.node.client.step_schemas import MaterializationResponse
 
         return self._post("/v1/actuations", form, MaterializationResponse)
 
-    def discard(self, form: DiscardRequest) -> DiscardResponse:
+    def record_discard(self, form: DiscardRequest) -> DiscardResponse:
         """Record that a staged result was discarded, and why."""
         from comity.node.client.step_schemas import DiscardResponse
 
         return self._post("/v1/discards", form, DiscardResponse)
 
-    def check(self, form: CheckRequest) -> CheckResponse:
+    def record_check(self, form: CheckRequest) -> CheckResponse:
         """Record the result of a check on a version."""
         from comity.node.client.step_schemas import CheckResponse
 
         return self._post("/v1/checks", form, CheckResponse)
 
-    def published(self, form: PublicationRequest) -> GovernanceSummary:
+    def record_publication(self, form: PublicationRequest) -> GovernanceSummary:
         """Record that a version is being copied to partners, and return its governance state."""
         from comity.node.client.step_schemas import GovernanceSummary
 
         return self._post("/v1/publications", form, GovernanceSummary)
 
-    def refused(self, form: RefusalRequest) -> RefusalResponse:
+    def report_refusal(self, form: RefusalRequest) -> RefusalResponse:
         """Report why the pipeline integration refused a step without a vote, so that `why` can show it."""
         from comity.node.client.step_schemas import RefusalResponse
 
         return self._post("/v1/refusals", form, RefusalResponse)
 
-    def table_read(self, form: TableReadRequest) -> TableReadResponse:
+    def find_undeclared_assets(self, form: TableReadRequest) -> TableReadResponse:
         """Find the governed assets stored in a table that a step reads without declaring it."""
         from comity.node.client.step_schemas import TableReadResponse
 
         return self._post("/v1/table-reads", form, TableReadResponse)
 
-    def failed(self, form: FailureRequest) -> FailureResponse:
+    def report_failure(self, form: FailureRequest) -> FailureResponse:
         """Report that a step failed without a result, for OpenLineage."""
         from comity.node.client.step_schemas import FailureResponse
 
         return self._post("/v1/failures", form, FailureResponse)
 
-    def keys(self, form: KeysRequest) -> KeysResponse:
+    def fetch_keys(self, form: KeysRequest) -> KeysResponse:
         """Get the keys for sealed inputs. The node requests them from the members that wrote the inputs."""
         from comity.node.client.key_transport import KeysResponse
 
         return self._post("/v1/keys", form, KeysResponse, KEYS_S)
 
-    def sealed_versions(self, versions: list[str]) -> SealedVersions:
+    def find_sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Check which of the given versions from your organization must be sealed."""
         from comity.node.client.key_transport import SealedVersions
 
         return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
-    def releasable(self, form: ReleaseRequest) -> ReleaseResponse:
+    def check_release(self, form: ReleaseRequest) -> ReleaseResponse:
         """Check whether the policy allows a member to receive a copy of one of your organization's versions."""
         from comity.node.client.governance_schemas import ReleaseResponse
 
         return self._post("/v1/releases", form, ReleaseResponse)
 
-    def kept_results(self) -> list[RetainedVersions]:
+    def list_retained_versions(self) -> list[RetainedVersions]:
         """List the versions that stores must retain for per-version approval, and those that are approved."""
         from comity.node.client.governance_schemas import RetainedVersions
 
         return self._get("/v1/kept-results", list[RetainedVersions])
 
-    def out_of_date(self, place: Literal["exchange", "store"]) -> list[OutOfDateVersion]:
+    def list_out_of_date_versions(self, place: Literal["exchange", "store"]) -> list[OutOfDateVersion]:
         """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
         from comity.node.client.governance_schemas import OutOfDateVersion
 
@@ -417,7 +419,7 @@ class NodeClient:
             old += page
         return old
 
-    def deleted(self, form: DeletionRequest) -> DeletionResponse:
+    def record_deletion(self, form: DeletionRequest) -> DeletionResponse:
         """Have the node sign a record stating that a store has no files left for an out-of-date version."""
         from comity.node.client.governance_schemas import DeletionResponse
 
@@ -434,13 +436,13 @@ class NodeClient:
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/explanations{query}", form, ExplainResponse)
 
-    def governed_assets(self) -> GovernedAssetsResponse:
+    def get_governed_assets(self) -> GovernedAssetsResponse:
         """List the assets that are covered by a signed policy, and those that are in audit mode."""
         from comity.node.client.governance_schemas import GovernedAssetsResponse
 
         return self._get("/v1/governed-assets", GovernedAssetsResponse)
 
-    def partner_assets(self, *, out_of_date: bool = False, complete: bool = False) -> list[PartnerAsset]:
+    def list_partner_assets(self, *, out_of_date: bool = False, complete: bool = False) -> list[PartnerAsset]:
         """List the assets that partners publish or share, as verified by this node.
 
         Args:
@@ -455,62 +457,62 @@ class NodeClient:
 
     # Reader
 
-    def status(self) -> NodeStatus:
+    def get_status(self) -> NodeStatus:
         """Get the node's status, as shown by `comity node status`."""
-        return self._json("/v1/status")
+        return self._request_json("/v1/status")
 
-    def coalition(self) -> Coalition:
+    def get_coalition(self) -> Coalition:
         """Get the coalition's members and policies, as shown by `comity coalition show`."""
-        return self._json("/v1/coalition")
+        return self._request_json("/v1/coalition")
 
-    def listed(self, name: ListName, chosen: ListFilter) -> ListPage:
+    def get_list_page(self, name: ListName, chosen: ListFilter) -> ListPage:
         """Get one filtered page of a list. For the next page, pass `Listed.next` as `chosen.before`."""
         from comity.node.client.list_filters import LEFT_OUT, NEXT, ListPage
 
-        answer, headers = self._answered("GET", f"/v1/{name}{chosen.query()}", None)
-        return ListPage(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
+        answer, headers = self._send_with_local_restart("GET", f"/v1/{name}{chosen.to_query_string()}", None)
+        return ListPage(_decode_untyped_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
 
-    def credentials(self) -> list[CredentialEntry]:
+    def list_credentials(self) -> list[CredentialEntry]:
         """Get the first page of credentials."""
-        return self._json("/v1/credentials")
+        return self._request_json("/v1/credentials")
 
-    def revocations(self) -> list[RevocationEntry]:
+    def list_revocations(self) -> list[RevocationEntry]:
         """List revocations, newest first, each with the members that have acknowledged it."""
-        return self._json("/v1/revocations")
+        return self._request_json("/v1/revocations")
 
-    def intents(self) -> list[IntentSummary]:
+    def list_intents(self) -> list[IntentSummary]:
         """Get the first page of intents."""
-        return self._json("/v1/intents")
+        return self._request_json("/v1/intents")
 
-    def intent(self, intent: str) -> IntentDetails:
+    def get_intent(self, intent: str) -> IntentDetails:
         """Get an intent by ID."""
-        return self._json(f"/v1/intents/{_quoted(intent)}")
+        return self._request_json(f"/v1/intents/{_quote_url_part(intent)}")
 
-    def code(self, form: CodeRequest, *, keep: bool = False) -> list[AssetCodeDetails]:
+    def get_code_details(self, form: CodeRequest, *, keep: bool = False) -> list[AssetCodeDetails]:
         """Get the authors and reviews of code. With `keep` (operators only), the node stores the file lists."""
-        return self._json("/v1/code/files" if keep else "/v1/code", form)
+        return self._request_json("/v1/code/files" if keep else "/v1/code", form)
 
-    def code_statements(self) -> list[CodeStatement]:
+    def list_code_statements(self) -> list[CodeStatement]:
         """List recent code authorship and review statements."""
-        return self._json("/v1/code/statements")
+        return self._request_json("/v1/code/statements")
 
-    def decisions(self) -> list[DecisionSummary]:
+    def list_decisions(self) -> list[DecisionSummary]:
         """Get the first page of decisions."""
-        return self._json("/v1/decisions")
+        return self._request_json("/v1/decisions")
 
-    def decision(self, decision: str) -> DecisionDetails:
+    def get_decision(self, decision: str) -> DecisionDetails:
         """Get a decision by ID."""
-        return self._json(f"/v1/decisions/{_quoted(decision)}")
+        return self._request_json(f"/v1/decisions/{_quote_url_part(decision)}")
 
-    def workings(self, named: str) -> DecisionTraces:
+    def get_evaluation_traces(self, named: str) -> DecisionTraces:
         """Re-evaluate the votes on a decision or intent, or a single vote, and return the evaluation traces."""
-        return self._json(f"/v1/workings/{_quoted(named)}")
+        return self._request_json(f"/v1/workings/{_quote_url_part(named)}")
 
-    def waiting(self) -> list[WaitingIntent]:
+    def list_waiting_intents(self) -> list[WaitingIntent]:
         """Get the first page of waiting intents."""
-        return self._json("/v1/waiting")
+        return self._request_json("/v1/waiting")
 
-    def lineage(
+    def get_lineage(
         self, asset: str, partition: str | None = None, chosen: ListFilter | None = None
     ) -> Lineage | PartitionList:
         """Get a version's lineage. If the asset has several partitions and none is specified, list them instead.
@@ -518,29 +520,31 @@ class NodeClient:
         Args:
             chosen: filters and paginates the versions, newest first.
         """
-        queries = [_partition_query(partition), chosen.query() if chosen is not None else ""]
+        queries = [_format_partition_query(partition), chosen.to_query_string() if chosen is not None else ""]
         query = "?" + "&".join(part[1:] for part in queries if part)
-        return self._json(f"/v1/lineage/{_quoted(asset, safe='/')}{query}")
+        return self._request_json(f"/v1/lineage/{_quote_url_part(asset, safe='/')}{query}")
 
-    def bundle(self, target: str, partition: str | None = None) -> bytes:
+    def export_bundle(self, target: str, partition: str | None = None) -> bytes:
         """Export a bundle that anyone can verify offline, as bytes."""
-        path = f"/v1/bundles/{_quoted(target, safe='/')}{_partition_query(partition)}"
-        return self._exchange("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
+        path = f"/v1/bundles/{_quote_url_part(target, safe='/')}{_format_partition_query(partition)}"
+        return self._request_bytes("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
 
-    def why(self, name: str, column: str = "") -> WhyResponse:
+    def get_explanation(self, name: str, column: str = "") -> WhyResponse:
         """Get the intents for a run, asset, column, or ID, each with its decision and the resulting work."""
-        query = f"?column={_quoted(column)}" if column else ""
-        return self._json(f"/v1/why/{_quoted(name, safe='/')}{query}")
+        query = f"?column={_quote_url_part(column)}" if column else ""
+        return self._request_json(f"/v1/why/{_quote_url_part(name, safe='/')}{query}")
 
-    def uses(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetUses:
+    def list_asset_uses(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetUses:
         """List an asset's uses during a period, their purposes, and the copies that partners received."""
-        return self._json(f"/v1/uses/{_quoted(asset, safe='/')}?since={since}&before={before}")
+        return self._request_json(
+            f"/v1/uses/{_quote_url_part(asset, safe='/')}?since={since}&before={before}"
+        )
 
-    def result(self, name: str) -> ResultDetails:
+    def get_result_details(self, name: str) -> ResultDetails:
         """Get the details of a result awaiting approval, by version ID or, for the latest version, by asset."""
-        return self._json(f"/v1/results/{_quoted(name, safe='/')}")
+        return self._request_json(f"/v1/results/{_quote_url_part(name, safe='/')}")
 
-    def look(self, record: bytes) -> list[ResultPreviewSection]:
+    def preview_result(self, record: bytes) -> list[ResultPreviewSection]:
         """Preview a result's rows with a request that a person has just signed. Requires the operator token."""
         from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
 
@@ -551,16 +555,18 @@ class NodeClient:
             WAIT_S_MAX,
         )
 
-    def made_from(self, asset: str, since: int = 0, before: int = INT_MAX) -> DerivedAssetsResponse:
+    def list_derived_assets(self, asset: str, since: int = 0, before: int = INT_MAX) -> DerivedAssetsResponse:
         """List the assets derived from an asset during a period, directly or indirectly."""
-        return self._json(f"/v1/made-from/{_quoted(asset, safe='/')}?since={since}&before={before}")
+        return self._request_json(
+            f"/v1/made-from/{_quote_url_part(asset, safe='/')}?since={since}&before={before}"
+        )
 
-    def observations(self, pattern: str = "", since: int = 0) -> AuditModeReport:
+    def get_audit_mode_report(self, pattern: str = "", since: int = 0) -> AuditModeReport:
         """Get the decisions that steps in audit mode would have received, filtered by asset and start time."""
         query = urllib.parse.urlencode({"pattern": pattern, "since": since})
-        return self._json(f"/v1/observations?{query}")
+        return self._request_json(f"/v1/observations?{query}")
 
-    def explain_under(
+    def explain_with_draft(
         self, draft: DraftPolicies, form: StepRequest, tier: int | None = None
     ) -> ExplainResponse:
         """Explain a step as if draft policies were active. `tier` is the same as in `explain`."""
@@ -572,43 +578,45 @@ class NodeClient:
             f"/v1/policy-trials/explanations{query}", StepTrialRequest(draft, form), ExplainResponse
         )
 
-    def try_decisions(self, form: DecisionTrialRequest) -> DecisionTrialResponse:
+    def reevaluate_decisions(self, form: DecisionTrialRequest) -> DecisionTrialResponse:
         """Get one page of the past decisions that would have been different under draft policies."""
         from comity.node.client.governance_schemas import DecisionTrialResponse
 
         return self._post("/v1/policy-trials/decisions", form, DecisionTrialResponse)
 
-    def owner_policies(self) -> list[OwnerPolicyEntry]:
+    def list_owner_policies(self) -> list[OwnerPolicyEntry]:
         """List the owner policies stored on the node."""
-        return self._json("/v1/owner-policies")
+        return self._request_json("/v1/owner-policies")
 
-    def transitions(self) -> list[TransitionEntry]:
+    def list_transitions(self) -> list[TransitionEntry]:
         """Get the first page of transitions."""
-        return self._json("/v1/transitions")
+        return self._request_json("/v1/transitions")
 
-    def releases(self) -> list[ReleaseEntry]:
+    def list_releases(self) -> list[ReleaseEntry]:
         """List approvals of copies for partners, and the copies that are awaiting approval."""
-        return self._json("/v1/releases")
+        return self._request_json("/v1/releases")
 
-    def said_of_version(self, name: str, partition: str | None = None) -> VersionReports:
+    def list_version_reports(self, name: str, partition: str | None = None) -> VersionReports:
         """List the positive and negative reports on a version. `name` is an asset or a materialization record ID."""
-        return self._json(f"/v1/verifications/{_quoted(name, safe='/')}{_partition_query(partition)}")
+        return self._request_json(
+            f"/v1/verifications/{_quote_url_part(name, safe='/')}{_format_partition_query(partition)}"
+        )
 
-    def ids(self, beginning: str) -> list[RecordMatch]:
+    def find_records_by_prefix(self, beginning: str) -> list[RecordMatch]:
         """Find up to eight records by ID prefix."""
-        return self._json(f"/v1/ids/{_quoted(beginning)}")
+        return self._request_json(f"/v1/ids/{_quote_url_part(beginning)}")
 
-    def record(self, record: str) -> RecordDetails:
+    def get_record(self, record: str) -> RecordDetails:
         """Get a record by ID."""
-        return self._json(f"/v1/records/{_quoted(record)}")
+        return self._request_json(f"/v1/records/{_quote_url_part(record)}")
 
-    def page_link(self) -> WebUiLink:
+    def create_web_ui_link(self) -> WebUiLink:
         """Create a single-use sign-in link for the web UI, with this client's role."""
-        return self._json("/v1/page-links", {})
+        return self._request_json("/v1/page-links", {})
 
     # Operator
 
-    def verify_version(self, form: VerificationRequest) -> VerificationResponse:
+    def publish_verification(self, form: VerificationRequest) -> VerificationResponse:
         """Publish a verification result for a version. The node signs it on behalf of your organization."""
         from comity.node.client.step_schemas import VerificationResponse
 
@@ -626,49 +634,49 @@ class NodeClient:
 
         return self._post("/v1/intents/withdrawals", form, WithdrawalResponse)
 
-    def withheld(self, asset: str = "", skip: int = 0) -> WithheldPage:
+    def list_withheld_rows(self, asset: str = "", skip: int = 0) -> WithheldPage:
         """Get one page of the rows that obligations removed from your organization's tables, with their values."""
         query = urllib.parse.urlencode({"asset": asset, "skip": skip})
-        return self._json(f"/v1/withheld?{query}")
+        return self._request_json(f"/v1/withheld?{query}")
 
     def submit_record(self, record: bytes) -> SubmitRecordResponse:
         """Submit a signed record, such as an approval, credential, revocation, or policy."""
         body = {"record": base64.b64encode(record).decode("ascii")}
-        return self._json("/v1/records", body)
+        return self._request_json("/v1/records", body)
 
-    def departure(self, member: str) -> DepartureImpact:
+    def get_departure_impact(self, member: str) -> DepartureImpact:
         """Return the effects that a member's departure would have on your organization."""
-        return self._json(f"/v1/departures/{_quoted(member)}")
+        return self._request_json(f"/v1/departures/{_quote_url_part(member)}")
 
-    def proposals(self) -> list[EpochProposal]:
+    def list_proposals(self) -> list[EpochProposal]:
         """List the proposals for the next epoch and who has signed them."""
-        return self._json("/v1/proposals")
+        return self._request_json("/v1/proposals")
 
-    def propose(self, form: ProposalRequest) -> EpochProposal:
+    def propose_epoch(self, form: ProposalRequest) -> EpochProposal:
         """Propose the next epoch, or submit more signatures for it."""
-        return self._json("/v1/proposals", form)
+        return self._request_json("/v1/proposals", form)
 
     def withdraw_proposal(self, form: ProposalWithdrawalRequest) -> EpochProposal:
         """Withdraw your organization's proposal, or decline another member's."""
-        return self._json("/v1/proposals/withdrawals", form)
+        return self._request_json("/v1/proposals/withdrawals", form)
 
-    def invite(self, form: InvitationRequest) -> InvitationResponse:
+    def open_invitation(self, form: InvitationRequest) -> InvitationResponse:
         """Allow the holder of an invitation code to connect. Only `comity coalition invite` can use this."""
-        return self._json("/v1/invitations", form)
+        return self._request_json("/v1/invitations", form)
 
     def _get(self, path: str, answer: type[T], wait_s: float = 0.0) -> T:
-        return _decoded(self._exchange("GET", path, None, wait_s), answer)
+        return _decode_response(self._request_bytes("GET", path, None, wait_s), answer)
 
-    def _json(self, path: str, form: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
+    def _request_json(self, path: str, form: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
         """Send a form, or ask for what is at a path. The answer has plain values, whose types are not checked."""
         body = msgspec.json.encode(form) if form is not None else None
-        answer: T = _decoded_json(self._exchange("GET" if body is None else "POST", path, body))
+        answer: T = _decode_untyped_json(self._request_bytes("GET" if body is None else "POST", path, body))
         return answer
 
     def _post(self, path: str, form: object, answer: type[T], wait_s: float = 0.0) -> T:
-        return _decoded(self._exchange("POST", path, msgspec.json.encode(form), wait_s), answer)
+        return _decode_response(self._request_bytes("POST", path, msgspec.json.encode(form), wait_s), answer)
 
-    def _exchange(
+    def _request_bytes(
         self,
         method: str,
         path: str,
@@ -677,9 +685,9 @@ class NodeClient:
         bytes_max: int = ANSWER_BYTES_MAX,
         repeats_s: float | None = None,
     ) -> bytes:
-        return self._answered(method, path, body, wait_s, bytes_max, repeats_s)[0]
+        return self._send_with_local_restart(method, path, body, wait_s, bytes_max, repeats_s)[0]
 
-    def _answered(
+    def _send_with_local_restart(
         self,
         method: str,
         path: str,
@@ -690,14 +698,14 @@ class NodeClient:
     ) -> tuple[bytes, http.client.HTTPMessage]:
         """Send a request. If a local node has ended, start it, and send the request again."""
         try:
-            return self._sent(method, path, body, wait_s, bytes_max, repeats_s)
+            return self._send_request(method, path, body, wait_s, bytes_max, repeats_s)
         except NodeNotRunningError:
             if self._local is None:
                 raise
             self._local.resume()
-        return self._sent(method, path, body, wait_s, bytes_max, repeats_s)
+        return self._send_request(method, path, body, wait_s, bytes_max, repeats_s)
 
-    def _sent(
+    def _send_request(
         self,
         method: str,
         path: str,
@@ -719,17 +727,17 @@ class NodeClient:
         if body is not None:
             headers["Content-Type"] = "application/json"
         if self._coalition:
-            headers[COALITION] = _quoted(self._coalition)
+            headers[COALITION] = _quote_url_part(self._coalition)
         if repeats_s is not None:
             headers[REPEATS] = f"{repeats_s:.3f}"
-        connection = self._address.connection(timeout_s)
+        connection = self._address.create_connection(timeout_s)
         deadline = time.monotonic() + timeout_s
         try:
             connection.request(method, path, body, headers)
             response = connection.getresponse()
             data = _read_bounded(response, bytes_max, deadline)
         except OSError as exc:
-            raise self._address.failure(exc, timeout_s) from exc
+            raise self._address.translate_error(exc, timeout_s) from exc
         except http.client.HTTPException as exc:
             raise InvalidResponseError(
                 f"The response to {method} {path} is not valid HTTP ({type(exc).__name__})."
@@ -737,7 +745,7 @@ class NodeClient:
         finally:
             connection.close()
         if response.status != http.client.OK:
-            problem = error_of_answer(response.status, data)
+            problem = parse_error_response(response.status, data)
             if isinstance(problem, InvalidTokenError) and self._token_file is not None:
                 # Only the client knows the file of the token.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"
@@ -745,14 +753,82 @@ class NodeClient:
             raise problem
         return data, response.headers
 
+    # Aliases for the names in earlier releases.
+    actuate = record_materialization
+    bundle = export_bundle
+    check = record_check
+    coalition = get_coalition
+    code = get_code_details
+    code_statements = list_code_statements
+    compared_columns = get_compared_columns
+    contact_columns = report_contact_columns
+    credentials = list_credentials
+    decision = get_decision
+    decisions = list_decisions
+    deleted = record_deletion
+    departure = get_departure_impact
+    discard = record_discard
+    end_run = abandon_run
+    endings = list_expiring_items
+    explain_under = explain_with_draft
+    exports = list_exports
+    failed = report_failure
+    governed_assets = get_governed_assets
+    held_runs = list_held_runs
+    ids = find_records_by_prefix
+    intent = get_intent
+    intents = list_intents
+    invite = open_invitation
+    kept_results = list_retained_versions
+    keys = fetch_keys
+    launch = submit_launch
+    lineage = get_lineage
+    listed = get_list_page
+    look = preview_result
+    made_from = list_derived_assets
+    observations = get_audit_mode_report
+    of_home = from_directory
+    of_worker = from_worker_access
+    out_of_date = list_out_of_date_versions
+    owner_policies = list_owner_policies
+    page_link = create_web_ui_link
+    partner_assets = list_partner_assets
+    proposals = list_proposals
+    propose = propose_epoch
+    published = record_publication
+    read = verify_input
+    record = get_record
+    refused = report_refusal
+    releasable = check_release
+    releases = list_releases
+    result = get_result_details
+    returned_columns = report_returned_columns
+    revocations = list_revocations
+    said_of_version = list_version_reports
+    sealed_versions = find_sealed_versions
+    standings = get_run_statuses
+    start = start_output
+    status = get_status
+    step = get_step
+    table_read = find_undeclared_assets
+    transitions = list_transitions
+    try_decisions = reevaluate_decisions
+    uses = list_asset_uses
+    verify_version = publish_verification
+    waiting = list_waiting_intents
+    why = get_explanation
+    withheld = list_withheld_rows
+    within = with_coalition
+    workings = get_evaluation_traces
 
-def _quoted(text: str, safe: str = "") -> str:
+
+def _quote_url_part(text: str, safe: str = "") -> str:
     # A typed name may be in an old encoding. The node then does not know the name.
     return urllib.parse.quote(text, safe=safe, errors="surrogateescape")
 
 
-def _partition_query(partition: str | None) -> str:
-    return "" if partition is None else f"?partition={_quoted(partition)}"
+def _format_partition_query(partition: str | None) -> str:
+    return "" if partition is None else f"?partition={_quote_url_part(partition)}"
 
 
 def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: float) -> bytes:
@@ -771,7 +847,7 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
     return b"".join(parts)
 
 
-def _decoded(data: bytes, answer: type[T]) -> T:
+def _decode_response(data: bytes, answer: type[T]) -> T:
     """Read an answer. Unknown fields are ignored. A missing field, or one of another type, is an error."""
     try:
         return msgspec.json.decode(data, type=answer)
@@ -782,6 +858,6 @@ def _decoded(data: bytes, answer: type[T]) -> T:
         ) from exc
 
 
-def _decoded_json(data: bytes) -> Any:
+def _decode_untyped_json(data: bytes) -> Any:
     anything: Any = Any
-    return _decoded(data, anything)
+    return _decode_response(data, anything)

@@ -23,13 +23,13 @@ class NodeError(ComityError):
     retryable = True
 
     def __init__(self, message: str, *, code: str = "", hint: str = "") -> None:
-        from comity.node.client.retries import declared_retry
+        from comity.node.client.retries import get_retry_flag
 
         super().__init__(join_sentences(message, hint))
         self.code = code or self.default_code
         self.message = message
         self.hint = hint
-        if (declared := declared_retry(self.code, "node")) is not None:
+        if (declared := get_retry_flag(self.code, "node")) is not None:
             self.retryable = declared
 
 
@@ -142,7 +142,7 @@ HINTS: Final[dict[str, str]] = {
 }
 
 
-def error_of_answer(status: int, data: bytes) -> NodeError:
+def parse_error_response(status: int, data: bytes) -> NodeError:
     """The error that an answer with another status than 200 describes."""
     try:
         problem = msgspec.json.decode(data, type=ErrorResponse)

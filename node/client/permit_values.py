@@ -17,7 +17,7 @@ VALUES_BYTES_MAX: Final = 64 * 1_048_576
 KEY_ID_BYTES: Final = 8
 
 
-def key_id(key: bytes) -> bytes:
+def compute_pseudonym_key_id(key: bytes) -> bytes:
     """The name of a key in records. Equal names mean that pseudonyms join."""
     return hashlib.sha256(b"comity key id" + key).digest()[:KEY_ID_BYTES]
 
@@ -58,12 +58,12 @@ class PermitValues:
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about inputs whose pseudonyms may not match in a join."""
 
-    def of(self, asset: str) -> PermitValues:
+    def for_output(self, asset: str) -> PermitValues:
         """The same for one output."""
         return replace(self, earlier={name: past for name, past in self.earlier.items() if name == asset})
 
-    def replaced(self) -> list[MaskedColumn]:
+    def list_replaced_columns(self) -> list[MaskedColumn]:
         return [column for past in self.earlier.values() for column in past.replaced]
 
-    def by_agent(self) -> str:
+    def find_agent_written_input(self) -> str:
         return max((past.by_agent for past in self.earlier.values()), default="")

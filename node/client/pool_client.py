@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.key_transport import ciphers
-from comity.node.client.node_client import NodeClient, _decoded
+from comity.node.client.key_transport import import_crypto_module
+from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.pool_schemas import (
     CollectRequest,
     CollectResponse,
@@ -26,7 +26,7 @@ from comity.node.client.pool_schemas import (
     PooledResultResponse,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, parse_sealed_header
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.pooling.display_tables import DisplayTable
 from comity.protocol.pooling.files import AggregatesFile
@@ -37,46 +37,48 @@ PARTNERS_S: Final = 60.0
 """The time in which the node asks partners for an answer or for records."""
 
 
-def offered_tables(client: NodeClient) -> list[OfferedTable]:
+def list_offered_tables(client: NodeClient) -> list[OfferedTable]:
     return client._get("/v1/offered-tables", list[OfferedTable])
 
 
-def ask(client: NodeClient, form: PooledQueryRequest) -> PooledQueryEntry:
+def submit_query(client: NodeClient, form: PooledQueryRequest) -> PooledQueryEntry:
     return client._post("/v1/questions", form, PooledQueryEntry)
 
 
-def collect(client: NodeClient, form: CollectRequest) -> CollectResponse:
+def fetch_site_response(client: NodeClient, form: CollectRequest) -> CollectResponse:
     return client._post("/v1/site-answers", form, CollectResponse, PARTNERS_S)
 
 
-def keep_pooled(client: NodeClient, form: PooledResultRequest) -> PooledResultResponse:
-    data = client._exchange("POST", "/v1/pooled", msgspec.json.encode(form), PARTNERS_S, 2 * BUNDLE_BYTES_MAX)
-    return _decoded(data, PooledResultResponse)
+def save_pooled_result(client: NodeClient, form: PooledResultRequest) -> PooledResultResponse:
+    data = client._request_bytes(
+        "POST", "/v1/pooled", msgspec.json.encode(form), PARTNERS_S, 2 * BUNDLE_BYTES_MAX
+    )
+    return _decode_response(data, PooledResultResponse)
 
 
-def offer(client: NodeClient, form: OfferRequest) -> OwnOffer:
+def offer_table(client: NodeClient, form: OfferRequest) -> OwnOffer:
     return client._post("/v1/offers", form, OwnOffer, READ_S)
 
 
-def change_offer(client: NodeClient, form: OfferChangeRequest) -> OwnOffer:
+def update_offer(client: NodeClient, form: OfferChangeRequest) -> OwnOffer:
     return client._post("/v1/offer-changes", form, OwnOffer, READ_S)
 
 
-def own_offers(client: NodeClient) -> list[OwnOffer]:
+def list_own_offers(client: NodeClient) -> list[OwnOffer]:
     return client._get("/v1/offers", list[OwnOffer], READ_S)
 
 
-def questions(client: NodeClient, limit: int, beginning: str = "") -> list[PooledQueryEntry]:
+def list_queries(client: NodeClient, limit: int, beginning: str = "") -> list[PooledQueryEntry]:
     return client._get(
         f"/v1/questions?limit={limit}&beginning={beginning}", list[PooledQueryEntry], PARTNERS_S
     )
 
 
-def figures(client: NodeClient, version: str) -> DisplayTable:
+def get_aggregates(client: NodeClient, version: str) -> DisplayTable:
     return client._get(f"/v1/figures/{version}", DisplayTable)
 
 
-def unsealed(file: AggregatesFile, key: bytes | None) -> AggregatesFile:
+def decrypt_aggregates_file(file: AggregatesFile, key: bytes | None) -> AggregatesFile:
     """A sealed file in clear.
 
     Raises:
@@ -84,9 +86,9 @@ def unsealed(file: AggregatesFile, key: bytes | None) -> AggregatesFile:
     """
     from cryptography.exceptions import InvalidTag
 
-    heading = heading_in(file.content).written()
+    heading = parse_sealed_header(file.content).to_bytes()
     try:
-        decryptor = ciphers().Cobblestone256Decryptor(key or b"", heading)
+        decryptor = import_crypto_module().Cobblestone256Decryptor(key or b"", heading)
         plain = decryptor.update(file.content[len(heading) : -ENDING.size]) + decryptor.finalize()
     except (InvalidTag, ValueError):
         raise DecodeError("the sealed file was modified, or the key does not match it") from None

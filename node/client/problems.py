@@ -48,7 +48,9 @@ def format_clause(*parts: str) -> str:
     return text if text.endswith("...") else text.removesuffix(".")
 
 
-def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str) -> RequestRefusedError:
+def build_not_found_error(
+    record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str
+) -> RequestRefusedError:
     """The refusal if an id does not belong to a record of the wanted kind.
 
     Args:
@@ -65,7 +67,7 @@ def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: st
     )
 
 
-def id_in_form(text: str, what: str) -> bytes:
+def parse_hex_id(text: str, what: str) -> bytes:
     """Read a record id, a digest or a key in a form. `what` names it in the error.
 
     Raises:
@@ -82,6 +84,6 @@ def id_in_form(text: str, what: str) -> bytes:
     return value
 
 
-def first_of(names: Sequence[str]) -> str:
+def format_truncated_list(names: Sequence[str]) -> str:
     """The first names of a list, for a message. Dots stand for the others."""
     return ", ".join(names[:NAMED_MAX]) + (", ..." if len(names) > NAMED_MAX else "")

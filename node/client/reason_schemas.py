@@ -18,11 +18,14 @@ class CodedReason:
     message: str = ""
     """A human-readable description, generated from the code and its parameters."""
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         """The sentence. Without one, the code with its parameters, and the rule that says it."""
         listed = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
         text = f"{self.code} ({listed})" if listed else self.code
         return self.message or (f"{text}, from the rule {self.rule}" if self.rule else text)
+
+    # Aliases for the names in earlier releases.
+    in_words = describe
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 @cache
-def _declared() -> dict[tuple[str, str], bool | None]:
+def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
     """By family and code. The file is read only when an error is asked about."""
     pages = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
     # Among the causes of a refusal, one that only defers says nothing about a retry.
@@ -18,6 +18,9 @@ def _declared() -> dict[tuple[str, str], bool | None]:
     }
 
 
-def declared_retry(code: str, *families: str) -> bool | None:
+def get_retry_flag(code: str, *families: str) -> bool | None:
     """The declaration of the first of these families that has the code; None if it neither refuses nor stops."""
-    return next((_declared()[family, code] for family in families if (family, code) in _declared()), None)
+    return next(
+        (_load_retry_flags()[family, code] for family in families if (family, code) in _load_retry_flags()),
+        None,
+    )

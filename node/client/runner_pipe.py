@@ -27,7 +27,7 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
-from comity.node.os_utils.memory_folder import memory_folder
+from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.protocol.errors import ComityError
 from comity.protocol.pooling.files import AggregatesFile
 from comity.protocol.pooling.terms import TableTerms
@@ -50,14 +50,14 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     memory_mb: int
 
     @property
-    def cancelled(self) -> Path:
+    def cancel_marker_path(self) -> Path:
         """A file that exists while the job under way is cancelled."""
         return Path(f"{self.folder}.cancelled")
 
 
-def sealed_extracts_folder(extracts: Path, *, make: bool = True) -> Path:
+def get_sealed_extracts_folder(extracts: Path, *, make: bool = True) -> Path:
     """The folder that takes the place of a home's `extracts` for sealed data. Raises as `memory_folder`."""
-    return memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
+    return prepare_memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
 class ExtractTableSpec(msgspec.Struct, frozen=True):
@@ -261,14 +261,14 @@ class JobProcess:
         self._command, self._environment = command, environment
         self._process: subprocess.Popen[bytes] | None = None
 
-    def ask(self, job: object, within_s: float, is_stopped: Callable[[], bool]) -> JobResult:
+    def run_job(self, job: object, within_s: float, is_stopped: Callable[[], bool]) -> JobResult:
         """Give the program a job. The program is ended as soon as `is_stopped` says so.
 
         Raises:
             ProgramEndedError: it cannot be started, has ended, is late or stopped, or gives no such answer.
         """
         try:
-            line = self._answer(msgspec.json.encode(job), within_s, is_stopped)
+            line = self._send_and_receive(msgspec.json.encode(job), within_s, is_stopped)
             return msgspec.json.decode(line, type=JobResult)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
@@ -276,7 +276,7 @@ class JobProcess:
                 f"{exc} (exit status {status})", late=isinstance(exc, TimeoutError)
             ) from exc
 
-    def _answer(self, line: bytes, within_s: float, is_stopped: Callable[[], bool]) -> bytearray:
+    def _send_and_receive(self, line: bytes, within_s: float, is_stopped: Callable[[], bool]) -> bytearray:
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._process = subprocess.Popen(  # noqa: S603  # our own program

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from comity.node.client.node_client import NodeClient, _decoded, _quoted
+from comity.node.client.node_client import NodeClient, _decode_response, _quote_url_part
 from comity.node.client.node_errors import InvalidResponseError
 from comity.node.client.share_schemas import (
     FetchRangeRequest,
@@ -19,33 +19,35 @@ from comity.node.client.share_schemas import (
     ShareState,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.file_ranges import FileRangeHeader, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeHeader, parse_file_range_response
 
 RANGE_S: Final = 570.0
 """The time for a range on a slow link, or for the digest of a large file. The node notices a silent writer sooner."""
 
 
-def shares(client: NodeClient) -> list[ShareState]:
+def list_shares(client: NodeClient) -> list[ShareState]:
     return client._get("/v1/shares", list[ShareState])
 
 
-def change_share(client: NodeClient, form: ShareRequest) -> list[ShareState]:
+def update_share(client: NodeClient, form: ShareRequest) -> list[ShareState]:
     return client._post("/v1/shares", form, list[ShareState], RANGE_S)
 
 
-def send_part(client: NodeClient, data: bytes, **query: str | int) -> bool:
+def upload_file_part(client: NodeClient, data: bytes, **query: str | int) -> bool:
     """Give the node a part of a new version's file. Returns whether it has kept the part."""
-    answer = client._exchange("POST", f"/v1/shared-files?{urlencode(query)}", data, RANGE_S)
-    return _decoded(answer, FilePartResponse).kept
+    answer = client._request_bytes("POST", f"/v1/shared-files?{urlencode(query)}", data, RANGE_S)
+    return _decode_response(answer, FilePartResponse).kept
 
 
-def partner_files(client: NodeClient, intent: str, asset: str) -> list[PartnerFile]:
-    return client._get(f"/v1/steps/{_quoted(intent)}/files?asset={_quoted(asset)}", list[PartnerFile])
+def list_partner_files(client: NodeClient, intent: str, asset: str) -> list[PartnerFile]:
+    return client._get(
+        f"/v1/steps/{_quote_url_part(intent)}/files?asset={_quote_url_part(asset)}", list[PartnerFile]
+    )
 
 
-def fetch(client: NodeClient, form: FetchRangeRequest) -> tuple[FileRangeHeader, memoryview]:
-    answer = client._exchange("POST", "/v1/file-ranges", msgspec.json.encode(form), RANGE_S)
+def fetch_file_range(client: NodeClient, form: FetchRangeRequest) -> tuple[FileRangeHeader, memoryview]:
+    answer = client._request_bytes("POST", "/v1/file-ranges", msgspec.json.encode(form), RANGE_S)
     try:
-        return split_answer(answer, form.offset)
+        return parse_file_range_response(answer, form.offset)
     except DecodeError as exc:
         raise InvalidResponseError(str(exc)) from exc

@@ -18,11 +18,11 @@ from comity.node.client.evidence_schemas import StepMeasurement as StepMeasureme
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.client.key_transport import Recipient
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
 from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
-from comity.protocol.decision_inputs.column_classes import names_among, names_without
+from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.exchange.partitioning import Partitioning
 
@@ -154,13 +154,13 @@ class SourceManifest:
     assets: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
     """The indexes in `lists` for each asset, keyed by the asset name used in its output."""
 
-    def digests(self, assets: Iterable[str]) -> dict[str, bytes]:
+    def compute_digests(self, assets: Iterable[str]) -> dict[str, bytes]:
         """The digests of the sources of some assets. Assets without lists are left out.
 
         Raises:
             Refused: `form_invalid`.
         """
-        from comity.protocol.decision_inputs.code_reviews import list_digest, source_digest
+        from comity.protocol.decision_inputs.code_reviews import compute_source_digest, hash_file_list
 
         wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
         used = {at for positions in wanted.values() for at in positions}
@@ -176,17 +176,25 @@ class SourceManifest:
                 "form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422
             )
         listed = {
-            at: list_digest({path: id_in_form(digest, "sources") for path, digest in self.lists[at].items()})
+            at: hash_file_list(
+                {path: parse_hex_id(digest, "sources") for path, digest in self.lists[at].items()}
+            )
             for at in used
         }
-        return {name: source_digest(listed[at] for at in positions) for name, positions in wanted.items()}
+        return {
+            name: compute_source_digest(listed[at] for at in positions) for name, positions in wanted.items()
+        }
 
-    def only(self, assets: Iterable[str]) -> SourceManifest:
+    def select_assets(self, assets: Iterable[str]) -> SourceManifest:
         """The form for some of its assets."""
         wanted = {name: self.assets[name] for name in assets if name in self.assets}
         moved = {at: new for new, at in enumerate(sorted({at for old in wanted.values() for at in old}))}
         positions = {name: [moved[at] for at in old] for name, old in wanted.items()}
         return SourceManifest([self.lists[at] for at in moved], positions)
+
+    # Aliases for the names in earlier releases.
+    digests = compute_digests
+    only = select_assets
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,27 +300,32 @@ class PermittedOutput:
     """Additional terms for an output that is exported from the organization."""
 
     @property
-    def has_list(self) -> bool:
+    def has_allowlist(self) -> bool:
         """Whether `columns` are an export's list. They count in any letter case, and an empty list allows none."""
-        return self.export is not None and self.export.has_list
+        return self.export is not None and self.export.has_allowlist
 
-    def allowed(self, names: Iterable[str]) -> list[str]:
+    def filter_allowed_columns(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
-        if self.has_list:
-            return names_among(names, self.columns)
+        if self.has_allowlist:
+            return filter_listed_columns(names, self.columns)
         if self.withheld_keys:
-            return names_without(names, bytes.fromhex(self.withheld_keys), self.exempt)
+            return drop_withheld_columns(names, bytes.fromhex(self.withheld_keys), self.exempt)
         listed = set(self.columns)
         takes_any = self.all_columns or (self.export is not None and self.export.kind == "any")
         return [name for name in names if name in listed or (takes_any and not listed)]
 
-    def columns_to_describe(self, names: list[str]) -> list[str]:
+    def find_columns_to_profile(self, names: list[str]) -> list[str]:
         """The columns of an export that nobody has decided on, and whose shape the node lacks."""
         if self.export is None or self.export.kind == "any":
             return []
-        kept = self.columns if self.has_list else []
-        known = set(names_among(names, (*kept, *self.export.withhold, *self.export.noted)))
+        kept = self.columns if self.has_allowlist else []
+        known = set(filter_listed_columns(names, (*kept, *self.export.withhold, *self.export.noted)))
         return [name for name in names if name not in known]
+
+    # Aliases for the names in earlier releases.
+    allowed = filter_allowed_columns
+    columns_to_describe = find_columns_to_profile
+    has_list = has_allowlist
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,14 +426,22 @@ class StepResponse:
     """
 
     @property
-    def waits_for(self) -> list[CodedReason]:
+    def waiting_reasons(self) -> list[CodedReason]:
         """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
-        return [*self.declined, *self.needs, *(term for term in self.causes if term.code in _VOUCHER_LACKS)]
+        return [
+            *self.declined_approvals,
+            *self.needs,
+            *(term for term in self.causes if term.code in _VOUCHER_LACKS),
+        ]
 
     @property
-    def declined(self) -> list[CodedReason]:
+    def declined_approvals(self) -> list[CodedReason]:
         """The causes that name who declined to approve."""
         return [cause for cause in self.causes if cause.code == "approval_declined"]
+
+    # Aliases for the names in earlier releases.
+    declined = declined_approvals
+    waits_for = waiting_reasons
 
 
 _VOUCHER_LACKS = frozenset(

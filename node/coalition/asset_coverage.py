@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -31,7 +31,7 @@ HEADS_READ_MAX: Final = 200_000
 """Partitions that are read to find the assets of one domain. If there are more, the whole domain counts."""
 
 
-def read_note(home: NodeDirectory) -> CoalitionCoverage | None:
+def read_coverage_file(home: NodeDirectory) -> CoalitionCoverage | None:
     """The note of a coalition; None if it is missing or damaged."""
     try:
         return msgspec.json.decode(read_file(home.reach, NOTE_BYTES_MAX)[0], type=CoalitionCoverage)
@@ -39,32 +39,32 @@ def read_note(home: NodeDirectory) -> CoalitionCoverage | None:
         return None
 
 
-def write_note(home: NodeDirectory, reach: CoalitionCoverage) -> None:
+def write_coverage_file(home: NodeDirectory, reach: CoalitionCoverage) -> None:
     """Raises: ConfigError: the note cannot be written."""
-    if reach != read_note(home):
+    if reach != read_coverage_file(home):
         write_file(home.reach, msgspec.json.encode(reach, order="deterministic"))
 
 
-def reach_of(home: NodeDirectory) -> CoalitionCoverage:
+def load_coverage(home: NodeDirectory) -> CoalitionCoverage:
     """The reach of a coalition that is not open: its note, and what its file adds if that can be read."""
-    reach = read_note(home)
+    reach = read_coverage_file(home)
     with suppress(ConfigError):
-        return _with_file(reach, home, read_coalition(home.coalition))
+        return _merge_coalition_file(reach, home, read_coalition_file(home.coalition))
     return reach or CoalitionCoverage(home.within[:16] or "first", home.within)
 
 
-def _with_file(
+def _merge_coalition_file(
     reach: CoalitionCoverage | None, home: NodeDirectory, file: CoalitionFile
 ) -> CoalitionCoverage:
-    from comity.node.coalition.epoch_view import bodies_missing, policies_of
+    from comity.node.coalition.epoch_view import get_epoch_policies, list_missing_policy_records
 
-    if file.coalition is None or not file.epochs or bodies_missing(file, file.epochs[-1]):
+    if file.coalition is None or not file.epochs or list_missing_policy_records(file, file.epochs[-1]):
         raise ConfigError(f"{home.coalition} doesn't contain the policies for its latest epoch.")
     if reach is None:
-        has_run = home.store_at(read_config(home.config).store).exists() or home.has_run.exists()
+        has_run = home.resolve_store_path(read_config(home.config).store).exists() or home.run_marker.exists()
         reach = CoalitionCoverage(file.name, file.coalition.hex(), assets=None if has_run else frozenset())
-    policies = policies_of(file, file.epochs[-1]).values()
-    members = (member for epoch in file.epochs for member in epoch_of(epoch).members)
+    policies = get_epoch_policies(file, file.epochs[-1]).values()
+    members = (member for epoch in file.epochs for member in decode_epoch(epoch).members)
     return replace(
         reach,
         patterns=reach.patterns | {rule.pattern for policy in policies for rule in policy.assets},
@@ -79,14 +79,14 @@ class CoverageFileUpdater:
         self._home = home
         self._reach: CoalitionCoverage | None = None
 
-    def follow(self, core: CoalitionCore) -> None:
+    def sync_with_policies(self, core: CoalitionCore) -> None:
         """Note the policies in force, if the home has several coalitions.
 
         Raises:
             ConfigError: the note cannot be written.
         """
-        governance = core.holdings.governance()
-        if governance is None or not self._home.has_several:
+        governance = core.holdings.get_governance()
+        if governance is None or not self._home.has_multiple_coalitions:
             return
         patterns = frozenset(rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets)
         reach = CoalitionCoverage(
@@ -95,27 +95,27 @@ class CoverageFileUpdater:
         if self._reach is not None and replace(self._reach, assets=frozenset()) == reach:
             return
         # Only the note knows the assets of previews.
-        before = read_note(self._home)
+        before = read_coverage_file(self._home)
         assets = set(before.assets or ()) if before is not None else set[str]()
         members = (epoch.members.get(core.identity.member) for epoch in core.holdings.chain)
         for domain in {domain for member in members if member is not None for domain in member.namespaces}:
             if patterns.isdisjoint(("*/**", f"{domain}/**")):
-                heads = core.store.heads_below(domain, core.coalition, limit=HEADS_READ_MAX)
+                heads = core.store.list_domain_heads(domain, core.coalition, limit=HEADS_READ_MAX)
                 assets.update(head.asset for head in heads)
                 if len(heads) == HEADS_READ_MAX:
                     reach = replace(reach, patterns=reach.patterns | {f"{domain}/**"})
-        self._keep(replace(reach, assets=frozenset(name for name in assets if not reach.covers(name))))
+        self._save(replace(reach, assets=frozenset(name for name in assets if not reach.may_govern(name))))
 
-    def add(self, assets: Iterable[str]) -> None:
+    def add_assets(self, assets: Iterable[str]) -> None:
         """Note own assets before their versions are stored.
 
         Raises:
             ConfigError: the note cannot be written.
         """
         reach = self._reach
-        if reach is not None and (new := {asset for asset in assets if not reach.covers(asset)}):
-            self._keep(replace(reach, assets=frozenset(new.union(reach.assets or ()))))
+        if reach is not None and (new := {asset for asset in assets if not reach.may_govern(asset)}):
+            self._save(replace(reach, assets=frozenset(new.union(reach.assets or ()))))
 
-    def _keep(self, reach: CoalitionCoverage) -> None:
-        write_note(self._home, reach)
+    def _save(self, reach: CoalitionCoverage) -> None:
+        write_coverage_file(self._home, reach)
         self._reach = reach

@@ -12,18 +12,24 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated, Final
 
-from comity.attestation.authority.signing import holder_key_problem, key_problem
+from comity.attestation.authority.signing import find_holder_key_problem, find_key_problem
 from comity.node.coalition.coalition_file import MemberEntry, NodeEntry
-from comity.node.coalition.connectivity import ADD_ADDRESS, meeting_warnings
-from comity.node.coalition.warnings import FileWarning, warning
-from comity.node.node_dir.address import ADDRESSES, dial_addresses
+from comity.node.coalition.connectivity import ADD_ADDRESS, check_connectivity
+from comity.node.coalition.warnings import FileWarning, build_file_warning
+from comity.node.node_dir.address import ADDRESSES, parse_dial_addresses
 from comity.node.node_dir.private_files import PUBLIC, read_toml, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAMESPACES_PER_MEMBER_MAX
-from comity.protocol.serialization.identifiers import MemberId, SpiffeId, member_of
+from comity.protocol.serialization.identifiers import MemberId, SpiffeId, get_member_id
 from comity.protocol.serialization.toml_document import CARD, TomlDocument, TomlFormat, parse_toml
-from comity.protocol.serialization.toml_values import DIGEST, KEY, digest_of, key_of, literal
+from comity.protocol.serialization.toml_values import (
+    DIGEST,
+    KEY,
+    format_toml_value,
+    parse_hex_digest,
+    parse_public_key,
+)
 
 CARD_BYTES_MAX: Final = 16_384
 """A few keys and addresses."""
@@ -31,7 +37,7 @@ _HEADING: Final = """\
 # The public card that identifies a Comity node. It contains no secrets. Send it to whoever drafts the coalition.
 # To change the addresses, run `comity node start --address HOST:PORT`.
 """
-_KEY: Final = TomlFormat(f"a supported public key: {KEY}", key_of)
+_KEY: Final = TomlFormat(f"a supported public key: {KEY}", parse_public_key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,17 +57,17 @@ class Card:
     organization_key: Annotated[PublicKey, _KEY]
     node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID in the member's domain")]
     node_key: Annotated[PublicKey, _KEY]
-    transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
-    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, parse_dial_addresses)]
 
-    def entry(self) -> MemberEntry:
+    def to_member_entry(self) -> MemberEntry:
         node = NodeEntry(self.node, self.node_key, self.transport_key, self.addresses)
         return MemberEntry(self.member, (self.organization_key,), self.namespaces, (node,))
 
 
 def format_card(card: Card) -> str:
     """The text of a card, from which `read_card` reads the same."""
-    lines = (f"{field.name} = {literal(getattr(card, field.name))}\n" for field in fields(card))
+    lines = (f"{field.name} = {format_toml_value(getattr(card, field.name))}\n" for field in fields(card))
     return f"{_HEADING}\n{''.join(lines)}"
 
 
@@ -72,32 +78,32 @@ def write_card(path: Path, card: Card) -> None:
 
 def read_card(path: Path) -> Card:
     """Raises: ConfigError: the file is missing or no valid card. The message names file, line and key."""
-    return _card_in(read_toml(path, CARD_BYTES_MAX))
+    return _build_card(read_toml(path, CARD_BYTES_MAX))
 
 
 def parse_card(text: str) -> Card:
     """Raises: ConfigError: as `read_card`."""
-    return _card_in(parse_toml(text, CARD_BYTES_MAX, "the card"))
+    return _build_card(parse_toml(text, CARD_BYTES_MAX, "the card"))
 
 
-def _card_in(document: TomlDocument) -> Card:
+def _build_card(document: TomlDocument) -> Card:
     document.require_kind(CARD)
     card: Card = document.read(Card)
-    if member_of(card.node) != card.member:
-        raise document.error(("node",), f"the node ID must be in the domain {card.member}")
+    if get_member_id(card.node) != card.member:
+        raise document.build_error(("node",), f"the node ID must be in the domain {card.member}")
     if not 1 <= len(card.namespaces) <= NAMESPACES_PER_MEMBER_MAX:
-        raise document.error(
+        raise document.build_error(
             ("namespaces",),
             f"expected 1 to {NAMESPACES_PER_MEMBER_MAX} domains, but found {len(card.namespaces)}",
         )
-    if (problem := key_problem(card.organization_key)) is not None:
-        raise document.error(("organization_key",), problem)
-    if (problem := holder_key_problem(card.node_key)) is not None:
-        raise document.error(("node_key",), problem)
+    if (problem := find_key_problem(card.organization_key)) is not None:
+        raise document.build_error(("organization_key",), problem)
+    if (problem := find_holder_key_problem(card.node_key)) is not None:
+        raise document.build_error(("node_key",), problem)
     return card
 
 
-def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
+def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
     """Warnings about the addresses of nodes, each in the form of `comity policy lint`.
 
     Args:
@@ -115,12 +121,12 @@ def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) ->
                     " reached there"
                 )
                 hint = f"change the address of one node, or set it to `none`, with: {ADD_ADDRESS}"
-                warnings.append(warning(place, "card_address_taken", message, hint))
+                warnings.append(build_file_warning(place, "card_address_taken", message, hint))
             taken.setdefault(address, card.node)
-    return warnings + ([] if members else meeting_warnings({card.member: card.addresses for card in cards}))
+    return warnings + ([] if members else check_connectivity({card.member: card.addresses for card in cards}))
 
 
-def require_distinct(cards: list[Card]) -> None:
+def require_distinct_members(cards: list[Card]) -> None:
     """Raises: ConfigError: two cards are of the same organization."""
     seen: set[str] = set()
     for card in cards:

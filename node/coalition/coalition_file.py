@@ -28,11 +28,11 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
-from comity.attestation.authority.signing import holder_key_problem, key_problem
-from comity.attestation.bundles.roots import Roots, roots_at
-from comity.node.node_dir.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
+from comity.attestation.authority.signing import find_holder_key_problem, find_key_problem
+from comity.attestation.bundles.roots import Roots, build_roots
+from comity.node.node_dir.address import ADDRESSES, ADDRESSES_MAX, parse_dial_address, parse_dial_addresses
 from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
-from comity.node.store.rows import coalition_of
+from comity.node.store.rows import get_coalition_id
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import MEMBERS_MAX
@@ -44,8 +44,8 @@ from comity.protocol.serialization.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
-    has_form,
-    member_of,
+    get_member_id,
+    matches_type,
 )
 from comity.protocol.serialization.kinds import KINDS
 from comity.protocol.serialization.toml_document import (
@@ -61,12 +61,12 @@ from comity.protocol.serialization.toml_values import (
     DATE,
     DIGEST,
     KEY,
-    date_of,
-    digest_of,
-    key_of,
-    literal,
-    quote,
-    seconds_of,
+    format_toml_value,
+    format_utc_timestamp,
+    parse_hex_digest,
+    parse_public_key,
+    quote_toml_string,
+    to_unix_seconds,
 )
 
 COALITION_BYTES_MAX: Final = 8 * 1_048_576
@@ -84,7 +84,7 @@ _HEADING: Final = """\
 T = TypeVar("T")
 
 
-def _list_reader(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
+def _build_list_reader(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
     return lambda value: tuple(map(read, msgspec.convert(value, list[Any])))
 
 
@@ -103,9 +103,9 @@ class NodeEntry:
     """
 
     node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID")]
-    key: Annotated[PublicKey, TomlFormat(KEY, key_of)]
-    transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
-    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
+    key: Annotated[PublicKey, TomlFormat(KEY, parse_public_key)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, parse_dial_addresses)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,12 +114,13 @@ class MemberEntry:
 
     id: Annotated[MemberId, TomlFormat("a lowercase domain name")]
     keys: Annotated[
-        tuple[PublicKey, ...], TomlFormat(f"a list of keys, each of which is {KEY}", _list_reader(key_of))
+        tuple[PublicKey, ...],
+        TomlFormat(f"a list of keys, each of which is {KEY}", _build_list_reader(parse_public_key)),
     ]
     namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of lowercase domain names")]
     nodes: tuple[NodeEntry, ...] = ()
 
-    def member(self) -> Member:
+    def to_member(self) -> Member:
         return Member(id=self.id, keys=self.keys, namespaces=self.namespaces)
 
 
@@ -146,17 +147,17 @@ class CoalitionFile:
     def __post_init__(self) -> None:
         object.__setattr__(self, "members", tuple(sorted(self.members, key=lambda entry: entry.id)))
         object.__setattr__(self, "records", tuple(sorted(self.records, key=lambda record: record.id)))
-        problem = next(_problems(self), None)
+        problem = next(_iter_problems(self), None)
         if problem is not None:
             raise InconsistentConfigError(*problem)
 
-    def of_kind(self, kind: str) -> tuple[SignedRecord, ...]:
+    def get_records_by_kind(self, kind: str) -> tuple[SignedRecord, ...]:
         return tuple(record for record in self.records if record.header.kind == kind)
 
     @property
     def epochs(self) -> tuple[SignedRecord, ...]:
         """The chain from the genesis on; empty before the genesis is signed by all."""
-        return tuple(sorted(self.of_kind("epoch"), key=lambda record: record.header.number))
+        return tuple(sorted(self.get_records_by_kind("epoch"), key=lambda record: record.header.number))
 
     @property
     def coalition(self) -> bytes | None:
@@ -166,23 +167,23 @@ class CoalitionFile:
         return self.draft.id if self.draft is not None else None
 
     @property
-    def newest(self) -> SignedRecord | None:
+    def latest_epoch_or_draft(self) -> SignedRecord | None:
         """The draft, else the newest epoch that all have signed."""
         return self.draft or next(reversed(self.epochs), None)
 
     @property
-    def in_force(self) -> dict[str, Member]:
+    def current_members(self) -> dict[str, Member]:
         """The members of the newest epoch that all have signed, by their ids; none before the founding."""
         return {
             member.id: member for record in self.epochs[-1:] for member in decode_body(record, Epoch).members
         }
 
-    def keys_of(self, member: str) -> tuple[PublicKey, ...]:
+    def get_member_keys(self, member: str) -> tuple[PublicKey, ...]:
         """The keys of an organization in the epoch in force; empty if it is not a member."""
-        entry = self.in_force.get(member)
+        entry = self.current_members.get(member)
         return entry.keys if entry is not None else ()
 
-    def roots(self, number: int | None = None) -> Roots:
+    def build_roots(self, number: int | None = None) -> Roots:
         """The roots that an outsider pins to verify the decisions of this coalition.
 
         Everything in the roots is signed, so every member writes the same ones, at any time.
@@ -200,20 +201,20 @@ class CoalitionFile:
         last = len(self.epochs) - 1
         if number is not None and not 0 <= number <= last:
             raise ConfigError(f"Unknown epoch {number}. The known epochs are 0 to {last}.")
-        return roots_at(self.epochs, last if number is None else number)
+        return build_roots(self.epochs, last if number is None else number)
 
 
-_DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, digest_of)])
+_DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)])
 _RECORD: Final = "a base64-encoded signed record"
 _RECORDS: Final = Field(
     Annotated[
         tuple[SignedRecord, ...],
-        TomlFormat(f"a list in which each item is {_RECORD}", _list_reader(_read_record)),
+        TomlFormat(f"a list in which each item is {_RECORD}", _build_list_reader(_read_record)),
     ]
 )
 _FORM: Final = {
     "name": Field(Annotated[str, TomlFormat("text")], required=True),
-    "made": Field(Annotated[int, TomlFormat(DATE, seconds_of)], required=True),
+    "made": Field(Annotated[int, TomlFormat(DATE, to_unix_seconds)], required=True),
     "coalition": _DIGEST,
     "epoch_number": Field(Annotated[Natural, TomlFormat("an integer")]),
     "epoch": _DIGEST,
@@ -227,26 +228,26 @@ _FORM: Final = {
 # Whether the parts fit
 
 
-def _problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
+def _iter_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
-        if not has_form(value, form):
+        if not matches_type(value, form):
             yield (name,), f"invalid value {value!r:.80}"
     try:
-        yield from _record_problems(file)
-        yield from _member_problems(file)
+        yield from _iter_record_problems(file)
+        yield from _iter_member_problems(file)
     except DecodeError as exc:
         yield ("records",), str(exc)
 
 
-def _record_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
+def _iter_record_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     if len({record.id for record in file.records}) != len(file.records):
         yield ("records",), "the same record is listed more than once"
     for record in file.records:
         kind = record.header.kind
         if record.kind.log != "governance":
             yield ("records", kind), "records of this kind don't belong in a coalition file"
-        if coalition_of(record) != file.coalition:
+        if get_coalition_id(record) != file.coalition:
             yield ("records", kind), f"record {record.id.hex()[:16]} belongs to a different coalition"
     previous: bytes | None = None
     for number, record in enumerate(file.epochs):
@@ -260,13 +261,13 @@ def _record_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     if draft is not None and (
         draft.header.kind != "epoch"
         or draft.header.number != len(file.epochs)
-        or coalition_of(draft) != file.coalition
+        or get_coalition_id(draft) != file.coalition
         or decode_body(draft, Epoch).previous != previous
     ):
         yield ("draft",), "the draft is not a valid successor to the latest epoch in this file"
 
 
-def _member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
+def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     entries = {entry.id: entry for entry in file.members}
     if len(entries) != len(file.members):
         ids = [entry.id for entry in file.members]
@@ -282,24 +283,27 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
         for member in decode_body(record, Epoch).members:
             in_epochs.setdefault(member.id, []).append(member)
     for member_id in sorted(in_epochs.keys() - entries.keys()):
-        yield _unlisted_member_problem(member_id, sorted(entries.keys() - in_epochs.keys()))
+        yield _describe_unlisted_member(member_id, sorted(entries.keys() - in_epochs.keys()))
     nodes: set[str] = set()
     for entry in file.members:
         key: KeyPath = ("members", entry.id)
-        if not has_form(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
+        if not matches_type(msgspec.to_builtins(entry.to_member(), builtin_types=(bytes,)), Member):
             yield key, "invalid member entry; expected a lowercase ID, 1 to 8 keys, and namespaces"
-        if entry.id in in_epochs and entry.member() not in in_epochs[entry.id]:
+        if entry.id in in_epochs and entry.to_member() not in in_epochs[entry.id]:
             yield key, f"the keys or namespaces of {entry.id} don't match the epoch record"
-        problems = (*map(key_problem, entry.keys), *(holder_key_problem(node.key) for node in entry.nodes))
+        problems = (
+            *map(find_key_problem, entry.keys),
+            *(find_holder_key_problem(node.key) for node in entry.nodes),
+        )
         yield from ((key, problem) for problem in problems if problem is not None)
         for node in entry.nodes:
             if node.node in nodes:
                 yield key, f"{node.node} is listed more than once"
             nodes.add(node.node)
-            yield from ((key, problem) for problem in _node_problems(file, entry, node))
+            yield from ((key, problem) for problem in _iter_node_problems(file, entry, node))
 
 
-def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
+def _describe_unlisted_member(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
     """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
     near = difflib.get_close_matches(member_id, others, n=1)
     if near:
@@ -307,8 +311,8 @@ def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[KeyPath
     return ("members",), f"{member_id} is in the epoch record, but is missing from this list"
 
 
-def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> Iterator[str]:
-    if not has_form(node.node, SpiffeId) or member_of(node.node) != entry.id:
+def _iter_node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> Iterator[str]:
+    if not matches_type(node.node, SpiffeId) or get_member_id(node.node) != entry.id:
         yield f"{node.node!r:.80} is not a valid node ID in the domain {entry.id}"
     if len(node.transport_key) != TRANSPORT_KEY_BYTES:
         yield (
@@ -319,13 +323,13 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
         yield f"{node.node} has {len(node.addresses)} addresses, but the maximum is {ADDRESSES_MAX}"
     for address in node.addresses:
         try:
-            if dial_address(address) != address:
-                yield f"{node.node}: {address!r} must be written as {dial_address(address)}"
+            if parse_dial_address(address) != address:
+                yield f"{node.node}: {address!r} must be written as {parse_dial_address(address)}"
         except ValueError as exc:
             yield f"{node.node}: {exc}"
     # Earlier certificates may be for earlier keys of the node. A key without a certificate is reported elsewhere.
     certified: set[bytes] = set()
-    for record in file.of_kind("node_certificate"):
+    for record in file.get_records_by_kind("node_certificate"):
         body = decode_body(record, NodeCertificate)
         if (record.header.member, body.node, body.key) == (entry.id, node.node, node.key):
             certified.add(body.transport_key)
@@ -336,18 +340,18 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
 # Reading
 
 
-def read_coalition(path: Path) -> CoalitionFile:
+def read_coalition_file(path: Path) -> CoalitionFile:
     """Raises: ConfigError: the file is missing, longer than `COALITION_BYTES_MAX`, malformed or inconsistent."""
-    return _parsed(read_file(path, COALITION_BYTES_MAX)[0], str(path))
+    return _parse_coalition_file_cached(read_file(path, COALITION_BYTES_MAX)[0], str(path))
 
 
 @lru_cache(maxsize=2)
-def _parsed(data: bytes, source: str) -> CoalitionFile:
+def _parse_coalition_file_cached(data: bytes, source: str) -> CoalitionFile:
     """A running node reads the same file again each time that it learns something of the coalition."""
-    return parse_coalition(data, source)
+    return parse_coalition_file(data, source)
 
 
-def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> CoalitionFile:
+def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> CoalitionFile:
     """Raises: ConfigError: as `read_coalition`. The message names the text by `source`."""
     document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
@@ -357,7 +361,7 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
     for kind, of_kind in records.items():
         for record in of_kind:
             if record.header.kind != kind:
-                raise document.error(
+                raise document.build_error(
                     ("records", kind),
                     f"this list contains a record of a different kind ({record.header.kind}); each list"
                     " under `records` may contain only the kind that it is named after",
@@ -373,12 +377,12 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
     except InconsistentConfigError as exc:
         # The file has members by their position in the list, not by their id.
         places = (("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id))
-        raise document.error(next(places, exc.key), exc.problem) from exc
-    _require_stated_ids(document, values, file)
+        raise document.build_error(next(places, exc.key), exc.problem) from exc
+    _require_matching_ids(document, values, file)
     return file
 
 
-def _require_stated_ids(document: TomlDocument, values: Mapping[str, Any], file: CoalitionFile) -> None:
+def _require_matching_ids(document: TomlDocument, values: Mapping[str, Any], file: CoalitionFile) -> None:
     """Check that the ids and the epoch number that the file states agree with its records."""
     newest = file.epochs[-1] if file.epochs else None
     pins = {
@@ -390,49 +394,57 @@ def _require_stated_ids(document: TomlDocument, values: Mapping[str, Any], file:
         if values.get(name) != expected:
             missing = (
                 "this key is missing; according to the epoch records in this file, its value should be"
-                f" {literal(expected)}"
+                f" {format_toml_value(expected)}"
             )
             problem = "the value doesn't match the epoch records in this file" if name in values else missing
-            raise document.error((name,), problem)
+            raise document.build_error((name,), problem)
 
 
 # Writing
 
 
-def format_coalition(file: CoalitionFile) -> str:
+def format_coalition_file(file: CoalitionFile) -> str:
     """The text of a `coalition.toml`, from which `parse_coalition` reads the same."""
-    lines = [_HEADING, f"name = {quote(file.name)}", f"made = {date_of(file.made)}"]
+    lines = [_HEADING, f"name = {quote_toml_string(file.name)}", f"made = {format_utc_timestamp(file.made)}"]
     if file.coalition is not None:
-        lines.append(f"coalition = {quote(file.coalition.hex())}")
+        lines.append(f"coalition = {quote_toml_string(file.coalition.hex())}")
     if file.epochs:
         newest = file.epochs[-1]
-        lines += [f"epoch_number = {newest.header.number}", f"epoch = {quote(newest.id.hex())}"]
+        lines += [f"epoch_number = {newest.header.number}", f"epoch = {quote_toml_string(newest.id.hex())}"]
     if file.draft is not None:
         lines += [
             "",
             "# The draft of the next epoch, with the signatures collected so far.",
-            f"draft = {_encoded(file.draft)}",
+            f"draft = {_format_record(file.draft)}",
         ]
     for entry in file.members:
-        lines += ["", "[[members]]", *_lines(entry, "id", "keys", "namespaces")]
+        lines += ["", "[[members]]", *_format_fields(entry, "id", "keys", "namespaces")]
         for node in entry.nodes:
-            lines += ["", "[[members.nodes]]", *_lines(node, "node", "key", "transport_key", "addresses")]
+            lines += [
+                "",
+                "[[members.nodes]]",
+                *_format_fields(node, "node", "key", "transport_key", "addresses"),
+            ]
     kinds = sorted({record.kind for record in file.records}, key=lambda kind: kind.number)
     if kinds:
         lines += ["", "[records]"]
     for kind in kinds:
-        lines += [f"{kind.name} = [", *(f"  {_encoded(record)}," for record in file.of_kind(kind.name)), "]"]
+        lines += [
+            f"{kind.name} = [",
+            *(f"  {_format_record(record)}," for record in file.get_records_by_kind(kind.name)),
+            "]",
+        ]
     return "\n".join(lines) + "\n"
 
 
-def write_coalition(path: Path, file: CoalitionFile, *, replace: bool = True) -> None:
+def write_coalition_file(path: Path, file: CoalitionFile, *, replace: bool = True) -> None:
     """Write a `coalition.toml`, in the place of an older one.
 
     Raises:
         ConfigError: it is longer than `COALITION_BYTES_MAX`, or cannot be written; or one is there already and
             `replace` is false.
     """
-    data = format_coalition(file).encode()
+    data = format_coalition_file(file).encode()
     if len(data) > COALITION_BYTES_MAX:
         raise ConfigError(
             f"Can't write {path}: the file would be {len(data)} bytes, but the maximum is"
@@ -441,9 +453,9 @@ def write_coalition(path: Path, file: CoalitionFile, *, replace: bool = True) ->
     write_file(path, data, mode=PUBLIC, replace=replace)
 
 
-def _lines(entry: MemberEntry | NodeEntry, *names: str) -> Iterator[str]:
-    return (f"{name} = {literal(getattr(entry, name))}" for name in names)
+def _format_fields(entry: MemberEntry | NodeEntry, *names: str) -> Iterator[str]:
+    return (f"{name} = {format_toml_value(getattr(entry, name))}" for name in names)
 
 
-def _encoded(record: SignedRecord) -> str:
-    return quote(base64.b64encode(record.encoded()).decode())
+def _format_record(record: SignedRecord) -> str:
+    return quote_toml_string(base64.b64encode(record.to_bytes()).decode())

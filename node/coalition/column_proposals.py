@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from comity.node.client.column_schemas import LABELS_MAX, PERSONS, ColumnShape, describe_values
-from comity.node.coalition.personal_column_names import personal_columns
+from comity.node.coalition.personal_column_names import detect_personal_columns
 
 ROWS_MIN: Final = 50
 """Fewer values do not show whether a text is a label that repeats, or belongs to one person."""
@@ -66,12 +66,12 @@ class ColumnProposal:
     """A few words that follow the decision, such as "it is personal"."""
 
 
-def proposal_for(
+def propose_column_decisions(
     asset: str, shapes: Sequence[ColumnShape], personal: Collection[str]
 ) -> dict[str, ColumnProposal]:
     """A proposal for each column. `personal` has the columns with that class, in any letter case."""
     classed = {name.casefold() for name in personal}
-    named = personal_columns(asset, [shape.name for shape in shapes])
+    named = detect_personal_columns(asset, [shape.name for shape in shapes])
     proposals: dict[str, ColumnProposal] = {}
     for shape in shapes:
         if shape.name.casefold() in classed:
@@ -80,14 +80,14 @@ def proposal_for(
             proposals[shape.name] = ColumnProposal(
                 "withhold", f"it contains {describe_values(shape.contact)}"
             )
-        elif what := named.get(shape.name) or _suggested_by_name(shape):
+        elif what := named.get(shape.name) or _guess_content_from_name(shape):
             proposals[shape.name] = ColumnProposal("withhold", f"its name suggests {what}")
         else:
-            proposals[shape.name] = _by_values(shape)
+            proposals[shape.name] = _propose_from_values(shape)
     return proposals
 
 
-def _suggested_by_name(shape: ColumnShape) -> str:
+def _guess_content_from_name(shape: ColumnShape) -> str:
     if _is_flag(shape):
         return ""
     words = " ".join(_WORDS.findall(shape.name)).lower()
@@ -103,23 +103,23 @@ def _is_flag(shape: ColumnShape) -> bool:
     return shape.digits == 1 and shape.rows >= ROWS_MIN and shape.distinct <= _FLAG_VALUES_MAX
 
 
-def _by_values(shape: ColumnShape) -> ColumnProposal:
+def _propose_from_values(shape: ColumnShape) -> ColumnProposal:
     if shape.type == "nested":
         return ColumnProposal("withhold", "nested values can contain anything")
     if shape.type in ("text", "other"):
-        return _for_text(shape)
+        return _propose_for_text(shape)
     if not shape.rows and shape.type != "boolean":
         # pandas gives an empty column a numeric type, whatever it will contain.
         return ColumnProposal("undecided", "it has been empty in every run so far")
     if shape.type == "whole":
-        return _for_whole_numbers(shape)
+        return _propose_for_integers(shape)
     if shape.years >= _BIRTH_YEARS_MIN:
         return ColumnProposal("withhold", "its dates span decades, like dates of birth")
     return ColumnProposal("keep", "it contains no text")
 
 
-def _for_text(shape: ColumnShape) -> ColumnProposal:
-    if shape.resembles and not _has_labels(shape):
+def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
+    if shape.resembles and not _is_non_person_label(shape):
         return ColumnProposal("withhold", f"it appears to contain {describe_values(shape.resembles)}")
     if shape.rows < ROWS_MIN:
         return ColumnProposal("undecided", f"it has too few values to assess (fewer than {ROWS_MIN})")
@@ -132,14 +132,14 @@ def _for_text(shape: ColumnShape) -> ColumnProposal:
     return ColumnProposal("keep", "it has only a few distinct values")
 
 
-def _has_labels(shape: ColumnShape) -> bool:
+def _is_non_person_label(shape: ColumnShape) -> bool:
     """Whether the name of a column explains why its values are words in capitals, as those of cities are."""
     words = " ".join(_WORDS.findall(shape.name)).lower()
     return shape.resembles == PERSONS and re.fullmatch(rf"(.* )?({_THING})( ?name)?", words) is not None
 
 
-def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
-    if _numbers_the_rows(shape):
+def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:
+    if _looks_like_row_number(shape):
         return ColumnProposal("withhold", "it looks like a row number or sequential key")
     if shape.digits < _LONG_DIGITS:
         return ColumnProposal("keep", "it contains only short numbers")
@@ -152,7 +152,7 @@ def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
     return ColumnProposal("keep", "it has only a few distinct values")
 
 
-def _numbers_the_rows(shape: ColumnShape) -> bool:
+def _looks_like_row_number(shape: ColumnShape) -> bool:
     """Whether no number repeats, although they are so short that measured values would."""
     if shape.rows < ROWS_MIN:
         return False

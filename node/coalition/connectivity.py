@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Final
 
-from comity.node.coalition.warnings import FileWarning, warning
+from comity.node.coalition.warnings import FileWarning, build_file_warning
 from comity.node.node_dir.address import is_local
 
 ADD_ADDRESS: Final = "comity node start --address HOST:PORT"
@@ -30,15 +30,15 @@ class MemberConnectivity:
     apart: tuple[tuple[str, str], ...] = ()
     depends_on: str = ""
 
-    def pairs(self) -> str:
+    def describe_unreachable_pairs(self) -> str:
         """The pairs that cannot meet, in words."""
         named = {member for pair in self.apart for member in pair}
         if len(self.apart) == len(named) * (len(named) - 1) // 2:
-            return f"{listed(named)} can't reach each other"
+            return f"{join_member_names(named)} can't reach each other"
         return "; ".join(f"{one} and {other} can't reach each other" for one, other in self.apart)
 
 
-def connectivity_of(
+def compute_connectivity(
     members: AbstractSet[str], dialable: AbstractSet[str], earlier: AbstractSet[str] = frozenset()
 ) -> MemberConnectivity:
     """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
@@ -48,14 +48,14 @@ def connectivity_of(
     return MemberConnectivity(apart, min(dialable) if len(dialable) == 1 and apart != pairs else "")
 
 
-def with_address(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
+def find_dialable_members(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
     """The members with an address at which other machines can dial them."""
     return frozenset(member for member, published in addresses.items() if not all(map(is_local, published)))
 
 
-def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
+def check_connectivity(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
     """Warnings about a coalition, from the published addresses of each of its members."""
-    links = connectivity_of(addresses.keys(), with_address(addresses))
+    links = compute_connectivity(addresses.keys(), find_dialable_members(addresses))
     if links.apart:
         why = ", because no member has an address"
         if any(addresses.values()):
@@ -64,18 +64,20 @@ def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning
                 " the same machine"
             )
         hint = f"only one member needs an address that the others can reach; to set one, run: {ADD_ADDRESS}"
-        return [warning("addresses", "cannot_meet", f"{links.pairs()}{why}", hint)]
+        return [
+            build_file_warning("addresses", "cannot_meet", f"{links.describe_unreachable_pairs()}{why}", hint)
+        ]
     if links.depends_on:
         text = (
             f"every decision depends on {links.depends_on}, because it is the only member with an address"
             " and relays traffic between the others"
         )
         hint = f"to add a second relay, have another member run: {ADD_ADDRESS}"
-        return [warning("addresses", "one_relay", text, hint)]
+        return [build_file_warning("addresses", "one_relay", text, hint)]
     return []
 
 
-def listed(members: Iterable[str]) -> str:
+def join_member_names(members: Iterable[str]) -> str:
     """Names in a sentence."""
     *first, last = sorted(members)
     return f"{', '.join(first)}{',' if first[1:] else ''} and {last}" if first else last

@@ -13,28 +13,33 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.nesting_guard import LintProblem
-from comity.attestation.policy.releases import class_within
-from comity.attestation.policy.rules import examine
-from comity.node.client.problems import first_of
-from comity.node.coalition.cedar_patterns import condition_for
-from comity.node.coalition.export_settings import BY_CLASS, has_list
+from comity.attestation.policy.releases import is_class_within
+from comity.attestation.policy.rules import parse_rules
+from comity.node.client.problems import format_truncated_list
+from comity.node.coalition.cedar_patterns import build_entry_condition
+from comity.node.coalition.export_settings import BY_CLASS, has_allowlist
 from comity.node.coalition.policy_file_keys import AssetEntry, GeneralizationSpec, GroupEntry, ListEntry
-from comity.node.coalition.protections import DROPPED, AssetProtections, classes_in, examples_of
-from comity.node.coalition.warnings import FileWarning, warning_at
+from comity.node.coalition.protections import (
+    DROPPED,
+    AssetProtections,
+    build_example_asset_ids,
+    get_column_classes,
+)
+from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
     WILDCARD,
     WORDS_MAX,
-    column_key,
-    key_in_policy,
-    keys_of,
-    words_in,
+    compute_column_key,
+    compute_matching_keys,
+    compute_policy_column_key,
+    split_into_words,
 )
-from comity.protocol.decision_inputs.extracts import EXTRACTS, extract_of
+from comity.protocol.decision_inputs.extracts import EXTRACTS, build_extract_id
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
     CONDITIONS,
@@ -42,16 +47,16 @@ from comity.protocol.decision_inputs.value_obligations import (
     OWN,
     PSEUDONYM,
     SHARED,
-    for_columns,
-    text_in_term,
+    escape_mask_text,
+    expand_class_to_columns,
 )
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.serialization.identifiers import AssetId, Code, has_form, member_of
+from comity.protocol.serialization.identifiers import AssetId, Code, get_member_id, matches_type
 from comity.protocol.serialization.name_escaping import (
     AssetName,
-    asset_spelled,
-    column_in_term,
-    column_spelled,
+    escape_asset_name,
+    escape_column_for_rule,
+    escape_column_name,
 )
 from comity.protocol.serialization.toml_document import KeyPath, TomlDocument
 
@@ -97,9 +102,9 @@ _TOO_LARGE: Final = {
 }
 
 
-def standard_rules(assets: Sequence[AssetRule]) -> str:
+def build_default_rules(assets: Sequence[AssetRule]) -> str:
     """The rules of a policy that names no Cedar file."""
-    has_outgoing = any(class_within(entry.data_class, "outgoing") for entry in assets)
+    has_outgoing = any(is_class_within(entry.data_class, "outgoing") for entry in assets)
     return BASE_RULES + (PERSONAL_RULE if has_outgoing else "")
 
 
@@ -146,31 +151,31 @@ class CompiledSettings:
     def __iter__(self) -> Iterator[EntrySetting]:
         return iter({line.key: line for line in self.by_start.values()}.values())
 
-    def _line_of(self, problem: LintProblem) -> EntrySetting | None:
+    def _find_setting_for_problem(self, problem: LintProblem) -> EntrySetting | None:
         is_of_all = problem.code == "text_too_long"
         return self.by_start.get(
             max((at for at in self.by_start if is_of_all or at <= problem.line), default=0)
         )
 
-    def check(self, policy: Policy) -> None:
+    def lint_generated_rules(self, policy: Policy) -> None:
         """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
-        problems = list(examine(policy.rules).problems if self.by_start else ())
-        text, entries = policy.rules.split("\n"), policy.entries()
+        problems = list(parse_rules(policy.rules).problems if self.by_start else ())
+        text, entries = policy.rules.split("\n"), policy.list_entries()
         first = {line.position: at for at, line in reversed(self.by_start.items())}
         # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
         if not problems:
             for start, end in pairwise([*sorted(first.values()), len(text) + 1]):
                 rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
-                problems += _linted(rules, entries[self.by_start[start].position])
+                problems += _lint_entry_rules(rules, entries[self.by_start[start].position])
         for problem in problems:
-            if (line := self._line_of(problem)) is None:
+            if (line := self._find_setting_for_problem(problem)) is None:
                 continue
             if problem.severity == "error":
-                raise self.document.error(line.key, _TOO_LARGE.get(problem.code, problem.message))
+                raise self.document.build_error(line.key, _TOO_LARGE.get(problem.code, problem.message))
             if problem.code in _OF_COMPILER:
                 continue
             hint = _HINTS.get(problem.code, problem.hint)
-            warning = warning_at(self.document, line.key, problem.code, problem.message, hint)
+            warning = build_key_warning(self.document, line.key, problem.code, problem.message, hint)
             if warning not in self.warnings:
                 self.warnings.append(warning)
 
@@ -178,13 +183,15 @@ class CompiledSettings:
         self, line: EntrySetting, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
     ) -> None:
         """Add a rule on the entry that comes next. Without obligations it drops columns."""
-        name = "-".join([line.verb, *re.findall("[a-z0-9_]+", AssetName.of_id(entry.pattern).path.lower())])[
-            :58
-        ]
+        name = "-".join(
+            [line.verb, *re.findall("[a-z0-9_]+", AssetName.from_id(entry.pattern).path.lower())]
+        )[:58]
         ids = (f"{name}.{number}" if number > 1 else name for number in count(1))
         rule = next(rule for rule in ids if rule not in self.sentences and f'"{rule}"' not in self.written)
-        place = f"{Path(self.document.source).name}:{self.document.line_of(line.key)}"
-        sentence = f"{place} {_VERBS[line.verb]} {first_of([*map(column_spelled, line.values)])}."
+        place = f"{Path(self.document.source).name}:{self.document.find_key_line(line.key)}"
+        sentence = (
+            f"{place} {_VERBS[line.verb]} {format_truncated_list([*map(escape_column_name, line.values)])}."
+        )
         self.sentences[rule] = sentence.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
         self.patterns[rule] = entry.pattern
         self.by_start[(self.written + self.rules).count("\n") + 2] = line
@@ -193,16 +200,16 @@ class CompiledSettings:
         self.rules += (
             f'\n@id("{rule}") @mode("restrict") @reason("{line.verb}"){terms}\n'
             f'forbid(principal, action == Action::"{action}", resource in DataClass::"{entry.data_class}")\n'
-            f"{more}{condition_for(entry, self.assets, f'{asset}.name', below)};\n"
+            f"{more}{build_entry_condition(entry, self.assets, f'{asset}.name', below)};\n"
         )
 
 
 @lru_cache(maxsize=256)
-def _linted(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
-    return lint(rules, PolicyNames(assets=(entry,)))
+def _lint_entry_rules(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
+    return lint_rules(rules, PolicyNames(assets=(entry,)))
 
 
-def compile_lines(
+def compile_entry_settings(
     document: TomlDocument, entries: Sequence[AssetEntry], assets: Sequence[AssetRule], written: str
 ) -> CompiledSettings:
     """Compile the lines of all entries. `assets` are the entries without their lines.
@@ -213,15 +220,15 @@ def compile_lines(
     output = CompiledSettings(document, written)
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
         lines = [
-            EntrySetting(position, verb, _by_name(value))
+            EntrySetting(position, verb, _normalize_setting_values(value))
             for verb in _VERBS
             if (value := getattr(entry, verb))
         ]
-        output.assets += (_EntryCompiler(output, asset, lines).compiled() if lines else asset,)
+        output.assets += (_EntryCompiler(output, asset, lines).compile_entry() if lines else asset,)
     return output
 
 
-def _by_name(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping[str, Any]:
+def _normalize_setting_values(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping[str, Any]:
     if isinstance(value, GroupEntry):
         return dict.fromkeys([value.by] if isinstance(value.by, str) else value.by, value)
     return dict.fromkeys(value) if isinstance(value, tuple) else value
@@ -230,25 +237,25 @@ def _by_name(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping
 class _EntryCompiler:
     def __init__(self, result: CompiledSettings, entry: AssetRule, lines: Sequence[EntrySetting]) -> None:
         self._result, self._entry, self._lines, self._document = result, entry, lines, result.document
-        classes = {column.column_class for column in entry.classed()}
-        self._dropped = AssetProtections.of(
-            result.written, entry, examples_of(entry.pattern)[0], classes
+        classes = {column.column_class for column in entry.list_column_classes()}
+        self._dropped = AssetProtections.from_rules(
+            result.written, entry, build_example_asset_ids(entry.pattern)[0], classes
         ).dropped
         self._renamed: dict[str, str] = {}
 
-    def compiled(self) -> AssetRule:
-        self._check_names()
+    def compile_entry(self) -> AssetRule:
+        self._validate_column_names()
         replacing = [line for line in self._lines if line.verb in REPLACING]
         for line in (line for line in self._lines if line.verb == "drop"):
-            self._drop(line)
+            self._compile_drop_setting(line)
         for line in replacing:
-            self._keep_columns(line)
-            self._require_unused(line, self._dropped.intersection(line.classes), of_lines=False)
+            self._exempt_columns_from_drop(line)
+            self._require_classes_unused(line, self._dropped.intersection(line.classes), of_lines=False)
         # No rule drops a class of this name. An export with a list lifts that rule instead.
-        renamed = (name for line in replacing for name in line.classes if not has_list(self._entry))
+        renamed = (name for line in replacing for name in line.classes if not has_allowlist(self._entry))
         self._renamed = {name: f"{name}_replaced" for name in renamed if name in self._dropped}
         for line in (line for line in self._lines if line.verb != "drop"):
-            terms = list(self._terms(line))
+            terms = list(self._iter_obligations(line))
             # An agent may read a version that is older than a filter, or than its list.
             places = ("",) if line.verb in REPLACING else ("", f"*/{EXTRACTS}/")
             for below, first in product(places, range(0, len(terms), _TERMS_OF_RULE)):
@@ -259,56 +266,67 @@ class _EntryCompiler:
         )
         return replace(self._entry, columns=listed, column_classes=named)
 
-    def _check_names(self) -> None:
+    def _validate_column_names(self) -> None:
         verbs: dict[bytes, str] = {}
         for line in self._lines:
             for name in line.values:
-                if problem := _problem_with(name, line.verb):
-                    raise self._document.error(line.key, f"{name!r:.80} {problem}")
+                if problem := _explain_invalid_name(name, line.verb):
+                    raise self._document.build_error(line.key, f"{name!r:.80} {problem}")
                 is_on_values = line.verb in ("drop", *REPLACING)
-                if is_on_values and (other := verbs.setdefault(column_key(name), line.verb)) != line.verb:
-                    raise self._document.error(
+                if (
+                    is_on_values
+                    and (other := verbs.setdefault(compute_column_key(name), line.verb)) != line.verb
+                ):
+                    raise self._document.build_error(
                         line.key, f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
                     )
 
-    def _give_class(self, name: str, column_class: str) -> None:
+    def _assign_column_class(self, name: str, column_class: str) -> None:
         """Give a class to a name, in `columns` if they list it."""
-        entry, key = self._entry, key_in_policy(name)
+        entry, key = self._entry, compute_policy_column_key(name)
         is_wildcard = name.startswith(WILDCARD)
         listed = {
-            c for c in entry.columns if key in (keys_of(c.name) if is_wildcard else [column_key(c.name)])
+            c
+            for c in entry.columns
+            if key in (compute_matching_keys(c.name) if is_wildcard else [compute_column_key(c.name)])
         }
         columns = tuple(ColumnClass(c.name, column_class) if c in listed else c for c in entry.columns)
-        named = [c for c in entry.column_classes if (c.column_class, key_in_policy(c.name)) != (PLAIN, key)]
+        named = [
+            c
+            for c in entry.column_classes
+            if (c.column_class, compute_policy_column_key(c.name)) != (PLAIN, key)
+        ]
         named += [] if listed and column_class == PLAIN else [ColumnClass(name, column_class)]
         self._entry = replace(entry, columns=columns, column_classes=tuple(named))
 
-    def _drop(self, line: EntrySetting) -> None:
+    def _compile_drop_setting(self, line: EntrySetting) -> None:
         for name in line.columns:
-            self._give_class(column_spelled(name), DROPPED)
+            self._assign_column_class(escape_column_name(name), DROPPED)
         classes = [*([DROPPED] if line.columns else []), *line.classes]
         self._dropped.update(classes)
         tests = " || ".join(f'resource.column_class == "{name}"' for name in classes)
         self._result.add_rule(line, self._entry, (), f"when {{ {tests} }}\n")
 
-    def _keep_columns(self, line: EntrySetting) -> None:
+    def _exempt_columns_from_drop(self, line: EntrySetting) -> None:
         """Take from the replaced columns the classes for which the entry would drop them."""
-        for name in map(column_spelled, line.columns if self._dropped else ()):
+        for name in map(escape_column_name, line.columns if self._dropped else ()):
             listed = (
-                column.name for column in self._entry.columns if column_key(column.name) == column_key(name)
+                column.name
+                for column in self._entry.columns
+                if compute_column_key(column.name) == compute_column_key(name)
             )
-            classes = classes_in(self._entry, next(listed, name))
+            classes = get_column_classes(self._entry, next(listed, name))
             if classes <= self._dropped:
-                self._require_unused(line, classes, of_lines=True)
-                self._give_class(name, PLAIN)
-            elif classes & self._dropped and not has_list(self._entry):
+                self._require_classes_unused(line, classes, of_lines=True)
+                self._assign_column_class(name, PLAIN)
+            elif classes & self._dropped and not has_allowlist(self._entry):
                 text = (
                     f"column {name} has several classes ({', '.join(sorted(classes))}), and this setting"
                     " would remove all of them. Assign only one class to the column."
                 )
-                raise self._document.error(line.key, text)
+                raise self._document.build_error(line.key, text)
 
-    def _require_unused(self, line: EntrySetting, classes: set[str], *, of_lines: bool) -> None:
+    def _require_classes_unused(self, line: EntrySetting, classes: set[str], *, of_lines: bool) -> None:
         """Refuse to take a class away by which a filter, or a rule with a condition, finds its columns."""
         filters = re.findall(rf"(?:{'|'.join(CONDITIONS)}) *\([^)]*\bclass *= *(\w+)", self._result.written)
         filters += (
@@ -319,12 +337,14 @@ class _EntryCompiler:
                 f"this setting removes class {min(needed)} from a column, but a row filter uses that class"
                 " to find its columns"
             )
-            raise self._document.error(line.key, f"{text}. List the columns by name in the filter instead.")
+            raise self._document.build_error(
+                line.key, f"{text}. List the columns by name in the filter instead."
+            )
         # A mask leaves no value to protect.
         if line.verb == "mask":
             return
         for name in sorted(classes):
-            if rule := min(self._rules_with_condition(name), default=""):
+            if rule := min(self._find_conditional_rules(name), default=""):
                 text = (
                     f"this setting removes class {name} from a column, so rule {rule} would no longer apply"
                     " to that column"
@@ -333,42 +353,49 @@ class _EntryCompiler:
                     "If this is intended, list the column by name both here and in column_classes = { plain"
                     ' = ["COLUMN"] }'
                 )
-                raise self._document.error(line.key, f"{text}. {cure}")
+                raise self._document.build_error(line.key, f"{text}. {cure}")
 
-    def _rules_with_condition(self, column_class: str) -> set[str]:
+    def _find_conditional_rules(self, column_class: str) -> set[str]:
         """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
-        asset = examples_of(self._entry.pattern)[0]
+        asset = build_example_asset_ids(self._entry.pattern)[0]
         written, read = (
-            AssetProtections.of(self._result.written, self._entry, name, [column_class])
-            for name in (asset, extract_of(member_of(asset), asset))
+            AssetProtections.from_rules(self._result.written, self._entry, name, [column_class])
+            for name in (asset, build_extract_id(get_member_id(asset), asset))
         )
         always = written.rules_on[column_class].difference(written.conditional.values())
         return {
             rule for use in (written, read) for rule in use.rules_on[column_class] - use.rules_on[""]
         } - always
 
-    def _terms(self, line: EntrySetting) -> Iterator[str]:
+    def _iter_obligations(self, line: EntrySetting) -> Iterator[str]:
         if line.verb == "min_group":
-            group, names = next(iter(line.values.values())), list(map(column_in_term, line.columns))
+            group, names = next(iter(line.values.values())), list(map(escape_column_for_rule, line.columns))
             joined = "|".join(name.replace("|", "_x007C_") for name in names)
             by = {"columns": joined} if names[1:] else {"column": names[0]}
-            distinct = {"distinct": column_in_term(group.distinct)} if group.distinct else {}
-            yield _term("min_group_rows", {**by, "rows": group.size, **distinct})
+            distinct = {"distinct": escape_column_for_rule(group.distinct)} if group.distinct else {}
+            yield _format_obligation("min_group_rows", {**by, "rows": group.size, **distinct})
             return
         for value in dict.fromkeys(line.values.values()):
             alike = EntrySetting(
                 line.position, line.verb, {name: own for name, own in line.values.items() if own == value}
             )
-            code, manner = REPLACING.get(line.verb, line.verb), self._parameters(line, value)
+            code, manner = REPLACING.get(line.verb, line.verb), self._build_obligation_parameters(line, value)
             yield from (
-                _term(code, {"class": self._renamed.get(name, name), **manner}) for name in alike.classes
+                _format_obligation(code, {"class": self._renamed.get(name, name), **manner})
+                for name in alike.classes
             )
             if line.verb in REPLACING:
-                yield from (_term(code, parameters) for parameters in for_columns(manner, alike.columns))
+                yield from (
+                    _format_obligation(code, parameters)
+                    for parameters in expand_class_to_columns(manner, alike.columns)
+                )
             else:
-                yield from (_term(code, {"column": column_in_term(name), **manner}) for name in alike.columns)
+                yield from (
+                    _format_obligation(code, {"column": escape_column_for_rule(name), **manner})
+                    for name in alike.columns
+                )
 
-    def _parameters(
+    def _build_obligation_parameters(
         self, line: EntrySetting, value: str | int | GeneralizationSpec | ListEntry | None
     ) -> dict[str, Parameter]:
         """The parameters of an obligation that do not name columns."""
@@ -379,28 +406,32 @@ class _EntryCompiler:
         if line.verb == "mask":
             # Coalitions of earlier editions know only `value`.
             is_word = re.fullmatch(r"[A-Za-z*#?][\w*#?@./-]*", str(value), re.ASCII)
-            return {"value": str(value)} if is_word else {"text": text_in_term(str(value))}
+            return {"value": str(value)} if is_word else {"text": escape_mask_text(str(value))}
         if line.verb in REPLACING and isinstance(value, str):
             name, choices = ("to", ("year", "month")) if line.verb == "generalize" else ("key", (OWN, SHARED))
             if value not in choices:
-                raise self._document.unknown_value(line.key, "choice", value, choices)
+                raise self._document.build_unknown_value_error(line.key, "choice", value, choices)
             return {name: value}
         fields = msgspec.to_builtins(ListEntry(value) if isinstance(value, str) else value)
         manner = {name: part for name, part in fields.items() if part is not None}
         if "list" in manner:
-            manner["list"] = asset_spelled(manner["list"])
-            if not has_form(f"a.invalid/{manner['list']}", AssetId):
-                raise self._document.error(line.key, f"{fields['list']!r:.80} is not a valid asset name")
+            manner["list"] = escape_asset_name(manner["list"])
+            if not matches_type(f"a.invalid/{manner['list']}", AssetId):
+                raise self._document.build_error(
+                    line.key, f"{fields['list']!r:.80} is not a valid asset name"
+                )
         elif len(manner) != 1:
-            raise self._document.error(line.key, "specify exactly one of `first` or `step` for each column")
+            raise self._document.build_error(
+                line.key, "specify exactly one of `first` or `step` for each column"
+            )
         return manner
 
 
-def _problem_with(name: str, verb: str) -> str:
+def _explain_invalid_name(name: str, verb: str) -> str:
     if name.startswith(BY_CLASS):
         if verb.startswith("min_"):
             return "is a class, but this setting accepts only column names"
-        is_class = has_form(name.removeprefix(BY_CLASS), Code)
+        is_class = matches_type(name.removeprefix(BY_CLASS), Code)
         return "" if is_class else "is not a valid class reference. Use the form class:personal."
     if verb != "drop":
         return (
@@ -408,17 +439,19 @@ def _problem_with(name: str, verb: str) -> str:
             if name.startswith(WILDCARD)
             else ""
         )
-    if name.endswith(WILDCARD) or (name.startswith(WILDCARD) and not 0 < len(words_in(name)) <= WORDS_MAX):
+    if name.endswith(WILDCARD) or (
+        name.startswith(WILDCARD) and not 0 < len(split_into_words(name)) <= WORDS_MAX
+    ):
         return f"is not a valid wildcard. Use `*` followed by 1 to {WORDS_MAX} words, such as *email."
     return ""
 
 
-def _term(code: str, parameters: Mapping[str, Parameter]) -> str:
+def _format_obligation(code: str, parameters: Mapping[str, Parameter]) -> str:
     """An obligation in the syntax of `@obliges`. A text of digits would be read as an integer there."""
 
-    def spelled(value: Parameter) -> str:
+    def escape_value(value: Parameter) -> str:
         if isinstance(value, int):
             return str(value)
         return re.sub(r'^[0-9-](?=[0-9]*$)|["\\]', lambda sign: f"_x{ord(sign[0]):04X}_", value)
 
-    return f"{code}({', '.join(f'{name}={spelled(value)}' for name, value in parameters.items())})"
+    return f"{code}({', '.join(f'{name}={escape_value(value)}' for name, value in parameters.items())})"

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.epochs import EpochState, signers_missing
-from comity.attestation.policy.nesting_guard import read_statements
+from comity.attestation.authority.epochs import EpochState, list_pending_signers
+from comity.attestation.policy.nesting_guard import split_rule_statements
 from comity.attestation.state_machines.ballots import BallotTracker
 from comity.attestation.state_machines.next_epoch import (
     DECLINED,
@@ -23,19 +23,19 @@ from comity.attestation.state_machines.next_epoch import (
     UNTIL,
     WITHDRAWN,
     EpochDraft,
-    proposal_of,
+    read_proposal,
 )
 from comity.node.client.governance_schemas import ProposalRequest
 from comity.node.client.problems import RequestRefusedError
-from comity.node.coalition.epoch_signing import signers_of
+from comity.node.coalition.epoch_signing import list_signing_members
 from comity.node.core.core import CoalitionCore
-from comity.node.messages.coded_reasons import require_code
-from comity.node.messages.escaping import named
+from comity.node.messages.coded_reasons import require_valid_code
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.governance import Comment, Epoch, Policy
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import SIGNING_S_MAX
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.verified import is_a
+from comity.protocol.serialization.verified import has_body_type
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import EpochProposal, ProposedChange
@@ -49,15 +49,15 @@ _BALLOTS: Final = {
 }
 
 
-def propose(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
+def propose_epoch(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
     """Take a draft with its signatures, and pass it on to the other members.
 
     Raises:
         Refused: it could not follow the newest epoch, or somebody else than its author says until when it is proposed,
             or the reason is not a code.
     """
-    _require_reason(form.reason)
-    draft, *others = (_decoded(text) for text in (form.draft, *form.records))
+    _require_reason_code(form.reason)
+    draft, *others = (_decode_base64_record(text) for text in (form.draft, *form.records))
     members, own = core.holdings.epoch.members, core.identity.member
     if (form.until or form.reason) and draft.header.member != own:
         raise RequestRefusedError(
@@ -70,7 +70,7 @@ def propose(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
     if form.until and not core.clock.now() < form.until <= ends:
         raise RequestRefusedError("form_invalid", "until: must be a time within the next 30 days", 422)
     try:
-        core.choosing.take(draft, [r for r in others if r.header.member not in members], offer=True)
+        core.choosing.add_draft(draft, [r for r in others if r.header.member not in members], offer=True)
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("epoch_refused", str(exc), 422) from exc
     known = [r for r in others if r.header.member in members and core.holdings.get(r.id) is None]
@@ -78,33 +78,35 @@ def propose(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
     core.publish((r for r in known if r.header.member != own), own=False)
     if form.until or form.reason:
         _publish_comment(core, draft.id, PROPOSED, {UNTIL: form.until, REASON: form.reason})
-    return proposed(core, _open_draft(core, draft.id))
+    return summarize_proposal(core, _get_open_draft(core, draft.id))
 
 
-def withdraw(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
+def withdraw_or_decline_proposal(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
     """Withdraw a proposal of this organization, or decline one of another member.
 
     Raises:
         Refused: there is no such proposal, or the reason is not a code.
     """
-    _require_reason(reason)
-    proposal = _open_draft(core, draft)
+    _require_reason_code(reason)
+    proposal = _get_open_draft(core, draft)
     code = WITHDRAWN if proposal.verified.member == core.identity.member else DECLINED
     _publish_comment(core, draft, code, {REASON: reason})
-    return proposed(core, proposal)
+    return summarize_proposal(core, proposal)
 
 
-def proposals(core: CoalitionCore) -> list[EpochProposal]:
+def list_proposals(core: CoalitionCore) -> list[EpochProposal]:
     """All proposals of the next epoch, the oldest first."""
-    return [proposed(core, draft) for draft in sorted(core.choosing.drafts, key=lambda d: d.started)]
+    return [
+        summarize_proposal(core, draft) for draft in sorted(core.choosing.drafts, key=lambda d: d.started)
+    ]
 
 
-def proposed(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
+def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
-    newest, news = core.holdings.newest, proposal_of(core.holdings, draft.verified)
+    newest, news = core.holdings.newest_epoch, read_proposal(core.holdings, draft.verified)
     body, own = draft.verified.body, core.identity.member
-    signed = signers_of(draft.record, newest.body, body)
-    missing = signers_missing(newest.body, body, draft.record)
+    signed = list_signing_members(draft.record, newest.body, body)
+    missing = list_pending_signers(newest.body, body, draft.record)
     over = news.withdrawn or core.clock.now() >= news.until
     return {
         "epoch": draft.record.header.number,
@@ -117,23 +119,23 @@ def proposed(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
         "signed": signed,
         "missing": list(missing),
         "needed": newest.quorum if newest.has_ballots else len(newest.members),
-        "awaited": [] if missing or over else _awaited(newest, core.holdings.ballots),
+        "awaited": [] if missing or over else _list_awaited_members(newest, core.holdings.ballots),
         "declined": dict(sorted(news.declined.items())),
-        "changes": _changes(core, newest.body, body),
+        "changes": _summarize_epoch_changes(core, newest.body, body),
         "yours": not over and own not in signed and own not in news.declined,
     }
 
 
-def _awaited(newest: EpochState, ballots: BallotTracker) -> list[str]:
+def _list_awaited_members(newest: EpochState, ballots: BallotTracker) -> list[str]:
     """The members that have taken no part in ballots yet, if the others have begun one and are too few."""
-    silent = [member for member in newest.members if ballots.stated_by(member).last < 0]
+    silent = [member for member in newest.members if ballots.get_member_state(member).last < 0]
     taking_part = len(newest.members) - len(silent)
     return silent if 0 < taking_part < newest.quorum else []
 
 
-def _policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
+def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
     """Name the first parts of the policies that differ; empty if this node does not hold all policies yet."""
-    old, new = _policy_parts(core, before), _policy_parts(core, after)
+    old, new = _collect_policy_parts(core, before), _collect_policy_parts(core, after)
     if old is None or new is None:
         return ""
     changed = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
@@ -141,35 +143,37 @@ def _policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
     return ", ".join(changed[:PARTS_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:
+def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:
     """The rules, assets and purposes of an epoch by their names, as `comity coalition show` names them."""
     parts: dict[str, object] = {}
     for digest in epoch.policies:
-        record = core.holdings.with_body("policy", digest)
-        if not is_a(record, Policy):
+        record = core.holdings.find_by_body_digest("policy", digest)
+        if not has_body_type(record, Policy):
             return None
         policy, name = record.body, record.header.name
-        for rule in read_statements(policy.rules).statements:
+        for rule in split_rule_statements(policy.rules).statements:
             ids = (note.value for note in rule.annotations if note.name.text == "id")
             known = next((token.text.strip('"') for token in ids if token is not None), "")
-            parts[f"rule {named(f'{name}/{known}')}"] = rule.text
-        parts |= {f"asset {named(f'{name}/{entry.pattern}')}": entry for entry in policy.assets}
-        parts |= {f"purpose {named(f'{name}/{entry.name}')}": entry for entry in policy.purposes}
+            parts[f"rule {quote_if_needed(f'{name}/{known}')}"] = rule.text
+        parts |= {f"asset {quote_if_needed(f'{name}/{entry.pattern}')}": entry for entry in policy.assets}
+        parts |= {f"purpose {quote_if_needed(f'{name}/{entry.name}')}": entry for entry in policy.purposes}
     return parts
 
 
-def _have_changed(
+def _have_records_changed(
     core: CoalitionCore, kind: str, before: tuple[bytes, ...], after: tuple[bytes, ...]
 ) -> bool:
     """Whether records of governance say something else. A draft signs them anew, so their digests always differ."""
-    old, new = ([core.holdings.with_body(kind, digest) for digest in digests] for digests in (before, after))
+    old, new = (
+        [core.holdings.find_by_body_digest(kind, digest) for digest in digests] for digests in (before, after)
+    )
     if None in old or None in new:
         return before != after
     bodies = [{r.header.name: replace(r.body, salt=NO_SALT) for r in records if r} for records in (old, new)]
     return bodies[0] != bodies[1]
 
 
-def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedChange]:
+def _summarize_epoch_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedChange]:
     """Summarize the changes of an epoch. `comity coalition show` has every rule."""
     old, new = ({member.id: member for member in epoch.members} for epoch in (before, after))
     changes = [("joins", name, f"{name} joins") for name in sorted(new.keys() - old.keys())]
@@ -178,9 +182,9 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
     changes += [
         ("keys", name, f"the keys or namespaces of {name} change") for name in kept if old[name] != new[name]
     ]
-    differ = _policy_changes(core, before, after)
-    policies_change = _have_changed(core, "policy", before.policies, after.policies)
-    taxonomy_changes = _have_changed(core, "taxonomy", (before.taxonomy,), (after.taxonomy,))
+    differ = _describe_policy_changes(core, before, after)
+    policies_change = _have_records_changed(core, "policy", before.policies, after.policies)
+    taxonomy_changes = _have_records_changed(core, "taxonomy", (before.taxonomy,), (after.taxonomy,))
     has_ballots = bool(after.ballot_keys)
     parts = (
         ("policies", policies_change, f"the policies change: {differ}" if differ else "the policies change"),
@@ -198,7 +202,7 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
     return [{"what": what, "member": member, "message": message} for what, member, message in changes]
 
 
-def _open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
+def _get_open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
     for candidate in core.choosing.drafts:
         if candidate.record.id == draft:
             return candidate
@@ -210,19 +214,19 @@ def _open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
     )
 
 
-def _require_reason(reason: str) -> None:
+def _require_reason_code(reason: str) -> None:
     """Refuse free text. It may be about a person, and no node ever erases the record."""
     if reason:
-        require_code("the reason", reason)
+        require_valid_code("the reason", reason)
 
 
 def _publish_comment(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
     parameters = {name: value for name, value in parameters.items() if value}
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
-    core.publish([core.identity.author.write("comment", body, core.clock.now(), subject=(draft,))])
+    core.publish([core.identity.author.create_record("comment", body, core.clock.now(), subject=(draft,))])
 
 
-def _decoded(text: str) -> SignedRecord:
+def _decode_base64_record(text: str) -> SignedRecord:
     try:
         return decode_record(base64.b64decode(text, validate=True))
     except (ValueError, DecodeError) as exc:

@@ -14,20 +14,20 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import (
-    chain,
-    commits_of,
-    epoch_problem,
-    quorum_of,
-    signatures_missing,
-    signers_missing,
+    compute_quorum_size,
+    find_epoch_problem,
+    list_non_signers,
+    list_pending_signers,
+    select_quorum_commits,
+    verify_epoch_chain,
 )
-from comity.attestation.authority.signing import ED25519, add_signature, key_id
-from comity.attestation.bundles.engine_ids import NEWEST, engine_id, vectors_digest
+from comity.attestation.authority.signing import ED25519, add_signature, compute_key_id
+from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id, compute_vectors_digest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -36,7 +36,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CERTIFICATE_DAYS: Final = 365
 """How long the certificate of a node is valid by default."""
@@ -70,8 +70,8 @@ def draft_genesis(
     Raises:
         ConfigError: the parts do not make an epoch; the message says why.
     """
-    entries = tuple(sorted((card.entry() for card in cards), key=lambda entry: entry.id))
-    least = quorum_of(len(entries)) if entries else 0
+    entries = tuple(sorted((card.to_member_entry() for card in cards), key=lambda entry: entry.id))
+    least = compute_quorum_size(len(entries)) if entries else 0
     if quorum and not least <= quorum <= len(entries):
         raise ConfigError(
             f"Invalid quorum {quorum} for {len(entries)} members. The quorum must be between {least} (the"
@@ -87,30 +87,30 @@ def draft_genesis(
         coalition_name=name,
         started=now,
         certificate="unanimous",
-        members=tuple(entry.member() for entry in entries),
-        suites=suites_of(entry.member() for entry in entries),
-        engines=(engine_id(edition),),
-        vectors=vectors_digest(edition),
-        taxonomy=digest_of(taxonomy),
-        policies=digests_of(policies),
+        members=tuple(entry.to_member() for entry in entries),
+        suites=list_signature_suites(entry.to_member() for entry in entries),
+        engines=(compute_engine_id(edition),),
+        vectors=compute_vectors_digest(edition),
+        taxonomy=compute_body_digest(taxonomy),
+        policies=compute_policy_digests(policies),
         publishers=tuple(sorted(set(publishers))),
         quorum=quorum,
         founded_from=founded_from,
     )
-    require_readable(policies, body.engines)
-    draft = write_epoch(author, body, now, number=0)
+    require_supported_policies(policies, body.engines)
+    draft = sign_epoch(author, body, now, number=0)
     member = replace(author, coalition=draft.id)
-    records = governing_records(member, taxonomy, policies, now, number=0)
+    records = sign_policy_records(member, taxonomy, policies, now, number=0)
     return CoalitionFile(name=name, made=now, members=entries, records=records, draft=draft)
 
 
-def suites_of(members: Iterable[Member]) -> tuple[str, ...]:
+def list_signature_suites(members: Iterable[Member]) -> tuple[str, ...]:
     """The suites of an epoch: that of the nodes, and those of the members' keys."""
     return tuple(sorted({ED25519, *(key.suite for member in members for key in member.keys)}))
 
 
-def write_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> SignedRecord:
-    problem = epoch_problem(body)
+def sign_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> SignedRecord:
+    problem = find_epoch_problem(body)
     if problem is not None:
         raise ConfigError(f"Can't create a valid epoch: {problem[1]}")
     if len(body.members) > MEMBERS_MAX:
@@ -118,31 +118,34 @@ def write_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> 
             f"A coalition can have at most {MEMBERS_MAX} members, but this one would have"
             f" {len(body.members)}."
         )
-    require_begun(body, number, now)
+    require_epoch_started(body, number, now)
     try:
         msgspec.convert(msgspec.to_builtins(body, builtin_types=(bytes,)), Epoch, strict=True)
-        return author.write("epoch", body, now, name="epoch", number=number)
+        return author.create_record("epoch", body, now, name="epoch", number=number)
     except (DecodeError, msgspec.ValidationError) as exc:
         raise ConfigError(f"Can't create a valid epoch: {exc}") from exc
 
 
-def governing_records(
+def sign_policy_records(
     author: SigningIdentity, taxonomy: Taxonomy | None, policies: Sequence[NamedPolicy], now: int, number: int
 ) -> tuple[SignedRecord, ...]:
     """The records of the taxonomy and the policies that an epoch names, signed by the author of its draft."""
     records = [
-        author.write_exact("policy", entry.policy, now, name=entry.name, number=number) for entry in policies
+        author.create_presalted_record("policy", entry.policy, now, name=entry.name, number=number)
+        for entry in policies
     ]
     if taxonomy is not None:
-        records.append(author.write_exact("taxonomy", taxonomy, now, name="taxonomy", number=number))
+        records.append(
+            author.create_presalted_record("taxonomy", taxonomy, now, name="taxonomy", number=number)
+        )
     return tuple(records)
 
 
-def digest_of(body: Taxonomy | Policy) -> bytes:
+def compute_body_digest(body: Taxonomy | Policy) -> bytes:
     return sha256(encode(body))
 
 
-def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
+def compute_policy_digests(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
     if not 1 <= len(policies) <= POLICIES_MAX:
         raise ConfigError(
             f"A coalition must have 1 to {POLICIES_MAX} policies, but this one would have {len(policies)}."
@@ -155,10 +158,10 @@ def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
         raise ConfigError(
             f"Table {twice[0]} is defined in two policies. Remove its [[tables]] entry from one of them."
         )
-    return tuple(digest_of(entry.policy) for entry in policies)
+    return tuple(compute_body_digest(entry.policy) for entry in policies)
 
 
-def epoch_of(record: SignedRecord) -> Epoch:
+def decode_epoch(record: SignedRecord) -> Epoch:
     """Raises: ConfigError: the record is not an epoch record."""
     try:
         return decode_body(record, Epoch)
@@ -190,22 +193,27 @@ def sign_draft(
     own = replace(author, coalition=coalition)
     draft = file.draft
     if draft is not None:
-        _require_key(file, own, draft)
-        require_begun(epoch_of(draft), draft.header.number, now)
+        _require_listed_key(file, own, draft)
+        require_epoch_started(decode_epoch(draft), draft.header.number, now)
         draft = add_signature(draft, own.signer)
-    elif own.signer.public not in file.keys_of(own.member):
+    elif own.signer.public_key not in file.get_member_keys(own.member):
         raise ConfigError(
             f"{own.member} is not a member of this coalition, or is registered with a different key. To"
             " admit it, an existing member must run `comity coalition admit CARD`."
         )
-    members = with_node(file.members, card)
+    members = add_node_to_members(file.members, card)
     records = file.records
-    if not _is_leaving(file, own) and _lasting_certificate(file, card, now) is None:
-        records = (*records, certify(own, card, now, days=days, number=_next_certificate_number(file, card)))
-    return completed(CoalitionFile(file.name, file.made, members, records, draft))
+    if not _is_member_leaving(file, own) and _find_reusable_certificate(file, card, now) is None:
+        records = (
+            *records,
+            sign_node_certificate(
+                own, card, now, days=days, number=_compute_next_certificate_number(file, card)
+            ),
+        )
+    return finalize_draft_if_signed(CoalitionFile(file.name, file.made, members, records, draft))
 
 
-def require_begun(body: Epoch, number: int, now: int) -> None:
+def require_epoch_started(body: Epoch, number: int, now: int) -> None:
     """Refuse an epoch that begins later than this machine's time: until then nothing could be decided under it.
 
     Raises:
@@ -213,13 +221,15 @@ def require_begun(body: Epoch, number: int, now: int) -> None:
     """
     if body.started > now + ASK_AHEAD_S:
         raise ConfigError(
-            f"Epoch {number} starts at {date_of(body.started)}, but the time on this machine is"
-            f" {date_of(now)}. Correct whichever clock is wrong. If the drafting member's clock was wrong,"
+            f"Epoch {number} starts at {format_utc_timestamp(body.started)}, but the time on this machine is"
+            f" {format_utc_timestamp(now)}. Correct whichever clock is wrong. If the drafting member's clock was wrong,"
             " have that member create the draft again, or wait until the start time."
         )
 
 
-def certify(author: SigningIdentity, card: Card, now: int, *, days: int, number: int) -> SignedRecord:
+def sign_node_certificate(
+    author: SigningIdentity, card: Card, now: int, *, days: int, number: int
+) -> SignedRecord:
     """Sign the organization's certificate that the keys of a card belong to its node.
 
     Raises:
@@ -238,10 +248,10 @@ def certify(author: SigningIdentity, card: Card, now: int, *, days: int, number:
         not_before=max(0, now - CLOCKS_DIFFER_S),
         not_after=now + days * DAY_S,
     )
-    return author.write("node_certificate", body, now, name=card.node, number=number)
+    return author.create_record("node_certificate", body, now, name=card.node, number=number)
 
 
-def certificate_for(
+def find_node_certificate(
     records: Iterable[SignedRecord], node: str, key: PublicKey, now: int = INT_MAX
 ) -> SignedRecord | None:
     """The newest certificate of a node for a key, by its number. One that begins after `now` comes last."""
@@ -254,13 +264,13 @@ def certificate_for(
     return max(ranks, key=ranks.__getitem__, default=None)
 
 
-def _lasting_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
+def _find_reusable_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
     """The certificate in the file that fits the card and is valid for at least another month; None if there is none.
 
     A certificate by a key that the organization has dropped is not valid.
     """
-    certificate = certificate_for(file.records, card.node, card.node_key)
-    signers = set(map(key_id, file.keys_of(card.member)))
+    certificate = find_node_certificate(file.records, card.node, card.node_key)
+    signers = set(map(compute_key_id, file.get_member_keys(card.member)))
     if certificate is None or (signers and certificate.header.key not in signers):
         return None
     body = decode_body(certificate, NodeCertificate)
@@ -268,83 +278,87 @@ def _lasting_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRec
     return certificate if lasting and body.transport_key == card.transport_key else None
 
 
-def _next_certificate_number(file: CoalitionFile, card: Card) -> int:
+def _compute_next_certificate_number(file: CoalitionFile, card: Card) -> int:
     numbers = [
         record.header.number
-        for record in file.of_kind("node_certificate")
+        for record in file.get_records_by_kind("node_certificate")
         if (record.header.member, record.header.name) == (card.member, card.node)
     ]
     return 1 + max(numbers, default=0)
 
 
-def with_node(members: tuple[MemberEntry, ...], card: Card) -> tuple[MemberEntry, ...]:
-    (node,) = card.entry().nodes
+def add_node_to_members(members: tuple[MemberEntry, ...], card: Card) -> tuple[MemberEntry, ...]:
+    (node,) = card.to_member_entry().nodes
 
-    def having_it(entry: MemberEntry) -> MemberEntry:
+    def upsert_node(entry: MemberEntry) -> MemberEntry:
         if any(replace(other, addresses=node.addresses) == node for other in entry.nodes):
             return entry
         return replace(entry, nodes=(*(other for other in entry.nodes if other.node != node.node), node))
 
-    return tuple(having_it(entry) if entry.id == card.member else entry for entry in members)
+    return tuple(upsert_node(entry) if entry.id == card.member else entry for entry in members)
 
 
-def completed(file: CoalitionFile) -> CoalitionFile:
+def finalize_draft_if_signed(file: CoalitionFile) -> CoalitionFile:
     """The file, with its draft among the epochs if the draft has all required signatures.
 
     A draft that needs a ballot also stays a draft until the file has the commits that chose it.
     """
     draft = file.draft
-    if draft is None or draft_unsigned(file) or (is_by_ballot(draft) and not _is_chosen(file, draft)):
+    if (
+        draft is None
+        or list_missing_signers(file)
+        or (requires_ballot(draft) and not _has_ballot_commits(file, draft))
+    ):
         return file
     return CoalitionFile(file.name, file.made, file.members, (*file.records, draft), None)
 
 
-def is_by_ballot(draft: SignedRecord) -> bool:
+def requires_ballot(draft: SignedRecord) -> bool:
     """Whether the members' nodes choose an epoch in a ballot, after a quorum has signed it."""
-    return epoch_of(draft).certificate == "ballot"
+    return decode_epoch(draft).certificate == "ballot"
 
 
-def _is_chosen(file: CoalitionFile, draft: SignedRecord) -> bool:
+def _has_ballot_commits(file: CoalitionFile, draft: SignedRecord) -> bool:
     """Whether the file has the commits of a ballot for its draft."""
-    commits = file.of_kind("commit")
+    commits = file.get_records_by_kind("commit")
     if not any(draft.id in commit.header.subject for commit in commits):
         return False
     try:
-        newest = chain(file.epochs, commits)[-1]
+        newest = verify_epoch_chain(file.epochs, commits)[-1]
     except (VerificationError, DecodeError):
         # The command that uses the file verifies it, and says the reason.
         return False
-    return bool(commits_of(newest, draft.id, commits))
+    return bool(select_quorum_commits(newest, draft.id, commits))
 
 
-def signers_of(record: SignedRecord, *epochs: Epoch) -> list[str]:
+def list_signing_members(record: SignedRecord, *epochs: Epoch) -> list[str]:
     """The members of some epochs that have signed a record, in the order of their ids."""
     keys = {signature.key for signature in record.signatures}
     members = (member for epoch in epochs for member in epoch.members)
-    return sorted({member.id for member in members if not keys.isdisjoint(map(key_id, member.keys))})
+    return sorted({member.id for member in members if not keys.isdisjoint(map(compute_key_id, member.keys))})
 
 
-def draft_unsigned(file: CoalitionFile) -> tuple[str, ...]:
+def list_missing_signers(file: CoalitionFile) -> tuple[str, ...]:
     """The members that have not signed the draft, as long as it lacks signatures.
 
     If a quorum is enough, some of these members need not sign.
     """
     if file.draft is None:
         return ()
-    body = epoch_of(file.draft)
+    body = decode_epoch(file.draft)
     if not file.epochs:
-        return signatures_missing(file.draft, body.members)
-    return signers_missing(epoch_of(file.epochs[-1]), body, file.draft)
+        return list_non_signers(file.draft, body.members)
+    return list_pending_signers(decode_epoch(file.epochs[-1]), body, file.draft)
 
 
-def _require_key(file: CoalitionFile, author: SigningIdentity, draft: SignedRecord) -> None:
-    members = epoch_of(draft).members
+def _require_listed_key(file: CoalitionFile, author: SigningIdentity, draft: SignedRecord) -> None:
+    members = decode_epoch(draft).members
     if author.member not in {member.id for member in members}:
-        if _is_leaving(file, author):
+        if _is_member_leaving(file, author):
             return
         listed = ", ".join(member.id for member in members)
         raise ConfigError(f"{author.member} is not a member in this draft. The members are: {listed}")
-    if not any(author.signer.public in member.keys for member in members if member.id == author.member):
+    if not any(author.signer.public_key in member.keys for member in members if member.id == author.member):
         raise ConfigError(
             f"The draft doesn't list this signing key for {author.member}, so the signature would be"
             " invalid. Use --organization-key FILE to sign with a key that the draft lists, or ask for a"
@@ -352,9 +366,9 @@ def _require_key(file: CoalitionFile, author: SigningIdentity, draft: SignedReco
         )
 
 
-def _is_leaving(file: CoalitionFile, author: SigningIdentity) -> bool:
+def _is_member_leaving(file: CoalitionFile, author: SigningIdentity) -> bool:
     """Whether an organization is a member of the newest epoch, with this key, and not of the draft."""
     if file.draft is None or not file.epochs:
         return False
-    stays = author.member in {member.id for member in epoch_of(file.draft).members}
-    return not stays and author.signer.public in file.keys_of(author.member)
+    stays = author.member in {member.id for member in decode_epoch(file.draft).members}
+    return not stays and author.signer.public_key in file.get_member_keys(author.member)

@@ -11,16 +11,20 @@ from typing import Any
 
 import msgspec
 
-from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
+from comity.attestation.authority.epochs import (
+    compute_fault_tolerance,
+    compute_quorum_size,
+    list_missing_mandatory_signers,
+)
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.bundles.roots import Roots, fingerprint
-from comity.attestation.policy.rules import ParsedRule, examine
+from comity.attestation.bundles.roots import Roots, compute_roots_fingerprint
+from comity.attestation.policy.rules import ParsedRule, parse_rules
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
-from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot, signers_of
-from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.file_verification import CoalitionFileStatus, verified
-from comity.node.coalition.table_terms import terms_in_words
-from comity.node.messages.reason_text import need_sentence, obligation_sentence
+from comity.node.coalition.epoch_signing import decode_epoch, list_signing_members, requires_ballot
+from comity.node.coalition.fault_tolerance import describe_fault_tolerance
+from comity.node.coalition.file_verification import CoalitionFileStatus, verify_coalition_file
+from comity.node.coalition.table_terms import describe_table_terms
+from comity.node.messages.reason_text import format_need, format_obligation
 from comity.protocol.bodies.governance import (
     AssetRule,
     ColumnClass,
@@ -42,59 +46,69 @@ JsonObject = dict[str, Any]
 # Members and signatures
 
 
-def standing_of(file: CoalitionFile) -> JsonObject:
+def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
     """The members of a coalition and the signatures that are missing, after every record of the file is verified.
 
     Raises:
         ConfigError: a record does not verify.
     """
-    _, standing = verified(file)
-    newest = file.newest
-    body = epoch_of(newest) if newest is not None else None
+    _, standing = verify_coalition_file(file)
+    newest = file.latest_epoch_or_draft
+    body = decode_epoch(newest) if newest is not None else None
     count = len(body.members) if body is not None else 0
     return {
         "name": file.name,
         "coalition": file.coalition.hex() if file.coalition is not None else "",
         "state": "draft" if file.draft is not None else "founded" if file.epochs else "gathering",
-        "complete": standing.complete and file.draft is None,
+        "complete": standing.is_complete and file.draft is None,
         "epoch": standing.epoch.number if standing.epoch is not None else None,
         "draft": file.draft.header.number if file.draft is not None else None,
-        "members": _members(file, standing, newest) if newest is not None else [],
+        "members": _summarize_members(file, standing, newest) if newest is not None else [],
         "unsigned": list(standing.unsigned),
-        "ballot": file.draft is not None and is_by_ballot(file.draft),
-        "needed": _signatures_needed(file),
-        "own_missing": _required_signers_missing(file),
+        "ballot": file.draft is not None and requires_ballot(file.draft),
+        "needed": _count_required_signatures(file),
+        "own_missing": _list_missing_required_signers(file),
         "uncertified": list(standing.uncertified),
         "missing": list(standing.missing),
-        "quorum": max(body.quorum, quorum_of(count)) if body is not None else 0,
-        "faults_tolerated": faults_tolerated(count) if count else 0,
-        "tolerance": tolerance(count, body.quorum) if body is not None else "",
+        "quorum": max(body.quorum, compute_quorum_size(count)) if body is not None else 0,
+        "faults_tolerated": compute_fault_tolerance(count) if count else 0,
+        "tolerance": describe_fault_tolerance(count, body.quorum) if body is not None else "",
         "started": body.started if body is not None else 0,
-        "policies": [record.header.name for record in _policies(file, body)] if body is not None else [],
+        "policies": [record.header.name for record in _list_policy_records(file, body)]
+        if body is not None
+        else [],
         "publishers": list(body.publishers) if body is not None else [],
-        "fingerprint": fingerprint(file.roots()).hex() if file.epochs else "",
+        "fingerprint": compute_roots_fingerprint(file.build_roots()).hex() if file.epochs else "",
     }
 
 
-def _signatures_needed(file: CoalitionFile) -> int:
+def _count_required_signatures(file: CoalitionFile) -> int:
     """A quorum of the newest epoch if it has ballots, else all its members; 0 without a draft or an epoch."""
     if file.draft is None or not file.epochs:
         return 0
-    before = epoch_of(file.epochs[-1])
-    return max(before.quorum, quorum_of(len(before.members))) if before.ballot_keys else len(before.members)
+    before = decode_epoch(file.epochs[-1])
+    return (
+        max(before.quorum, compute_quorum_size(len(before.members)))
+        if before.ballot_keys
+        else len(before.members)
+    )
 
 
-def _required_signers_missing(file: CoalitionFile) -> list[str]:
+def _list_missing_required_signers(file: CoalitionFile) -> list[str]:
     """The members of the draft that have to sign it themselves, whoever else has signed."""
     if file.draft is None or not file.epochs:
         return []
-    return [*own_signatures_missing(epoch_of(file.epochs[-1]), epoch_of(file.draft), file.draft)]
+    return [
+        *list_missing_mandatory_signers(decode_epoch(file.epochs[-1]), decode_epoch(file.draft), file.draft)
+    ]
 
 
-def _members(file: CoalitionFile, standing: CoalitionFileStatus, newest: SignedRecord) -> list[JsonObject]:
+def _summarize_members(
+    file: CoalitionFile, standing: CoalitionFileStatus, newest: SignedRecord
+) -> list[JsonObject]:
     nodes: Mapping[str, Sequence[NodeEntry]] = {entry.id: entry.nodes for entry in file.members}
-    body = epoch_of(newest)
-    signed = signers_of(newest, body, *map(epoch_of, file.epochs[-2:]))
+    body = decode_epoch(newest)
+    signed = list_signing_members(newest, body, *map(decode_epoch, file.epochs[-2:]))
     return [
         {
             "member": member.id,
@@ -115,9 +129,9 @@ def _members(file: CoalitionFile, standing: CoalitionFileStatus, newest: SignedR
 # Rules
 
 
-def governance_of(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
+def summarize_epoch(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
     """The rules of one epoch of a file: taxonomy, policies with their rules and classification, quorum, engines."""
-    body = epoch_of(epoch)
+    body = decode_epoch(epoch)
     count = len(body.members)
     return {
         "epoch": epoch.header.number,
@@ -126,50 +140,53 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
             for m in body.members
         ],
         "n": count,
-        "f": faults_tolerated(count),
-        "quorum": max(body.quorum, quorum_of(count)),
+        "f": compute_fault_tolerance(count),
+        "quorum": max(body.quorum, compute_quorum_size(count)),
         "ballots": bool(body.ballot_keys),
         "publishers": list(body.publishers),
         "engines": [engine.hex() for engine in body.engines],
         "engine_accepted": any(engine in ENGINES for engine in body.engines),
-        "classes": classes_of(taxonomy_of(file, epoch)),
-        "policies": [_policy(record) for record in _policies(file, body)],
-        "missing": bodies_missing(file, epoch),
+        "classes": summarize_authority_classes(get_epoch_taxonomy(file, epoch)),
+        "policies": [_summarize_policy(record) for record in _list_policy_records(file, body)],
+        "missing": list_missing_policy_records(file, epoch),
     }
 
 
-def bodies_missing(file: CoalitionFile, epoch: SignedRecord) -> list[str]:
+def list_missing_policy_records(file: CoalitionFile, epoch: SignedRecord) -> list[str]:
     """The taxonomy and the policies that an epoch names and the file does not hold."""
     return [
         f"{kind} {digest.hex()[:16]} for epoch {epoch.header.number}"
-        for kind, digest in epoch_of(epoch).governing()
-        if _with_body(file, kind, digest) is None
+        for kind, digest in decode_epoch(epoch).list_taxonomy_and_policies()
+        if _find_record_by_body_digest(file, kind, digest) is None
     ]
 
 
-def _with_body(file: CoalitionFile, kind: str, digest: bytes) -> SignedRecord | None:
+def _find_record_by_body_digest(file: CoalitionFile, kind: str, digest: bytes) -> SignedRecord | None:
     """The record with that body. If there are several, it is the one with the smallest id, because they are sorted."""
-    return next((r for r in file.of_kind(kind) if r.header.body.digest == digest), None)
+    return next((r for r in file.get_records_by_kind(kind) if r.header.body.digest == digest), None)
 
 
-def _policies(file: CoalitionFile, body: Epoch) -> list[SignedRecord]:
+def _list_policy_records(file: CoalitionFile, body: Epoch) -> list[SignedRecord]:
     """The policies that an epoch names, in its order."""
-    records = (_with_body(file, "policy", digest) for digest in body.policies)
+    records = (_find_record_by_body_digest(file, "policy", digest) for digest in body.policies)
     return [record for record in records if record is not None]
 
 
-def policies_of(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Policy]:
+def get_epoch_policies(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Policy]:
     """The policies of an epoch that the file holds, by their names."""
-    return {record.header.name: _body(record, Policy) for record in _policies(file, epoch_of(epoch))}
+    return {
+        record.header.name: _decode_record_body(record, Policy)
+        for record in _list_policy_records(file, decode_epoch(epoch))
+    }
 
 
-def taxonomy_of(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | None:
+def get_epoch_taxonomy(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | None:
     """The taxonomy of an epoch, if the file holds it."""
-    record = _with_body(file, "taxonomy", epoch_of(epoch).taxonomy)
-    return _body(record, Taxonomy) if record is not None else None
+    record = _find_record_by_body_digest(file, "taxonomy", decode_epoch(epoch).taxonomy)
+    return _decode_record_body(record, Taxonomy) if record is not None else None
 
 
-def _body(record: SignedRecord, form: type[B]) -> B:
+def _decode_record_body(record: SignedRecord, form: type[B]) -> B:
     try:
         return decode_body(record, form)
     except DecodeError as exc:
@@ -177,24 +194,24 @@ def _body(record: SignedRecord, form: type[B]) -> B:
         raise ConfigError(f"Can't read {kind} record {record.id.hex()[:16]} from {member}: {exc}") from exc
 
 
-def classes_of(taxonomy: Taxonomy | None) -> list[JsonObject]:
+def summarize_authority_classes(taxonomy: Taxonomy | None) -> list[JsonObject]:
     return [
         {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
         for c in (taxonomy.classes if taxonomy is not None else ())
     ]
 
 
-def _policy(record: SignedRecord) -> JsonObject:
-    policy = _body(record, Policy)
-    examined = examine(policy.rules)
+def _summarize_policy(record: SignedRecord) -> JsonObject:
+    policy = _decode_record_body(record, Policy)
+    examined = parse_rules(policy.rules)
     return {
         "name": record.header.name,
         "weight_min": policy.weight_min,
         "observation_weight": policy.observation_weight,
         "observers": list(policy.observers),
-        "rules": [_rule(written, policy.sentences) for written in examined.written],
+        "rules": [_summarize_rule(written, policy.sentences) for written in examined.written],
         "problems": [str(problem) for problem in examined.problems],
-        "assets": [_asset(rule) for rule in policy.assets],
+        "assets": [_summarize_asset_entry(rule) for rule in policy.assets],
         "purposes": [
             {"name": p.name, "columns": list(p.columns), "ways": list(p.ways)} for p in policy.purposes
         ],
@@ -205,35 +222,35 @@ def _policy(record: SignedRecord) -> JsonObject:
         ],
         "sealed": list(policy.sealed),
         "closed": list(policy.closed),
-        "column_classes": _classes(policy.column_classes),
-        "recognises": [_recognition(entry) for entry in policy.recognises],
-        "tables": [_table(terms) for terms in policy.tables],
+        "column_classes": _summarize_column_classes(policy.column_classes),
+        "recognises": [_summarize_recognition(entry) for entry in policy.recognises],
+        "tables": [_summarize_table_definition(terms) for terms in policy.tables],
         "text": policy.rules,
     }
 
 
-def _table(terms: TableTerms) -> JsonObject:
+def _summarize_table_definition(terms: TableTerms) -> JsonObject:
     fields = msgspec.structs.asdict
     table: JsonObject = msgspec.json.decode(
         msgspec.json.encode(fields(terms) | {"columns": [*map(fields, terms.columns)]})
     )
-    return table | {"words": terms_in_words(terms)}
+    return table | {"words": describe_table_terms(terms)}
 
 
-def _recognition(entry: Recognition) -> JsonObject:
+def _summarize_recognition(entry: Recognition) -> JsonObject:
     roots = Roots(**{name: getattr(entry, name) for name in Roots.__struct_fields__})
     return {
         "coalition": entry.coalition.hex(),
         "name": entry.name,
         "epoch": entry.epoch_number,
-        "fingerprint": fingerprint(roots).hex(),
+        "fingerprint": compute_roots_fingerprint(roots).hex(),
         "tier": entry.tier,
         "classes": entry.classes,
         "until": entry.not_after,
     }
 
 
-def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
+def _summarize_rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
     rule, effects = written.rule, written.rule.effects
     return {
         "id": rule.id,
@@ -242,36 +259,36 @@ def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
         "sentence": sentences.get(rule.id, ""),
         "actions": list(rule.actions),
         "always": rule.unconditional,
-        "needs": [_term_in_words(need) for need in effects.needs],
-        "obliges": [_term_in_words(term) for term in effects.obliges],
+        "needs": [_describe_need_or_obligation(need) for need in effects.needs],
+        "obliges": [_describe_need_or_obligation(term) for term in effects.obliges],
         "text": written.statement.text.strip(),
     }
 
 
-def _term_in_words(term: Need | Obligation) -> str:
+def _describe_need_or_obligation(term: Need | Obligation) -> str:
     """Say in words what a rule asks for. If there is no sentence for it, give its code and parameters."""
     parameters = term.parameters
-    sentence = (need_sentence if isinstance(term, Need) else obligation_sentence)(term.code, parameters)
+    sentence = (format_need if isinstance(term, Need) else format_obligation)(term.code, parameters)
     listed = ", ".join(f"{name}={value}" for name, value in sorted(parameters.items()))
     return sentence or (f"{term.code}({listed})" if listed else term.code)
 
 
-def _asset(rule: AssetRule) -> JsonObject:
+def _summarize_asset_entry(rule: AssetRule) -> JsonObject:
     return {
         "pattern": rule.pattern,
         "data_class": rule.data_class,
         "rows_by": rule.rows_by,
-        "unbound": rule.reads_unbound(),
-        "columns": _classes(rule.columns),
-        "column_classes": _classes(rule.column_classes),
-    } | ({"export": _export(rule.export)} if rule.export is not None else {})
+        "unbound": rule.get_unhashed_read_access(),
+        "columns": _summarize_column_classes(rule.columns),
+        "column_classes": _summarize_column_classes(rule.column_classes),
+    } | ({"export": _summarize_export(rule.export)} if rule.export is not None else {})
 
 
-def _classes(columns: Iterable[ColumnClass]) -> list[JsonObject]:
+def _summarize_column_classes(columns: Iterable[ColumnClass]) -> list[JsonObject]:
     return [{"name": column.name, "class": column.column_class} for column in columns]
 
 
-def _export(export: Export) -> JsonObject:
+def _summarize_export(export: Export) -> JsonObject:
     """The lines of an export, by their names in `policy.toml`."""
     return {
         "keep": ["*"] if export.any_column else list(export.columns),
@@ -286,57 +303,57 @@ def _export(export: Export) -> JsonObject:
 # Changes by a draft
 
 
-def changes_of(file: CoalitionFile) -> list[JsonObject]:
+def list_draft_changes(file: CoalitionFile) -> list[JsonObject]:
     """The changes from the newest epoch to the draft of a file; empty if there is no draft, or no epoch before it."""
     if file.draft is None or not file.epochs:
         return []
-    return changes(governance_of(file, file.epochs[-1]), governance_of(file, file.draft))
+    return diff_epochs(summarize_epoch(file, file.epochs[-1]), summarize_epoch(file, file.draft))
 
 
-def changes(before: JsonObject, after: JsonObject) -> list[JsonObject]:
+def diff_epochs(before: JsonObject, after: JsonObject) -> list[JsonObject]:
     """The differences between two epochs: `what`, `name`, `change` (added, removed, changed), `before`, `after`.
 
     Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
     """
-    rows = _list_changes("member", "member", before["members"], after["members"])
+    rows = _diff_entries("member", "member", before["members"], after["members"])
     for what in ("ballots", "quorum", "publishers", "engines"):
         if before[what] != after[what]:
-            rows.append(_change(what, "", "changed", before[what], after[what]))
-    rows += _list_changes("class", "name", before["classes"], after["classes"])
+            rows.append(_build_change(what, "", "changed", before[what], after[what]))
+    rows += _diff_entries("class", "name", before["classes"], after["classes"])
     old = {policy["name"]: policy for policy in before["policies"]}
     new = {policy["name"]: policy for policy in after["policies"]}
     for name in old:
         if name not in new:
-            rows.append(_change("policy", name, "removed", old[name]["text"], ""))
+            rows.append(_build_change("policy", name, "removed", old[name]["text"], ""))
     for name, policy in new.items():
         if name in old:
-            rows += _policy_changes(old[name], policy)
+            rows += _diff_policies(old[name], policy)
         else:
-            rows.append(_change("policy", name, "added", "", policy["text"]))
+            rows.append(_build_change("policy", name, "added", "", policy["text"]))
     # They hold for all policies, so a new or a removed policy must not hide them.
     recognised = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
-    rows += _list_changes("recognition", "coalition", *(reversed(entries) for entries in recognised))
+    rows += _diff_entries("recognition", "coalition", *(reversed(entries) for entries in recognised))
     tables = ([table for policy in side.values() for table in policy["tables"]] for side in (old, new))
-    rows += _list_changes("table", "name", *map(reversed, tables))
+    rows += _diff_entries("table", "name", *map(reversed, tables))
     return rows
 
 
-def _policy_changes(old: JsonObject, new: JsonObject) -> list[JsonObject]:
+def _diff_policies(old: JsonObject, new: JsonObject) -> list[JsonObject]:
     name = new["name"]
-    rows = _list_changes("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
+    rows = _diff_entries("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
     if not rows and old["text"] != new["text"]:
         rows.append(
-            _change("rules", name, "changed", old["text"], new["text"])
+            _build_change("rules", name, "changed", old["text"], new["text"])
             | {"note": "only comments, whitespace, or rule order changed"}
         )
     with_sentence = [[rule for rule in policy["rules"] if rule["sentence"]] for policy in (old, new)]
-    rows += _list_changes("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")
-    rows += _list_changes("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
+    rows += _diff_entries("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")
+    rows += _diff_entries("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
     order = [[rule["pattern"] for rule in policy["assets"]] for policy in (old, new)]
     if sorted(order[0]) == sorted(order[1]) and order[0] != order[1]:
         # The first rule whose pattern matches an asset holds for it.
-        rows.append(_change("order of assets", name, "changed", order[0], order[1]))
-    rows += _list_changes("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
+        rows.append(_build_change("order of assets", name, "changed", order[0], order[1]))
+    rows += _diff_entries("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
     for what in (
         "weight_min",
         "observation_weight",
@@ -347,11 +364,11 @@ def _policy_changes(old: JsonObject, new: JsonObject) -> list[JsonObject]:
         "column_classes",
     ):
         if old[what] != new[what]:
-            rows.append(_change(what, name, "changed", old[what], new[what]))
+            rows.append(_build_change(what, name, "changed", old[what], new[what]))
     return rows
 
 
-def _list_changes(
+def _diff_entries(
     what: str,
     by: str,
     old: Iterable[JsonObject],
@@ -363,17 +380,25 @@ def _list_changes(
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
     olds, news = {entry[by]: entry for entry in old}, {entry[by]: entry for entry in new}
 
-    def content(entry: JsonObject) -> Any:
+    def get_compared_value(entry: JsonObject) -> Any:
         return entry[text] if text else {name: value for name, value in entry.items() if name != by}
 
-    rows = [_change(what, prefix + key, "removed", content(olds[key]), "") for key in olds if key not in news]
+    rows = [
+        _build_change(what, prefix + key, "removed", get_compared_value(olds[key]), "")
+        for key in olds
+        if key not in news
+    ]
     for key, entry in news.items():
         if key not in olds:
-            rows.append(_change(what, prefix + key, "added", "", content(entry)))
-        elif content(olds[key]) != content(entry):
-            rows.append(_change(what, prefix + key, "changed", content(olds[key]), content(entry)))
+            rows.append(_build_change(what, prefix + key, "added", "", get_compared_value(entry)))
+        elif get_compared_value(olds[key]) != get_compared_value(entry):
+            rows.append(
+                _build_change(
+                    what, prefix + key, "changed", get_compared_value(olds[key]), get_compared_value(entry)
+                )
+            )
     return rows
 
 
-def _change(what: str, name: str, change: str, before: Any, after: Any) -> JsonObject:
+def _build_change(what: str, name: str, change: str, before: Any, after: Any) -> JsonObject:
     return {"what": what, "name": name, "change": change, "before": before, "after": after}

@@ -10,14 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.attestation.policy.lint import names_in_rules
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.lint import collect_names_in_rules
+from comity.attestation.policy.releases import is_class_within
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
-from comity.node.coalition.protections import AssetProtections, examples_of
+from comity.node.coalition.protections import AssetProtections, build_example_asset_ids
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
-from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, WILDCARD, folded
+from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, WILDCARD, fold_case
 from comity.protocol.limits import COLUMNS_MAX
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.toml_document import TomlDocument
 
 BY_CLASS: Final = "class:"
@@ -30,12 +30,12 @@ _CONTRADICTING: Final = (
 """A line, and the other lines that must not name the same column."""
 
 
-def has_list(entry: AssetRule) -> bool:
+def has_allowlist(entry: AssetRule) -> bool:
     """Whether the assets of an entry have only listed columns."""
     return entry.export is not None and not entry.export.any_column
 
 
-def with_exports(
+def compile_exports(
     document: TomlDocument, read: PolicyFile, assets: Sequence[AssetRule], rules: str
 ) -> tuple[AssetRule, ...]:
     """The entries, with an export for each one that has `keep` or a closed class.
@@ -43,35 +43,37 @@ def with_exports(
     Raises:
         ConfigError: lines contradict each other, or would have no effect.
     """
-    classes = {PERSONAL, *names_in_rules(rules, "column class")}
+    classes = {PERSONAL, *collect_names_in_rules(rules, "column class")}
     compiled: list[AssetRule] = []
     for position, (entry, asset) in enumerate(zip(read.assets, assets, strict=True)):
-        is_closed = any(class_within(entry.data_class, name) for name in read.closed)
-        _require_effect(document, position, entry)
-        _require_consistent(document, position, entry)
+        is_closed = any(is_class_within(entry.data_class, name) for name in read.closed)
+        _require_effective_settings(document, position, entry)
+        _require_consistent_settings(document, position, entry)
         if entry.keep is None and not is_closed:
             compiled.append(asset)
             continue
-        export = _export_of(entry, _lifted_rules(rules, asset, classes))
+        export = _build_export(entry, _find_overridable_drop_rules(rules, asset, classes))
         if len(export.columns) > COLUMNS_MAX:
-            raise document.error(
+            raise document.build_error(
                 ("assets", position, "keep"), f"an export can have at most {COLUMNS_MAX} columns"
             )
-        compiled.append(_with_personal(replace(asset, export=export), export.personal))
+        compiled.append(_mark_columns_personal(replace(asset, export=export), export.personal))
     return tuple(compiled)
 
 
-def _require_effect(document: TomlDocument, position: int, entry: AssetEntry) -> None:
+def _require_effective_settings(document: TomlDocument, position: int, entry: AssetEntry) -> None:
     for line in ("keep_personal", "plain"):
         if getattr(entry, line) and entry.keep is None:
-            raise document.error(("assets", position, line), "this setting requires `keep` in the same entry")
+            raise document.build_error(
+                ("assets", position, line), "this setting requires `keep` in the same entry"
+            )
     is_open = entry.keep == (WILDCARD,)
     if is_open and entry.keep_personal:
         text = (
             "personal columns can only be exported with an explicit allowlist. List the columns in `keep`"
             ' instead of using "*".'
         )
-        raise document.error(("assets", position, "keep_personal"), text)
+        raise document.build_error(("assets", position, "keep_personal"), text)
     for line in ("keep_personal", "plain", *(() if is_open else ("keep",))):
         for name in getattr(entry, line) or ():
             if name.startswith((WILDCARD, BY_CLASS)):
@@ -79,30 +81,30 @@ def _require_effect(document: TomlDocument, position: int, entry: AssetEntry) ->
                     f'{name!r:.80} is not a column name. List each column by name, or use keep = ["*"] on'
                     " its own."
                 )
-                raise document.error(("assets", position, line), text)
+                raise document.build_error(("assets", position, line), text)
     if is_open and entry.withhold:
         text = (
             'keep = ["*"] would still export these columns. List the allowed columns in `keep`, or move'
             " these columns to `drop`."
         )
-        raise document.error(("assets", position, "withhold"), text)
+        raise document.build_error(("assets", position, "withhold"), text)
 
 
-def _require_consistent(document: TomlDocument, position: int, entry: AssetEntry) -> None:
+def _require_consistent_settings(document: TomlDocument, position: int, entry: AssetEntry) -> None:
     for line, others in _CONTRADICTING:
-        names = {folded(name) for name in getattr(entry, line)}
+        names = {fold_case(name) for name in getattr(entry, line)}
         for other in others:
             for name in getattr(entry, other) or ():
-                if folded(name) in names:
+                if fold_case(name) in names:
                     text = f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
-                    raise document.error(("assets", position, line), text)
+                    raise document.build_error(("assets", position, line), text)
 
 
-def _export_of(entry: AssetEntry, lifts: tuple[str, ...]) -> Export:
+def _build_export(entry: AssetEntry, lifts: tuple[str, ...]) -> Export:
     if entry.keep is None:
-        return Export(any_column=False, lifts=lifts, withheld=_distinct(entry.withhold))
+        return Export(any_column=False, lifts=lifts, withheld=_dedupe_column_names(entry.withhold))
     replacing = [name for line in _REPLACING for name in getattr(entry, line)]
-    replaced = _distinct(name for name in replacing if not name.startswith(BY_CLASS))
+    replaced = _dedupe_column_names(name for name in replacing if not name.startswith(BY_CLASS))
     classes = {name.removeprefix(BY_CLASS) for name in replacing if name.startswith(BY_CLASS)}
     named_plain = (name for name in entry.column_classes.get(PLAIN, ()) if not name.startswith(WILDCARD))
     is_open = entry.keep == (WILDCARD,)
@@ -113,36 +115,36 @@ def _export_of(entry: AssetEntry, lifts: tuple[str, ...]) -> Export:
     )
     return Export(
         any_column=is_open,
-        columns=() if is_open else _distinct(listed),
-        plain=_distinct((*entry.plain, *named_plain)),
-        personal=_distinct(entry.keep_personal),
+        columns=() if is_open else _dedupe_column_names(listed),
+        plain=_dedupe_column_names((*entry.plain, *named_plain)),
+        personal=_dedupe_column_names(entry.keep_personal),
         replaced=replaced,
         replaced_classes=() if is_open else tuple(sorted(classes)),
         lifts=lifts,
-        withheld=_distinct(entry.withhold),
+        withheld=_dedupe_column_names(entry.withhold),
     )
 
 
-def _distinct(names: Iterable[str]) -> tuple[str, ...]:
+def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
     """Names in the spelling of records, without those that repeat an earlier one in other letter case."""
     first: dict[str, str] = {}
-    for name in map(column_spelled, names):
-        first.setdefault(folded(name), name)
+    for name in map(escape_column_name, names):
+        first.setdefault(fold_case(name), name)
     return tuple(first.values())
 
 
-def _lifted_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
+def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
     """The written rules that always drop some class from an entry's assets. A rule with a condition is not lifted."""
-    effects = AssetProtections.of(rules, entry, examples_of(entry.pattern)[0], classes)
+    effects = AssetProtections.from_rules(rules, entry, build_example_asset_ids(entry.pattern)[0], classes)
     dropping = {rule for name in effects.dropped for rule in effects.rules_on[name]}
     return tuple(sorted(dropping.difference(effects.conditional.values(), effects.rules_on[""])))
 
 
-def _with_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
+def _mark_columns_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
     """An entry that gives the class `personal` to some columns, also if its `columns` call them plain."""
-    personal = set(map(folded, names))
+    personal = set(map(fold_case, names))
     columns = (
-        ColumnClass(column.name, PERSONAL) if folded(column.name) in personal else column
+        ColumnClass(column.name, PERSONAL) if fold_case(column.name) in personal else column
         for column in entry.columns
     )
     named = (*entry.column_classes, *(ColumnClass(name, PERSONAL) for name in names))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.authority.epochs import faults_tolerated, quorum_of
+from comity.attestation.authority.epochs import compute_fault_tolerance, compute_quorum_size
 
 SOLO: Final = 1
 FAULTLESS_MAX: Final = 3
 """Coalitions of two and three work and tolerate no fault."""
 
 
-def tolerance(members: int, quorum: int = 0) -> str:
+def describe_fault_tolerance(members: int, quorum: int = 0) -> str:
     """How many faults a coalition of that size tolerates, in words.
 
     Args:
@@ -27,25 +27,25 @@ def tolerance(members: int, quorum: int = 0) -> str:
             f"a coalition of {members} members has no fault tolerance, so every decision requires all"
             " members to be online and honest"
         )
-    faults = faults_tolerated(members)
-    if quorum > quorum_of(members):
+    faults = compute_fault_tolerance(members)
+    if quorum > compute_quorum_size(members):
         down = members - quorum
         return (
             f"a coalition of {members} members that requires {quorum} votes instead of the default"
-            f" {quorum_of(members)} tolerates"
-            f" {_members_phrase(faults, 'that is dishonest', 'that are dishonest')} and can make decisions"
-            f" with at most {_members_phrase(down, 'offline', 'offline')}"
+            f" {compute_quorum_size(members)} tolerates"
+            f" {_format_member_count(faults, 'that is dishonest', 'that are dishonest')} and can make decisions"
+            f" with at most {_format_member_count(down, 'offline', 'offline')}"
         )
-    what = _members_phrase(faults, "that is dishonest or offline", "that are dishonest or offline")
+    what = _format_member_count(faults, "that is dishonest or offline", "that are dishonest or offline")
     return (
-        f"a coalition of {members} members needs {quorum_of(members)} votes for a decision and tolerates"
+        f"a coalition of {members} members needs {compute_quorum_size(members)} votes for a decision and tolerates"
         f" {what}"
     )
 
 
-def absence_tolerated(members: int, quorum: int = 0) -> str:
+def describe_pooling_availability(members: int, quorum: int = 0) -> str:
     """How many members may be offline while sites still answer questions."""
-    if absent := members - max(quorum, quorum_of(members)):
+    if absent := members - max(quorum, compute_quorum_size(members)):
         return (
             f"Sites can respond to pooled queries as long as no more than {absent} of the {members} members"
             f" {'is' if absent == 1 else 'are'} offline."
@@ -56,5 +56,5 @@ def absence_tolerated(members: int, quorum: int = 0) -> str:
     )
 
 
-def _members_phrase(count: int, one: str, several: str) -> str:
+def _format_member_count(count: int, one: str, several: str) -> str:
     return f"{count} member{'' if count == 1 else 's'} {one if count == 1 else several}"

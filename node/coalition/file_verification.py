@@ -5,13 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.signing import key_id
-from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.authority.verification import KeyDirectory, verify_epoch, verify_record
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.epoch_signing import certificate_for, draft_unsigned, epoch_of, require_begun
+from comity.node.coalition.epoch_signing import (
+    decode_epoch,
+    find_node_certificate,
+    list_missing_signers,
+    require_epoch_started,
+)
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -34,12 +39,12 @@ class CoalitionFileStatus:
     missing: tuple[str, ...]
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the file can be joined and nothing waits for a signature."""
         return self.epoch is not None and not (self.unsigned or self.uncertified or self.missing)
 
 
-def verified(file: CoalitionFile) -> tuple[RecordSet, CoalitionFileStatus]:
+def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFileStatus]:
     """Verify every record of a file.
 
     Raises:
@@ -48,66 +53,74 @@ def verified(file: CoalitionFile) -> tuple[RecordSet, CoalitionFileStatus]:
     holdings = RecordSet(ENGINES)
     try:
         for record in file.epochs:
-            holdings.adopt(record, commits=file.of_kind("commit"))
+            holdings.adopt_epoch(record, commits=file.get_records_by_kind("commit"))
         _verify_draft(file)
-        _verify_newcomers(file)
+        _verify_new_member_records(file)
     except (VerificationError, DecodeError) as exc:
         raise ConfigError(f"The coalition file failed verification: {exc}") from exc
     missing: tuple[str, ...] = ()
     if file.epochs:
-        newcomers = newcomers_of(file)
+        newcomers = get_new_members(file)
         known = [r for r in file.records if r.header.kind != "epoch" and r.header.member not in newcomers]
         admission = holdings.admit(known)
         if admission.rejected:
             raise ConfigError(f"The coalition file failed verification: {admission.rejected[0][1]}")
-        missing = tuple(f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.missing_bodies())
-    names = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
+        missing = tuple(
+            f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.list_missing_governance_digests()
+        )
+    names = (
+        {member.id for member in decode_epoch(file.latest_epoch_or_draft).members}
+        if file.latest_epoch_or_draft
+        else set[str]()
+    )
     standing = CoalitionFileStatus(
         epoch=holdings.epoch if file.epochs else None,
-        unsigned=draft_unsigned(file),
+        unsigned=list_missing_signers(file),
         uncertified=tuple(
             node.node
             for entry in file.members
             if entry.id in names
             for node in entry.nodes
-            if certificate_for(file.records, node.node, node.key) is None
+            if find_node_certificate(file.records, node.node, node.key) is None
         ),
         missing=missing,
     )
     return holdings, standing
 
 
-def newcomers_of(file: CoalitionFile) -> frozenset[str]:
+def get_new_members(file: CoalitionFile) -> frozenset[str]:
     """The members that the draft adds: the newest epoch does not have them."""
     if file.draft is None or not file.epochs:
         return frozenset()
-    return frozenset(member.id for member in epoch_of(file.draft).members).difference(file.in_force)
+    return frozenset(member.id for member in decode_epoch(file.draft).members).difference(
+        file.current_members
+    )
 
 
-def _verify_newcomers(file: CoalitionFile) -> None:
+def _verify_new_member_records(file: CoalitionFile) -> None:
     """Verify the records that newcomers have signed so far, under the keys that the draft gives them.
 
     A newcomer may have been a member before. Its records of that time verify under the keys that it had then.
     """
-    newcomers = newcomers_of(file)
+    newcomers = get_new_members(file)
     if file.draft is None or not newcomers:
         return
     directory = KeyDirectory()
-    for epoch in map(epoch_of, (*file.epochs, file.draft)):
-        directory.admit_members(epoch.members, epoch.ballot_keys)
+    for epoch in map(decode_epoch, (*file.epochs, file.draft)):
+        directory.add_member_keys(epoch.members, epoch.ballot_keys)
     for record in file.records:
         if record.header.kind != "epoch" and record.header.member in newcomers:
-            verify(record, directory)
+            verify_record(record, directory)
 
 
 def _verify_draft(file: CoalitionFile) -> None:
     if file.draft is None:
         return
-    members = [*epoch_of(file.draft).members, *file.in_force.values()]
-    verify_epoch(file.draft, {key_id(key): key for member in members for key in member.keys})
+    members = [*decode_epoch(file.draft).members, *file.current_members.values()]
+    verify_epoch(file.draft, {compute_key_id(key): key for member in members for key in member.keys})
 
 
-def require_author(file: CoalitionFile) -> None:
+def require_author_signature(file: CoalitionFile) -> None:
     """Check that a draft is signed by the member that it names as its author, so that it is that member's own.
 
     Raises:
@@ -116,8 +129,8 @@ def require_author(file: CoalitionFile) -> None:
     if file.draft is None:
         return
     header = file.draft.header
-    members = epoch_of(file.epochs[-1] if file.epochs else file.draft).members
-    keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
+    members = decode_epoch(file.epochs[-1] if file.epochs else file.draft).members
+    keys = {compute_key_id(key) for member in members if member.id == header.member for key in member.keys}
     if header.key not in keys or header.key not in {signature.key for signature in file.draft.signatures}:
         raise ConfigError(
             f"Epoch {header.number} lists {header.member} as its author, but {header.member} has not signed"
@@ -131,18 +144,18 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
     Raises:
         ConfigError: it cannot; the message says why and who has to do what.
     """
-    holdings, standing = verified(file)
+    holdings, standing = verify_coalition_file(file)
     if standing.epoch is None:
         raise ConfigError(
             f"The first epoch is still missing signatures from {', '.join(standing.unsigned)}. Each of these"
             " members must run `comity coalition sign FILE`."
         )
     epoch = standing.epoch
-    require_begun(epoch.body, epoch.number, now)
+    require_epoch_started(epoch.body, epoch.number, now)
     member = epoch.members.get(card.member)
     if member is None:
         raise ConfigError(
-            f"{card.member} is not a member in epoch {epoch.number}. {_admission_hint(file, card.member)}"
+            f"{card.member} is not a member in epoch {epoch.number}. {_format_admission_hint(file, card.member)}"
         )
     if card.organization_key not in member.keys:
         raise ConfigError(
@@ -153,7 +166,7 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
         raise ConfigError(
             f"The coalition file is missing {', '.join(standing.missing)}. Get a newer file from a member."
         )
-    certificate = certificate_for(file.records, card.node, card.node_key)
+    certificate = find_node_certificate(file.records, card.node, card.node_key)
     if certificate is None:
         raise ConfigError(
             f"The coalition file has no certificate for the current key of {card.node}. To add one, run:",
@@ -176,14 +189,14 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
             "The coalition doesn't accept the evaluation engine in this version of Comity. Accepted"
             f" engines: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
         )
-    if holdings.governance() is None:
+    if holdings.get_governance() is None:
         raise ConfigError(
             "The coalition file is missing its taxonomy or policies. Get a newer file from a member."
         )
     return holdings
 
 
-def _admission_hint(file: CoalitionFile, member: str) -> str:
+def _format_admission_hint(file: CoalitionFile, member: str) -> str:
     """Say how an organization that is not in the newest epoch becomes a member."""
     todo = (
         "An existing member can admit it by running `comity coalition admit CARD`, after which all members"
@@ -192,9 +205,9 @@ def _admission_hint(file: CoalitionFile, member: str) -> str:
     if file.draft is None:
         return todo
     drafted = f"A draft of epoch {file.draft.header.number} is awaiting signatures"
-    if member not in {entry.id for entry in epoch_of(file.draft).members}:
+    if member not in {entry.id for entry in decode_epoch(file.draft).members}:
         return f"{drafted}, but doesn't include {member} either. {todo}"
-    unsigned = ", ".join(draft_unsigned(file))
+    unsigned = ", ".join(list_missing_signers(file))
     return (
         f"{drafted} and will make it a member. These members still need to run `comity coalition sign FILE`:"
         f" {unsigned}"

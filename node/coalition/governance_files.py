@@ -16,16 +16,16 @@ from typing import Final
 import msgspec
 
 from comity.attestation.bundles.roots import parse_roots
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.nesting_guard import LintProblem
 from comity.node.client.governance_schemas import DraftPolicies
 from comity.node.coalition.entry_settings import (
     STANDARD_SENTENCES,
     CompiledSettings,
-    compile_lines,
-    standard_rules,
+    build_default_rules,
+    compile_entry_settings,
 )
-from comity.node.coalition.export_settings import with_exports
+from comity.node.coalition.export_settings import compile_exports
 from comity.node.coalition.policy_file_keys import (
     WANTED,
     WANTED_OF_POLICY,
@@ -37,8 +37,8 @@ from comity.node.coalition.policy_file_keys import (
     TaxonomyFile,
 )
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.node.coalition.table_terms import entries_for, read_tables
-from comity.node.coalition.warnings import FileWarning, warnings_among
+from comity.node.coalition.table_terms import list_missing_pooling_entries, parse_pooled_tables
+from comity.node.coalition.warnings import FileWarning, collect_lint_warnings
 from comity.node.node_dir.private_files import read_file, read_toml
 from comity.protocol.bodies.governance import (
     AssetRule,
@@ -51,8 +51,8 @@ from comity.protocol.bodies.governance import (
     Release,
     Taxonomy,
 )
-from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
-from comity.protocol.decision_inputs.execution_modes import least_harmful_first
+from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, WORDS_MAX, split_into_words
+from comity.protocol.decision_inputs.execution_modes import sort_modes_by_impact
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import (
     ROOTS_BYTES_MAX,
@@ -65,9 +65,9 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import (
     AssetPattern,
     Code,
-    has_form,
+    matches_type,
 )
-from comity.protocol.serialization.name_escaping import column_spelled, pattern_spelled
+from comity.protocol.serialization.name_escaping import escape_asset_pattern, escape_column_name
 from comity.protocol.serialization.toml_document import (
     POLICY,
     TAXONOMY,
@@ -96,7 +96,7 @@ class PolicySource(NamedPolicy):
     rules_path: Path
     lines: CompiledSettings
 
-    def problems(
+    def lint_rules(
         self, taxonomy: Taxonomy | None = None, epoch: Epoch | None = None, others: Iterable[Policy] = ()
     ) -> tuple[LintProblem, ...]:
         """Errors and warnings about the rules, in the order of their places in `rules_path`.
@@ -107,11 +107,11 @@ class PolicySource(NamedPolicy):
         """
         if "rules" not in self.lines.document.values:
             return ()
-        return lint(self.lines.written, PolicyNames.of(self.policy, taxonomy, epoch, others))
+        return lint_rules(self.lines.written, PolicyNames.from_policy(self.policy, taxonomy, epoch, others))
 
-    def require_sound(self) -> None:
+    def require_valid_rules(self) -> None:
         """Raises: ConfigError: the rules do not compile. The message names the file and every error."""
-        wrong = [p for p in self.problems() if p.severity == "error"]
+        wrong = [p for p in self.lint_rules() if p.severity == "error"]
         if wrong:
             listed = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in wrong)
             raise ConfigError(f"The rules don't compile (run `comity policy lint` for details): {listed}")
@@ -126,29 +126,32 @@ def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
             " policy, run `comity policy template`."
         )
     for source in sources:
-        source.require_sound()
+        source.require_valid_rules()
     return sources
 
 
-def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftPolicies:
+def read_draft_policies(policies: Sequence[Path], taxonomy: Path | None) -> DraftPolicies:
     """The draft of an epoch's policies, for a node that tries it.
 
     Raises:
         ConfigError: as `read_policies` and `read_taxonomy`.
     """
-    return draft_of(read_policies(policies), read_taxonomy(taxonomy) if taxonomy is not None else None)
-
-
-def draft_of(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | None) -> DraftPolicies:
-    def sent(body: CanonicalStruct) -> str:
-        return base64.b64encode(encode(body)).decode()
-
-    return DraftPolicies(
-        [sent(named.policy) for named in policies], sent(taxonomy) if taxonomy is not None else ""
+    return encode_draft_policies(
+        read_policies(policies), read_taxonomy(taxonomy) if taxonomy is not None else None
     )
 
 
-def warnings_of(
+def encode_draft_policies(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | None) -> DraftPolicies:
+    def encode_base64(body: CanonicalStruct) -> str:
+        return base64.b64encode(encode(body)).decode()
+
+    return DraftPolicies(
+        [encode_base64(named.policy) for named in policies],
+        encode_base64(taxonomy) if taxonomy is not None else "",
+    )
+
+
+def lint_policies(
     sources: Sequence[PolicySource], taxonomy: Taxonomy | None, draft: SignedRecord | None
 ) -> list[FileWarning]:
     """Warnings about the policies of a drafted epoch, each with its place, in the form of `comity policy lint`."""
@@ -156,7 +159,7 @@ def warnings_of(
     warnings: list[FileWarning] = []
     for source in sources:
         others = [other.policy for other in sources if other is not source]
-        warnings += warnings_among(str(source.rules_path), source.problems(taxonomy, epoch, others))
+        warnings += collect_lint_warnings(str(source.rules_path), source.lint_rules(taxonomy, epoch, others))
     return warnings
 
 
@@ -174,14 +177,16 @@ def read_taxonomy(path: Path | None) -> Taxonomy:
     names = [entry.name for entry in read.classes]
     for index, entry in enumerate(read.classes):
         if names.index(entry.name) != index:
-            raise document.error(("classes", index, "name"), f"{entry.name} is defined more than once")
+            raise document.build_error(("classes", index, "name"), f"{entry.name} is defined more than once")
         if entry.within is not None and entry.within not in names:
-            raise document.unknown_value(("classes", index, "within"), "class", entry.within, names)
+            raise document.build_unknown_value_error(
+                ("classes", index, "within"), "class", entry.within, names
+            )
     classes = tuple(AuthorityClass(**msgspec.structs.asdict(entry)) for entry in read.classes)
     return Taxonomy(salt=secrets.token_bytes(SALT_BYTES), classes=classes)
 
 
-def _content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> bytes:
+def _read_content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> bytes:
     if texts is None:
         return read_file(path, bytes_max)[0]
     if path not in texts:
@@ -197,7 +202,7 @@ def _require_no_cedar(document: TomlDocument, path: Path, texts: Mapping[Path, s
             f'this key is missing, so {path.name} would be ignored. Add rules = "{path.name}", or delete'
             " that file."
         )
-        raise document.error(("rules",), problem)
+        raise document.build_error(("rules",), problem)
 
 
 def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySource:
@@ -211,46 +216,51 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         raise ConfigError(
             f"{path} contains only Cedar rules. Pass the TOML policy file that references it instead."
         )
-    document = parse_toml(_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
+    document = parse_toml(_read_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
     document.require_kind(POLICY)
     read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
-    shared = _shared_classes(document, read)
+    shared = _compile_shared_classes(document, read)
     assets = tuple(
         AssetRule(
-            pattern=_pattern(document, position, e.pattern),
+            pattern=_normalize_pattern(document, position, e.pattern),
             data_class=e.data_class,
-            columns=e.classed(),
+            columns=e.list_classified_columns(),
             rows_by=e.rows_by,
             unbound=e.unbound is True,
             bound=e.unbound is False,
-            column_classes=(*shared, *_column_classes(document, position, read)),
+            column_classes=(*shared, *_compile_column_classes(document, position, read)),
         )
         for position, e in enumerate(read.assets)
     )
     if not read.rules:
         _require_no_cedar(document, path.parent / f"{path.stem}.cedar", texts)
     rules_path = path.parent / read.rules if read.rules else path
-    written = read_rules(rules_path, texts) if read.rules else standard_rules(assets)
-    assets = with_exports(document, read, assets, written)
-    lines = compile_lines(document, read.assets, assets, written)
+    written = read_rules(rules_path, texts) if read.rules else build_default_rules(assets)
+    assets = compile_exports(document, read, assets, written)
+    lines = compile_entry_settings(document, read.assets, assets, written)
     rules = written + lines.rules
     standard = {rule: text for rule, text in STANDARD_SENTENCES.items() if not read.rules and rule in written}
     for rule in read.sentences:
         if f'@id("{rule}")' not in rules:
-            raise document.error(("sentences", rule), f"{rules_path} has no rule with this @id")
-    _require_approvals(document, read)
-    tables = read_tables(document, read.tables)
+            raise document.build_error(("sentences", rule), f"{rules_path} has no rule with this @id")
+    _validate_release_approvals(document, read)
+    tables = parse_pooled_tables(document, read.tables)
     purpose = "research" if tables and not assets else "operations"
     policy = Policy(
         salt=secrets.token_bytes(SALT_BYTES),
         language="cedar-4",
         rules=rules,
-        assets=(*(_without(entry, shared) for entry in lines.assets), *entries_for(tables, assets)),
+        assets=(
+            *(_remove_shared_classes(entry, shared) for entry in lines.assets),
+            *list_missing_pooling_entries(tables, assets),
+        ),
         closed=tuple(sorted(set(read.closed))),
         column_classes=shared,
         purposes=tuple(
             Purpose(
-                name=e.name, columns=tuple(map(column_spelled, e.columns)), ways=least_harmful_first(e.ways)
+                name=e.name,
+                columns=tuple(map(escape_column_name, e.columns)),
+                ways=sort_modes_by_impact(e.ways),
             )
             for e in read.purposes or ([] if read.rules else [PurposeEntry(purpose)])
         ),
@@ -258,17 +268,19 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         weight_min=read.weight_min,
         observation_weight=read.observation_weight,
         sentences=dict(sorted((standard | lines.sentences | read.sentences).items())),
-        releases=tuple(map(_release, read.releases)),
+        releases=tuple(map(_build_release, read.releases)),
         sealed=tuple(sorted(set(read.sealed))),
-        recognises=_recognitions(document, path.parent, read.recognises, texts),
+        recognises=_read_recognitions(document, path.parent, read.recognises, texts),
         tables=tables,
-        critical=tuple(name for name, is_used in _newer_fields(read, assets, shared).items() if is_used),
+        critical=tuple(
+            name for name, is_used in _detect_critical_fields(read, assets, shared).items() if is_used
+        ),
     )
-    lines.check(policy)
+    lines.lint_generated_rules(policy)
     return PolicySource(read.name, policy, rules_path, lines)
 
 
-def _release(entry: ReleaseEntry) -> Release:
+def _build_release(entry: ReleaseEntry) -> Release:
     return Release(
         data_class=entry.data_class,
         recipients=tuple(sorted(set(entry.recipients))),
@@ -278,7 +290,7 @@ def _release(entry: ReleaseEntry) -> Release:
     )
 
 
-def _newer_fields(
+def _detect_critical_fields(
     read: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
     """The fields that earlier releases do not know, each with a true value if the policy uses it."""
@@ -291,24 +303,24 @@ def _newer_fields(
     }
 
 
-def _without(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
+def _remove_shared_classes(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
     """An entry as it is published. The policy has the classes of all entries once."""
     common = set(shared)
     own = tuple(column for column in entry.column_classes if column not in common)
     return msgspec.structs.replace(entry, column_classes=own)
 
 
-def _require_approvals(document: TomlDocument, read: PolicyFile) -> None:
+def _validate_release_approvals(document: TomlDocument, read: PolicyFile) -> None:
     for index, entry in enumerate(read.releases):
         if entry.each_version and not entry.approvals:
             problem = (
                 "`each_version` requires `approvals`. List the authority class that must approve each"
                 " version."
             )
-            raise document.error(("releases", index, "each_version"), problem)
+            raise document.build_error(("releases", index, "each_version"), problem)
 
 
-def _recognitions(
+def _read_recognitions(
     document: TomlDocument,
     folder: Path,
     entries: Sequence[RecognitionEntry],
@@ -319,18 +331,18 @@ def _recognitions(
     for index, entry in enumerate(entries):
         key, path = ("recognises", index), folder / entry.roots
         try:
-            roots = parse_roots(_content(path, ROOTS_BYTES_MAX, texts), str(path))
+            roots = parse_roots(_read_content(path, ROOTS_BYTES_MAX, texts), str(path))
         except ConfigError as exc:
-            raise document.error((*key, "roots"), str(exc)) from exc
+            raise document.build_error((*key, "roots"), str(exc)) from exc
         if roots.coalition in by_coalition:
-            raise document.error(
+            raise document.build_error(
                 (*key, "roots"),
                 f"an earlier entry already recognizes {roots.name}. List each recognized coalition only"
                 " once.",
             )
         end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
         if entry.until and end <= 0:
-            raise document.error(
+            raise document.build_error(
                 (*key, "until"), "this date is too far in the past. Remove the entry instead."
             )
         classes = dict(sorted(entry.classes.items()))
@@ -340,7 +352,9 @@ def _recognitions(
     return tuple(by_coalition.values())
 
 
-def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> tuple[ColumnClass, ...]:
+def _compile_column_classes(
+    document: TomlDocument, position: int, read: PolicyFile
+) -> tuple[ColumnClass, ...]:
     """The `column_classes` of an entry, and those of its data class that the entry does not call plain.
 
     Raises:
@@ -357,55 +371,57 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
     classed: dict[ColumnClass, None] = {}
     for place, table in (*tables, (in_entry, entry.column_classes)):
         for kind, name in ((kind, name) for kind, names in table.items() for name in names):
-            _require_classable(document, (*place, kind), name)
+            _validate_column_class_entry(document, (*place, kind), name)
             if name not in plain:
-                classed[ColumnClass(column_spelled(name), kind)] = None
+                classed[ColumnClass(escape_column_name(name), kind)] = None
     # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
-    exempt = (ColumnClass(column_spelled(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
+    exempt = (ColumnClass(escape_column_name(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
     return (*classed, *dict.fromkeys(exempt))
 
 
-def _shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnClass, ...]:
+def _compile_shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnClass, ...]:
     """The classes right below `[column_classes]`. Raises as `_column_classes`."""
     classed: dict[ColumnClass, None] = {}
     for kind, names in read.column_classes.items():
         if isinstance(names, dict):
             continue
         for name in names:
-            if not has_form(kind, Code):
-                raise document.error(
+            if not matches_type(kind, Code):
+                raise document.build_error(
                     ("column_classes", kind), f"invalid class name; expected {WANTED['column_class']}"
                 )
-            _require_classable(document, ("column_classes", kind), name)
-            classed[ColumnClass(column_spelled(name), kind)] = None
+            _validate_column_class_entry(document, ("column_classes", kind), name)
+            classed[ColumnClass(escape_column_name(name), kind)] = None
     return tuple(classed)
 
 
-def _require_classable(document: TomlDocument, key: KeyPath, name: str) -> None:
+def _validate_column_class_entry(document: TomlDocument, key: KeyPath, name: str) -> None:
     """Check a name in the list of a class. The key ends with that class."""
     is_wildcard = name.startswith(WILDCARD)
-    if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
+    if WILDCARD in name[1:] or (is_wildcard and not 0 < len(split_into_words(name)) <= WORDS_MAX):
         text = (
             f"{name!r:.80} is not a valid wildcard. Use `*` followed by 1 to {WORDS_MAX} words, such as"
             " *email."
         )
-        raise document.error(key, text)
+        raise document.build_error(key, text)
     if key[-1] == PLAIN and key[0] != "assets":
-        raise document.error(
+        raise document.build_error(
             key, f"`{PLAIN}` can only be used in the `column_classes` of an [[assets]] entry"
         )
 
 
-def _pattern(document: TomlDocument, position: int, text: str) -> str:
+def _normalize_pattern(document: TomlDocument, position: int, text: str) -> str:
     """A pattern in the spelling of records."""
-    pattern = pattern_spelled(text)
-    if has_form(pattern, AssetPattern):
+    pattern = escape_asset_pattern(text)
+    if matches_type(pattern, AssetPattern):
         return pattern
     # It may be the path of an asset, without a member.
-    hint = f"; did you mean */{text}?" if has_form(f"*/{pattern}", AssetPattern) else ""
-    raise document.error(("assets", position, "pattern"), f"{text!r:.80} is not {WANTED['pattern']}{hint}")
+    hint = f"; did you mean */{text}?" if matches_type(f"*/{pattern}", AssetPattern) else ""
+    raise document.build_error(
+        ("assets", position, "pattern"), f"{text!r:.80} is not {WANTED['pattern']}{hint}"
+    )
 
 
 def read_rules(path: Path, texts: Mapping[Path, str] | None = None) -> str:
     """Raises: ConfigError: the Cedar file is missing, too long or not UTF-8."""
-    return decode_text(_content(path, STRING_BYTES_MAX, texts), str(path))
+    return decode_text(_read_content(path, STRING_BYTES_MAX, texts), str(path))

@@ -17,27 +17,32 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any, Final
 
-from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_detection import ProjectAsset, managers_elsewhere, suggest_export
+from comity.attestation.policy.lint import collect_names_in_rules
+from comity.node.client.export_detection import ProjectAsset, find_remote_io_managers, suggest_export
 from comity.node.client.local_node import POLICY_FILE
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
-from comity.node.coalition.personal_column_names import USUAL_NAMES, personal_columns
+from comity.node.coalition.personal_column_names import USUAL_NAMES, detect_personal_columns
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.node.messages.commands import for_coalition
-from comity.node.node_dir.private_files import PUBLIC, translated, write_file
+from comity.node.messages.commands import add_coalition_option
+from comity.node.node_dir.private_files import PUBLIC, translate_os_errors, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import (
     WILDCARD,
     WORDS_MAX,
-    key_in_policy,
-    keys_of,
-    words_in,
+    compute_matching_keys,
+    compute_policy_column_key,
+    split_into_words,
 )
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, column_spelled, parts_of, pattern_spelled
-from comity.protocol.serialization.toml_values import quote
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    escape_asset_pattern,
+    escape_column_name,
+    split_asset_name,
+)
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 RULES_FILE: Final = "policy.cedar"
 TAXONOMY_FILE: Final = "taxonomy.toml"
@@ -48,7 +53,7 @@ ENTRIES_MAX: Final = 1_000
 EXPORT_PREFIXES: Final = ("exports", "outgoing")
 """Prefixes of assets that leave. The first that the project does not read gets an entry, so the rule is in use."""
 _WILDCARDS: Final = tuple(f"{WILDCARD}{name}" for name in USUAL_NAMES.split())
-_WILDCARD_KEYS: Final = frozenset(map(key_in_policy, _WILDCARDS))
+_WILDCARD_KEYS: Final = frozenset(map(compute_policy_column_key, _WILDCARDS))
 
 # Keep the number of lines in the next four templates unchanged. Line numbers are compiled into the signed policy, and
 # members on different releases regenerate shared policy files from these templates.
@@ -119,10 +124,10 @@ class AssetProposal:
     is_closed: bool = False
 
     @classmethod
-    def of(cls, table: ProjectAsset, unusual: Collection[str], *, is_closed: bool) -> AssetProposal:
+    def from_asset(cls, table: ProjectAsset, unusual: Collection[str], *, is_closed: bool) -> AssetProposal:
         """The proposal for an asset. `unusual` is the result of `managers_elsewhere`."""
-        personal = personal_columns(table.asset, table.columns or table.mentioned)
-        leaves = table.leaves(is_closed=is_closed)
+        personal = detect_personal_columns(table.asset, table.columns or table.mentioned)
+        leaves = table.find_export_reason(is_closed=is_closed)
         elsewhere = not leaves and bool(table.store) and table.store[0] in unusual
         may_leave = f"its IO manager {table.store[0]} writes to another service" if elsewhere else ""
         if is_closed and table.file_writes and not leaves:
@@ -140,18 +145,20 @@ class AssetProposal:
         return bool(self.leaves) and (bool(self.arriving) or not self.table.tableless)
 
     @property
-    def is_emptied(self) -> bool:
+    def drops_all_columns(self) -> bool:
         """Whether the rules would drop all of its columns."""
         return self.known and len(self.arriving) == len(self.table.columns)
 
-    def named(self, listed: frozenset[bytes]) -> list[str]:
+    def list_entry_personal_columns(self, listed: frozenset[bytes]) -> list[str]:
         """The personal columns that its own entry has to name. `listed` are the keys of its data class's names."""
         if self.is_closed:
             return []
-        unlisted = [name for name in self.arriving if not _is_listed(name, listed)]
-        return list(dict.fromkeys(map(_as_listed, (*unlisted, *(self.personal if self.reaches else ())))))
+        unlisted = [name for name in self.arriving if not _is_column_listed(name, listed)]
+        return list(
+            dict.fromkeys(map(_to_policy_name, (*unlisted, *(self.personal if self.reaches else ()))))
+        )
 
-    def next_run(self) -> str:
+    def describe_next_run(self) -> str:
         """Say what the rules do to an asset that leaves. Empty for the others."""
         asset, columns = self.table.asset, ", ".join(self.arriving)
         if not self.leaves:
@@ -170,7 +177,7 @@ class AssetProposal:
             )
         if self.table.tableless:
             return f"No columns will be dropped from {asset}, because its step returns no table to Comity."
-        if self.is_emptied:
+        if self.drops_all_columns:
             return (
                 f"The next run of {asset} will be refused, because all of its columns look like personal"
                 " data and would be dropped."
@@ -187,7 +194,7 @@ class AssetProposal:
             " is classified as personal."
         )
 
-    def value(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """The proposal as a JSON value."""
         return {
             "asset": self.table.asset,
@@ -195,18 +202,18 @@ class AssetProposal:
             "personal": self.personal,
             "columns_known": self.known,
             "withheld": list(self.arriving) if self.is_outgoing and not self.table.tableless else [],
-            "next_run": self.next_run(),
+            "next_run": self.describe_next_run(),
         }
 
-    def entry(self, listed: frozenset[bytes]) -> str:
+    def format_entry(self, listed: frozenset[bytes]) -> str:
         """Its entry in the policy."""
-        comments = "".join(f"# {_comment_text(line)}\n" for line in self._comments())
-        names = self.named(listed)
-        named = f"column_classes = {{ personal = [{', '.join(map(quote, names))}] }}\n"
+        comments = "".join(f"# {_sanitize_comment(line)}\n" for line in self._iter_comments())
+        names = self.list_entry_personal_columns(listed)
+        named = f"column_classes = {{ personal = [{', '.join(map(quote_toml_string, names))}] }}\n"
         data_class = "outgoing" if self.is_outgoing else "internal"
-        return comments + _entry(self.table.asset, data_class) + (named if names else "")
+        return comments + _format_basic_entry(self.table.asset, data_class) + (named if names else "")
 
-    def _comments(self) -> Iterator[str]:
+    def _iter_comments(self) -> Iterator[str]:
         if self.leaves:
             yield f"Probably sent outside the organization ({self.leaves})."
         if self.leaves and self.is_closed:
@@ -220,7 +227,7 @@ class AssetProposal:
                 "Its step returns no table, so Comity can't drop columns and refuses the step if the asset"
                 ' is "outgoing".'
             )
-        elif self.is_emptied:
+        elif self.drops_all_columns:
             yield (
                 "All of its columns look like personal data and would be dropped. Mask or exempt at least"
                 " one column."
@@ -234,34 +241,44 @@ class AssetProposal:
             yield f"{'Contains' if self.known else 'Its code mentions'} {column}, which looks like {what}."
         if self.reaches and not self.is_closed:
             yield (
-                f"These columns are also treated as personal in {first_of(self.reaches)}, even if SQL"
+                f"These columns are also treated as personal in {format_truncated_list(self.reaches)}, even if SQL"
                 " renames them."
             )
 
 
-def _is_listed(column: str, listed: frozenset[bytes]) -> bool:
-    return not listed.isdisjoint(keys_of(column_spelled(column)))
+def _is_column_listed(column: str, listed: frozenset[bytes]) -> bool:
+    return not listed.isdisjoint(compute_matching_keys(escape_column_name(column)))
 
 
-def _as_listed(column: str) -> str:
+def _to_policy_name(column: str) -> str:
     """A column's name in a policy. Only a wildcard can match a name that has a star."""
-    return WILDCARD + "_".join(words_in(column)[-WORDS_MAX:]) if WILDCARD in column else column
+    return WILDCARD + "_".join(split_into_words(column)[-WORDS_MAX:]) if WILDCARD in column else column
 
 
-def _unlisted(proposals: Iterable[AssetProposal]) -> list[str]:
+def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
     """The names that the usual names lack to cover each column that looks personal."""
     columns = (column for proposal in proposals for column in proposal.personal)
-    return sorted({_as_listed(column) for column in columns if not _is_listed(column, _WILDCARD_KEYS)})
+    return sorted(
+        {_to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
+    )
 
 
-def _listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]:
-    return _WILDCARD_KEYS.union(key_in_policy(column_spelled(name)) for name in _unlisted(proposals))
+def _compute_listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]:
+    return _WILDCARD_KEYS.union(
+        compute_policy_column_key(escape_column_name(name))
+        for name in _find_unlisted_personal_names(proposals)
+    )
 
 
-def _personal_list(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
+def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
     """The names that are personal in every export, or in all assets: those of the project, and the usual ones."""
-    of_project = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
-    usual = fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")
+    of_project = "".join(
+        f"    {quote_toml_string(name)},  # found in this project\n"
+        for name in _find_unlisted_personal_names(proposals)
+    )
+    usual = fill(
+        ", ".join(map(quote_toml_string, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    "
+    )
     return f"{_NAMES_IN_ALL if is_closed else _NAMES}personal = [\n{of_project}{usual},\n]\n"
 
 
@@ -269,18 +286,18 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
     """The proposals, with the personal columns followed to the assets that leave."""
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
     arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
-    listed = _listed_keys(proposals)
+    listed = _compute_listed_keys(proposals)
     for export in (proposal for proposal in proposals if proposal.leaves):
-        nearest = [export, *_ancestors(export, by_asset, stops=True)]
+        nearest = [export, *_find_ancestors(export, by_asset, stops=True)]
         names = (
             name
             for origin in nearest
             for name in origin.table.columns or origin.table.mentioned
             if name in origin.personal
-            or _is_listed(name, listed if origin.known else listed - _WILDCARD_KEYS)
+            or _is_column_listed(name, listed if origin.known else listed - _WILDCARD_KEYS)
         )
         arriving[export.table.asset] = tuple(dict.fromkeys(names))
-        above = _ancestors(export, by_asset)
+        above = _find_ancestors(export, by_asset)
         # Without a renaming that Comity can follow, the names in the entry of the export do the same.
         if any(ancestor.table.traced for ancestor in above):
             for source in above:
@@ -291,7 +308,7 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
     ]
 
 
-def _ancestors(
+def _find_ancestors(
     proposal: AssetProposal, by_asset: Mapping[str, AssetProposal], *, stops: bool = False
 ) -> list[AssetProposal]:
     """All assets of the project that an asset is made from. With `stops`, the search ends at known columns."""
@@ -306,10 +323,10 @@ def _ancestors(
 def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) -> str:
     """Return the start of a generated policy file. `scope` and `origin` appear only in its first comment."""
     closed = _CLOSED if is_closed else ""
-    return _POLICY.format(scope=scope, origin=origin, closed=closed, purpose=quote(purpose))
+    return _POLICY.format(scope=scope, origin=origin, closed=closed, purpose=quote_toml_string(purpose))
 
 
-def proposed_files(
+def generate_policy_files(
     tables: Sequence[ProjectAsset], read: Collection[str], *, is_closed: bool = False
 ) -> tuple[dict[str, str], list[AssetProposal]]:
     """The texts of the files, by their names, and the assets that people should look at.
@@ -318,19 +335,21 @@ def proposed_files(
         tables: the assets that the projects write. Without any, the rules are for all assets.
         read: the assets that the projects only read. They have no record, so no entry may match them.
     """
-    unusual = managers_elsewhere([table.store for table in tables])
-    proposals = _trace_to_exports([AssetProposal.of(table, unusual, is_closed=is_closed) for table in tables])
+    unusual = find_remote_io_managers([table.store for table in tables])
+    proposals = _trace_to_exports(
+        [AssetProposal.from_asset(table, unusual, is_closed=is_closed) for table in tables]
+    )
     notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]
     if any(table.external_effect for table in tables):
         rules.append(_EFFECT)
         sentences.append('irreversible = "A step that can\'t be undone requires approval."')
-    entries = _entries(notable, {table.asset for table in tables}, read, is_closed=is_closed)
+    entries = _format_entries(notable, {table.asset for table in tables}, read, is_closed=is_closed)
     head = _format_header("project", "`comity init`", "operations", is_closed=is_closed)
     policy = [
         head,
-        _personal_list(notable, is_closed=is_closed),
+        _format_personal_classes(notable, is_closed=is_closed),
         _ENTRIES,
         *entries,
         "\n".join([*sentences, ""]),
@@ -339,7 +358,7 @@ def proposed_files(
     return files, notable
 
 
-def shared_files(
+def generate_shared_policy_files(
     coalition: str,
     patterns: Iterable[str],
     purpose: str,
@@ -348,20 +367,21 @@ def shared_files(
     keep: Sequence[str] = (),
 ) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
-    listed = f"keep = [{', '.join(map(quote, keep))}]\n" if keep else ""
+    listed = f"keep = [{', '.join(map(quote_toml_string, keep))}]\n" if keep else ""
     entries = (
-        f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n{listed}' for pattern in patterns
+        f'[[assets]]\npattern = {quote_toml_string(pattern)}\ndata_class = "outgoing"\n{listed}'
+        for pattern in patterns
     )
     head = _format_header("coalition", "an invitation", purpose, is_closed=is_closed)
-    policy = [head, _personal_list((), is_closed=is_closed), *entries]
+    policy = [head, _format_personal_classes((), is_closed=is_closed), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
         RULES_FILE: BASE_RULES + PERSONAL_RULE,
-        POLICY_FILE: for_coalition("\n".join(policy), coalition),
+        POLICY_FILE: add_coalition_option("\n".join(policy), coalition),
     }
 
 
-def _entries(
+def _format_entries(
     notable: Sequence[AssetProposal], written: Collection[str], read: Collection[str], *, is_closed: bool
 ) -> list[str]:
     """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
@@ -369,28 +389,30 @@ def _entries(
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
         notable = [proposal for proposal in notable if proposal.is_outgoing]
     named, outside = {proposal.table.asset for proposal in notable}, set(read).difference(written)
-    cover = _list_folder_paths if is_closed else _covering_paths
+    cover = _list_folder_paths if is_closed else _iter_covering_patterns
     others = [*cover(written, outside)] if written else ["**"]
     prefixes = [
         prefix for prefix in EXPORT_PREFIXES if not any(name.startswith(f"{prefix}/") for name in outside)
     ]
-    listed = _listed_keys(notable)
+    listed = _compute_listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
-    entries = [p.entry(listed) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
+    entries = [p.format_entry(listed) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
     if prefixes:
         exports = f"{prefixes[0]}/**"
         entries.append(
-            f"# Assets added under {prefixes[0]}/ are also treated as exports.\n{_entry(exports, 'outgoing')}"
+            f"# Assets added under {prefixes[0]}/ are also treated as exports.\n"
+            f"{_format_basic_entry(exports, 'outgoing')}"
         )
         named.add(exports)
     last = len(entries)
     for path in (path for path in others if path not in named):
         if reason := suggest_export(path) if is_closed else "":
             entries.append(
-                f"# The assets under this path are probably exports ({reason}).\n{_entry(path, 'outgoing')}"
+                f"# The assets under this path are probably exports ({reason}).\n"
+                f"{_format_basic_entry(path, 'outgoing')}"
             )
         else:
-            entries.append(_entry(path))
+            entries.append(_format_basic_entry(path))
     if len(entries) > ENTRIES_MAX:
         left, kept = len(entries) - ENTRIES_MAX, [entries[last - 1]] if last > ENTRIES_MAX else []
         entries[ENTRIES_MAX - len(kept) :] = [
@@ -400,55 +422,63 @@ def _entries(
     return entries
 
 
-def additions(policy: Policy, tables: Sequence[ProjectAsset]) -> tuple[str, str]:
+def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> tuple[str, str]:
     """The entries that a policy lacks for the tables of a project, and the rule that these entries need.
 
     A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
     """
     is_closed = bool(policy.closed)
-    _, notable = proposed_files(tables, (), is_closed=is_closed)
+    _, notable = generate_policy_files(tables, (), is_closed=is_closed)
     proposals = {proposal.table.asset: proposal for proposal in notable}
-    paths = [(AssetName.of_id(entry.pattern).path, entry) for entry in policy.entries()]
+    paths = [(AssetName.from_id(entry.pattern).path, entry) for entry in policy.list_entries()]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
     entries, added = list[str](), list[AssetProposal]()
     for table in tables:
-        asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
-        entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
-        if AssetName.of_id(asset).path in named or (
-            entry is not None and _wildcard_suffices(entry, proposal)
+        asset, proposal = escape_asset_pattern(f"*/{table.asset}"), proposals.get(table.asset)
+        entry = next((entry for pattern, entry in wide if matches_pattern(pattern, asset)), None)
+        if AssetName.from_id(asset).path in named or (
+            entry is not None and _is_wildcard_sufficient(entry, proposal)
         ):
             continue
-        entries.append(proposal.entry(_WILDCARD_KEYS) if proposal is not None else _entry(table.asset))
+        entries.append(
+            proposal.format_entry(_WILDCARD_KEYS)
+            if proposal is not None
+            else _format_basic_entry(table.asset)
+        )
         added += [proposal] if proposal is not None else []
     restricted = any(proposal.is_outgoing for proposal in added)
     has_list = any(rule.data_class == "outgoing" and rule.column_classes for rule in policy.assets)
     if restricted and not has_list and not policy.column_classes:
-        entries.insert(0, _personal_list(notable, is_closed=is_closed))
-    elif lacking := _unlisted(added):
-        names = ", ".join(map(quote, lacking))
+        entries.insert(0, _format_personal_classes(notable, is_closed=is_closed))
+    elif lacking := _find_unlisted_personal_names(added):
+        names = ", ".join(map(quote_toml_string, lacking))
         below = "column_classes" if policy.column_classes else "column_classes.outgoing"
         entries.insert(0, f"# Add these names to `personal` under [{below}]: {names}\n")
     if not restricted:
         return "\n".join(entries), ""
-    classes = names_in_rules(policy.rules, "data class")
-    of_columns = names_in_rules(policy.rules, "column class")
+    classes = collect_names_in_rules(policy.rules, "data class")
+    of_columns = collect_names_in_rules(policy.rules, "column class")
     ruled = "personal" in of_columns and (not classes or "outgoing" in classes)
     return "\n".join(entries), "" if ruled else PERSONAL_RULE
 
 
-def _wildcard_suffices(entry: AssetRule, proposal: AssetProposal | None) -> bool:
+def _is_wildcard_sufficient(entry: AssetRule, proposal: AssetProposal | None) -> bool:
     """Whether an entry with a wildcard does for an asset what its own entry would."""
     if proposal is None or entry.columns:
         return True
     if proposal.is_closed:
         return entry.export is not None or not proposal.leaves
-    listed = _WILDCARD_KEYS.union(key_in_policy(column.name) for column in entry.column_classes)
-    return proposal.is_outgoing and bool(entry.column_classes) and not proposal.named(listed)
+    listed = _WILDCARD_KEYS.union(compute_policy_column_key(column.name) for column in entry.column_classes)
+    return (
+        proposal.is_outgoing
+        and bool(entry.column_classes)
+        and not proposal.list_entry_personal_columns(listed)
+    )
 
 
-def _entry(path: str, data_class: str = "internal") -> str:
-    return f'[[assets]]\npattern = {quote(f"*/{path}")}\ndata_class = "{data_class}"\n'
+def _format_basic_entry(path: str, data_class: str = "internal") -> str:
+    return f'[[assets]]\npattern = {quote_toml_string(f"*/{path}")}\ndata_class = "{data_class}"\n'
 
 
 def _list_folder_paths(written: Collection[str], read: Collection[str]) -> Iterator[str]:
@@ -476,32 +506,32 @@ def _list_folder_paths(written: Collection[str], read: Collection[str]) -> Itera
 
 def _list_folders(asset: str) -> list[str]:
     """Return the key prefixes of an asset, outermost first: `a/` and `a/b/` for `a/b/c`."""
-    return list(accumulate(f"{part}/" for part in parts_of(asset)[:-1]))
+    return list(accumulate(f"{part}/" for part in split_asset_name(asset)[:-1]))
 
 
-def _covering_paths(written: Collection[str], read: Collection[str]) -> Iterator[str]:
+def _iter_covering_patterns(written: Collection[str], read: Collection[str]) -> Iterator[str]:
     """The fewest patterns that match all assets that are made, and none that is only read."""
     if not read:
         yield "**"
         return
     inside: defaultdict[str, tuple[list[str], list[str]]] = defaultdict(lambda: ([], []))
     for assets, place in ((written, 0), (read, 1)):
-        for name, *rest in map(parts_of, sorted(assets)):
+        for name, *rest in map(split_asset_name, sorted(assets)):
             if rest:
                 inside[name][place].append("/".join(rest))
             elif place == 0:
                 yield name
     for name, (written_there, read_there) in inside.items():
         if written_there:
-            yield from (f"{name}/{pattern}" for pattern in _covering_paths(written_there, read_there))
+            yield from (f"{name}/{pattern}" for pattern in _iter_covering_patterns(written_there, read_there))
 
 
-def _comment_text(text: str) -> str:
+def _sanitize_comment(text: str) -> str:
     """A text of a project in one line of a comment."""
     return re.sub(r"[\x00-\x1f\x7f]", " ", text)
 
 
-def write_missing(folder: Path, files: dict[str, str]) -> list[Path]:
+def write_missing_policy_files(folder: Path, files: dict[str, str]) -> list[Path]:
     """Write the files that a folder lacks. A policy that exists stays as it is, with its own rules.
 
     Raises:
@@ -513,7 +543,7 @@ def write_missing(folder: Path, files: dict[str, str]) -> list[Path]:
             f"{folder / RULES_FILE} already exists, but there is no {POLICY_FILE} next to it. Create a"
             f" {POLICY_FILE} that references it, or move the rules file elsewhere."
         )
-    with translated(folder, "made"):
+    with translate_os_errors(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
     wanted: Iterable[str] = (TAXONOMY_FILE,) if has_policy else files
     missing = [folder / name for name in wanted if not (folder / name).exists()]

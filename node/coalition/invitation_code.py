@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.node_dir.address import dial_addresses
+from comity.node.node_dir.address import parse_dial_addresses
 from comity.protocol.serialization.identifiers import Digest, MemberId, Timestamp, sha256
 
 PREFIX: Final = "comity1"
@@ -47,40 +47,40 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults
     founder: MemberId | None = None
 
 
-def seed_of(secret: bytes) -> bytes:
+def derive_transport_seed(secret: bytes) -> bytes:
     """The seed of the transport key with which the newcomer connects."""
     return sha256(b"comity invitation seed\0" + secret)
 
 
-def format_code(code: InvitationCode) -> str:
+def format_invitation_code(code: InvitationCode) -> str:
     body = base64.b32encode(msgspec.msgpack.encode(code)).decode().rstrip("=").lower()
-    return _framed(body)
+    return _add_prefix_and_checksum(body)
 
 
-def _framed(body: str) -> str:
+def _add_prefix_and_checksum(body: str) -> str:
     length = len(PREFIX) + _LENGTH_DIGITS + len(body) + _CHECK_DIGITS
     text = f"{PREFIX}{length:0{_LENGTH_DIGITS}x}{body}"
     return text + sha256(text.encode(errors="replace")).hex()[:_CHECK_DIGITS]
 
 
-def _unwrapped(text: str) -> str:
+def _normalize_pasted_code(text: str) -> str:
     """Remove the line breaks and quotation marks of mail programs."""
     return re.sub(r"[\s>]", "", text).lower()
 
 
 def looks_like_code(text: str) -> bool:
     """Whether a text is meant as a code, even a damaged one, rather than as the name of a file."""
-    return _LOOKS_LIKE.fullmatch(_unwrapped(text)) is not None
+    return _LOOKS_LIKE.fullmatch(_normalize_pasted_code(text)) is not None
 
 
-def parse_code(pasted: str) -> InvitationCode:
+def parse_invitation_code(pasted: str) -> InvitationCode:
     """Read a code. No error quotes it, because it is a secret.
 
     Raises:
         Refused: `code_wrong`.
     """
     text, again = (
-        _unwrapped(pasted),
+        _normalize_pasted_code(pasted),
         "Copy the entire code and try again. This attempt did not use up the invitation.",
     )
     stated = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
@@ -92,13 +92,17 @@ def parse_code(pasted: str) -> InvitationCode:
         )
     body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECK_DIGITS]
     # The length itself may be mistyped.
-    if stated and len(text) < int(stated[1], 16) and not _framed(body).endswith(text[-_CHECK_DIGITS:]):
+    if (
+        stated
+        and len(text) < int(stated[1], 16)
+        and not _add_prefix_and_checksum(body).endswith(text[-_CHECK_DIGITS:])
+    ):
         message = (
             f"The invitation code is truncated. It has {len(text)} of the expected {int(stated[1], 16)}"
             " characters."
         )
         raise RequestRefusedError("code_wrong", message, hint=again)
-    if _framed(body) != text:
+    if _add_prefix_and_checksum(body) != text:
         raise RequestRefusedError(
             "code_wrong", "The invitation code is mistyped. Its checksum doesn't match.", hint=again
         )
@@ -106,7 +110,7 @@ def parse_code(pasted: str) -> InvitationCode:
         code = msgspec.msgpack.decode(
             base64.b32decode(body.upper() + "=" * (-len(body) % 8)), type=InvitationCode
         )
-        return msgspec.structs.replace(code, addresses=dial_addresses(code.addresses))
+        return msgspec.structs.replace(code, addresses=parse_dial_addresses(code.addresses))
     except (ValueError, msgspec.MsgspecError, RecursionError) as exc:
         raise RequestRefusedError(
             "code_wrong",

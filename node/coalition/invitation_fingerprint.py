@@ -17,7 +17,7 @@ FINGERPRINT_DIGITS: Final = 32
 """An attacker can choose keys in two lists, so a collision is enough. That takes 2**64 tries, and scrypt slows each."""
 
 
-def founders_fingerprint(members: Iterable[Member]) -> bytes:
+def compute_founders_fingerprint(members: Iterable[Member]) -> bytes:
     entries = sorted(
         (member.id, sorted(member.namespaces), [(key.suite, key.value) for key in member.keys])
         for member in members
@@ -32,6 +32,6 @@ def founders_fingerprint(members: Iterable[Member]) -> bytes:
     )
 
 
-def in_groups(fingerprint: bytes) -> str:
+def format_fingerprint(fingerprint: bytes) -> str:
     """Groups of four digits, to read aloud."""
     return fingerprint.hex(" ", 2)

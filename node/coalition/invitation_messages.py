@@ -19,7 +19,7 @@ from comity.attestation.authority.signing import Signer, verify_signature
 from comity.node.coalition.cards import Card, format_card, parse_card
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
-from comity.node.os_utils.process_lock import LOCK_FILE, has_process
+from comity.node.os_utils.process_lock import LOCK_FILE, is_node_process_running
 from comity.protocol.bodies.governance import Member
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -41,20 +41,22 @@ class SignedCard(msgspec.Struct, frozen=True):
     proof: bytes
 
     @classmethod
-    def of(cls, card: Card, signer: Signer, context: bytes) -> SignedCard:
+    def from_card(cls, card: Card, signer: Signer, context: bytes) -> SignedCard:
         """Sign a card. `context` names the invitation, so that the proof counts nowhere else."""
         text = format_card(card)
-        return cls(text, signer.sign(_statement(text, context)))
+        return cls(text, signer.sign(_build_signing_payload(text, context)))
 
-    def proven(self, context: bytes) -> Card:
+    def verify(self, context: bytes) -> Card:
         """Raises: ConfigError: the card is malformed, or its key has not signed it in this context."""
         card = parse_card(self.card)
-        if not verify_signature(card.organization_key, _statement(self.card, context), self.proof):
+        if not verify_signature(
+            card.organization_key, _build_signing_payload(self.card, context), self.proof
+        ):
             raise ConfigError(f"The card for {card.member} is not signed with that organization's key.")
         return card
 
 
-def _statement(card: str, context: bytes) -> bytes:
+def _build_signing_payload(card: str, context: bytes) -> bytes:
     return b"comity introduction\0" + context + card.encode()
 
 
@@ -111,7 +113,7 @@ class SignedDraftNote(msgspec.Struct, frozen=True):
     request: InviteeRequest
 
 
-def unpacked(data: bytes, form: type[T]) -> T:
+def decode_invitation_message(data: bytes, form: type[T]) -> T:
     """Raises: ConfigError: the bytes are not of this form."""
     try:
         return msgspec.msgpack.decode(data, type=form)
@@ -139,17 +141,17 @@ class InvitationFolder:
     path: Path
 
     @classmethod
-    def of(cls, home: NodeDirectory, key: bytes) -> InvitationFolder:
+    def from_key(cls, home: NodeDirectory, key: bytes) -> InvitationFolder:
         return cls(home.invitations / key.hex())
 
-    def make(self) -> None:
+    def create(self) -> None:
         for folder in (self.path.parent, self.path):
             folder.mkdir(mode=0o700, exist_ok=True)
 
     @contextmanager
-    def attended(self) -> Generator[None]:
+    def acquire_lock(self) -> Generator[None]:
         """Hold the lock. However the command ends, the node then knows that nobody waits for the newcomer."""
-        self.make()
+        self.create()
         with (self.path / LOCK_FILE).open("wb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             try:
@@ -159,13 +161,13 @@ class InvitationFolder:
                     shutil.rmtree(self.path, ignore_errors=True)
 
     @property
-    def has_command(self) -> bool:
-        return has_process(self.path)
+    def is_command_running(self) -> bool:
+        return is_node_process_running(self.path)
 
     def read(self, form: type[T]) -> T | None:
         """Raises: ConfigError: the file is damaged."""
         file = self.path / _FILE_NAMES[form]
-        return unpacked(read_file(file, FRAME_BYTES_MAX)[0], form) if file.exists() else None
+        return decode_invitation_message(read_file(file, FRAME_BYTES_MAX)[0], form) if file.exists() else None
 
     def write(self, value: msgspec.Struct) -> None:
         """Raises: ConfigError: the file cannot be written."""

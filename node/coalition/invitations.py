@@ -20,9 +20,13 @@ from comity.gossip.invitees import InviteeServer
 from comity.gossip.transport import Transport
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card, parse_card, read_card
-from comity.node.coalition.coalition_file import format_coalition, parse_coalition, read_coalition
-from comity.node.coalition.epoch_proposals import proposals
-from comity.node.coalition.epoch_signing import certificate_for
+from comity.node.coalition.coalition_file import (
+    format_coalition_file,
+    parse_coalition_file,
+    read_coalition_file,
+)
+from comity.node.coalition.epoch_proposals import list_proposals
+from comity.node.coalition.epoch_signing import find_node_certificate
 from comity.node.coalition.invitation_messages import (
     REQUEST_BYTES_MAX,
     Founders,
@@ -31,10 +35,10 @@ from comity.node.coalition.invitation_messages import (
     InvitationOffer,
     InviteeRequest,
     InviterResponse,
-    unpacked,
+    decode_invitation_message,
 )
-from comity.node.coalition.memberships import place_of
-from comity.node.core.peers import peers_from
+from comity.node.coalition.memberships import locate_coalition_directory
+from comity.node.core.peers import build_peer_list
 from comity.node.core.service import CoalitionService
 from comity.node.node_dir.address import is_local
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -93,8 +97,8 @@ class InvitationServer:
         Raises:
             Refused: `not_found`: no command waits for it; `invitation_unreachable`.
         """
-        folder = InvitationFolder.of(self.home, key)
-        if not folder.has_command or key in self._served:
+        folder = InvitationFolder.from_key(self.home, key)
+        if not folder.is_command_running or key in self._served:
             raise RequestRefusedError(
                 "not_found",
                 "No running command is waiting for this invitation. The node opens an invitation only once,"
@@ -107,16 +111,16 @@ class InvitationServer:
         ]
         if (hosting := self.hostings.get(coalition)) is not None:
             transport, service = hosting.transport, hosting.service
-            peers = await service.call(peers_from, service.core, hosting.addresses())
-            direct = transport.connected().difference(transport.relayed(), service.former)
-            peers.sort(key=lambda peer: peer.name not in transport.dialled())
+            peers = await service.call(build_peer_list, service.core, hosting.addresses())
+            direct = transport.get_connected_peers().difference(transport.get_relayed_peers(), service.former)
+            peers.sort(key=lambda peer: peer.name not in transport.get_dialed_peers())
             ways += [(peer.name, peer.transport_key, peer.addresses) for peer in peers if peer.name in direct]
         problem = (
             "The invitee can't reach this node. It has no address, and no member with an address is"
             " currently relaying for it."
         )
         for via, via_key, addresses in sorted(ways, key=lambda way: all(map(is_local, way[2]))):
-            if addresses and not await self._make_room(via):
+            if addresses and not await self._ensure_capacity(via):
                 problem = "This node has too many open invitations."
             elif addresses:
                 folder.write(noted := Invitation(until, coalition, via))
@@ -124,7 +128,7 @@ class InvitationServer:
                     outer = [address for address in addresses if not is_local(address)]
                     return {"via": via or "", "via_key": via_key.hex(), "addresses": outer or [*addresses]}
                 self._served.pop(key)[1].cancel()
-        self._forget(key)
+        self._remove_invitation(key)
         raise RequestRefusedError(
             "invitation_unreachable",
             problem,
@@ -132,23 +136,23 @@ class InvitationServer:
             "Ask another member to send the invitation, or try again later.",
         )
 
-    async def _make_room(self, via: str | None) -> bool:
+    async def _ensure_capacity(self, via: str | None) -> bool:
         """Forget the oldest invitations that have ended, until one more fits. Return whether it does."""
         beside = [key for key, (other, _) in self._served.items() if other == via]
         most = DIRECT_MAX if via is None else RELAYED_MAX
         for key in tuple(beside):
-            folder = InvitationFolder.of(self.home, key)
-            if len(beside) >= most and not folder.has_command and not await self._is_pending(folder):
+            folder = InvitationFolder.from_key(self.home, key)
+            if len(beside) >= most and not folder.is_command_running and not await self._is_pending(folder):
                 beside.remove(key)
-                self._forget(key)
+                self._remove_invitation(key)
                 # The relay has to free the place first.
                 await trio.sleep(ANSWER_AFTER_S)
         return len(beside) < most
 
-    def _forget(self, key: bytes) -> None:
+    def _remove_invitation(self, key: bytes) -> None:
         if key in self._served:
             self._served.pop(key)[1].cancel()
-        shutil.rmtree(InvitationFolder.of(self.home, key).path, ignore_errors=True)
+        shutil.rmtree(InvitationFolder.from_key(self.home, key).path, ignore_errors=True)
 
     async def _serve(
         self, key: bytes, noted: Invitation, *, task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED
@@ -156,46 +160,56 @@ class InvitationServer:
         """Answer the newcomer until the code expires, and longer if the newcomer has signed and waits."""
         hosting = self.hostings.get(noted.coalition)
         via, hosting = noted.via if hosting else None, hosting or next(iter(self.hostings.values()))
-        clock, folder = hosting.service.core.clock, InvitationFolder.of(self.home, key)
+        clock, folder = hosting.service.core.clock, InvitationFolder.from_key(self.home, key)
         async with trio.open_nursery() as nursery:
             self._served[key] = via, nursery.cancel_scope
-            answer = partial(self._answer, key, clock.now)
+            answer = partial(self._handle_message, key, clock.now)
             try:
-                task_status.started(await nursery.start(hosting.transport.receive, key, answer, via))
+                task_status.started(await nursery.start(hosting.transport.serve_invitee, key, answer, via))
             except ConfigError:
                 # The relay is no member any more.
                 task_status.started(False)
             while clock.now() < noted.until + PENDING_S_MAX:
-                if clock.now() >= noted.until and not (folder.has_command or await self._is_pending(folder)):
+                if clock.now() >= noted.until and not (
+                    folder.is_command_running or await self._is_pending(folder)
+                ):
                     break
                 await trio.sleep(LOOK_EVERY_S)
-            self._forget(key)
+            self._remove_invitation(key)
 
     async def _is_pending(self, folder: InvitationFolder) -> bool:
         with suppress(ComityError, OSError):
             noted, offer = folder.read(Invitation), folder.read(InvitationOffer)
             request = noted.request if noted else None
             if request and offer and request.signature and not request.ended:
-                return await self._progress(offer, parse_card(request.newcomer.card)) is not None
+                return await self._get_draft_status(offer, parse_card(request.newcomer.card)) is not None
         return False
 
-    async def _answer(self, key: bytes, now: Callable[[], int], data: bytes) -> bytes:
+    async def _handle_message(self, key: bytes, now: Callable[[], int], data: bytes) -> bytes:
         await trio.sleep(ANSWER_AFTER_S)
         try:
-            request = unpacked(data if len(data) <= REQUEST_BYTES_MAX else b"", InviteeRequest)
-            card = request.newcomer.proven(key + read_card(self.home.card).transport_key)
+            request = decode_invitation_message(
+                data if len(data) <= REQUEST_BYTES_MAX else b"", InviteeRequest
+            )
+            card = request.newcomer.verify(key + read_card(self.home.card).transport_key)
         except ConfigError:
             return msgspec.msgpack.encode(InviterResponse("unreadable"))
         return msgspec.msgpack.encode(
-            await self._take_request(InvitationFolder.of(self.home, key), request, card, now())
+            await self._handle_invitee_request(
+                InvitationFolder.from_key(self.home, key), request, card, now()
+            )
         )
 
-    async def _take_request(
+    async def _handle_invitee_request(
         self, folder: InvitationFolder, request: InviteeRequest, card: Card, now: int
     ) -> InviterResponse:
         """Note the news in a request, and say how the invitation stands. The first card uses the code up."""
         # The lock is read first: the command ends only after it has proposed the draft.
-        has_command, noted, offer = folder.has_command, folder.read(Invitation), folder.read(InvitationOffer)
+        has_command, noted, offer = (
+            folder.is_command_running,
+            folder.read(Invitation),
+            folder.read(InvitationOffer),
+        )
         if noted is None:
             return InviterResponse("withdrawn")
         known, is_open = noted.request, has_command and now < noted.until
@@ -210,7 +224,7 @@ class InvitationServer:
         if known != noted.request:
             folder.write(msgspec.structs.replace(noted, request=known))
         is_signed = known is not None and bool(known.signature)
-        progress = await self._progress(offer, card) if offer and is_signed else None
+        progress = await self._get_draft_status(offer, card) if offer and is_signed else None
         if progress is None and not (is_open or (has_command and is_signed)):
             return InviterResponse("withdrawn" if now < noted.until or is_signed else "expired")
         founders = folder.read(Founders) or Founders()
@@ -218,16 +232,16 @@ class InvitationServer:
             return InviterResponse("offered", offer, founders=founders)
         return progress or InviterResponse("waiting", founders=founders)
 
-    async def _progress(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
+    async def _get_draft_status(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
         """The state of the offered draft; None if the inviter has not signed it, or another draft was chosen."""
-        offered = parse_coalition(offer.file)
+        offered = parse_coalition_file(offer.file)
         if offered.draft is None or offered.coalition is None:
             return None
         draft, is_chosen = offered.draft.id, False
         if (hosting := self.hostings.get(offered.coalition.hex())) is not None:
             core = hosting.service.core
             listed, is_chosen = await hosting.service.call(
-                lambda: (proposals(core), core.holdings.knows_epoch(draft))
+                lambda: (list_proposals(core), core.holdings.has_epoch(draft))
             )
             for proposal in listed:
                 if proposal["draft"] == draft.hex():
@@ -235,12 +249,12 @@ class InvitationServer:
                     return InviterResponse(
                         "withdrawn" if is_over else "proposed", missing=tuple(proposal["missing"])
                     )
-        path = place_of(self.home, offered.coalition).coalition
-        file = read_coalition(path) if path.exists() else None
+        path = locate_coalition_directory(self.home, offered.coalition).coalition
+        file = read_coalition_file(path) if path.exists() else None
         if file is None or all(epoch.id != draft for epoch in file.epochs):
             return InviterResponse("proposed") if is_chosen else None
-        if card.member not in file.in_force:
+        if card.member not in file.current_members:
             return None
-        if certificate_for(file.records, card.node, card.node_key) is None:
+        if find_node_certificate(file.records, card.node, card.node_key) is None:
             return InviterResponse("proposed")
-        return InviterResponse("admitted", file=format_coalition(file))
+        return InviterResponse("admitted", file=format_coalition_file(file))

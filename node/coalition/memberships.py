@@ -8,13 +8,13 @@ from comity.node.client.coalition_choice import (
     COALITIONS_MAX,
     CoalitionMembership,
     MembershipStatus,
-    chosen,
-    present,
+    filter_active_coalitions,
+    select_coalition,
 )
 from comity.node.client.problems import RequestRefusedError
-from comity.node.coalition.asset_coverage import reach_of, read_note
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.asset_coverage import load_coverage, read_coverage_file
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
@@ -29,23 +29,23 @@ class JoinedCoalition:
     belonging: CoalitionMembership
 
 
-def memberships(home: NodeDirectory) -> list[JoinedCoalition]:
+def list_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     """The coalitions of a home whose files can be read, beginning with the first. `unreadable` has the others.
 
     Raises:
         ConfigError: the settings cannot be read, or none of the coalition files.
     """
-    files, errors = _read(home)
+    files, errors = _read_coalition_files(home)
     if errors and not files:
         raise next(iter(errors.values()))
     member = read_config(home.config).member if files else ""
-    succeeded = {epoch_of(file.epochs[0]).founded_from for file in files.values() if file.epochs}
+    succeeded = {decode_epoch(file.epochs[0]).founded_from for file in files.values() if file.epochs}
     joined: list[JoinedCoalition] = []
     for place, file in files.items():
         part: MembershipStatus = "member"
         if any(epoch.id in succeeded for epoch in file.epochs):
             part = "succeeded"
-        elif place.left.exists() or member not in file.in_force:
+        elif place.left.exists() or member not in file.current_members:
             part = "left"
         joined.append(
             JoinedCoalition(place, file, CoalitionMembership(file.name, (file.coalition or b"").hex(), part))
@@ -53,52 +53,57 @@ def memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     return joined
 
 
-def _read(home: NodeDirectory) -> tuple[dict[NodeDirectory, CoalitionFile], dict[NodeDirectory, ConfigError]]:
+def _read_coalition_files(
+    home: NodeDirectory,
+) -> tuple[dict[NodeDirectory, CoalitionFile], dict[NodeDirectory, ConfigError]]:
     files, errors = dict[NodeDirectory, CoalitionFile](), dict[NodeDirectory, ConfigError]()
-    for place in home.places():
+    for place in home.list_coalitions_including_damaged():
         try:
-            files[place] = read_coalition(place.coalition)
+            files[place] = read_coalition_file(place.coalition)
         except ConfigError as exc:
             errors[place] = exc
     return files, errors
 
 
-def unreadable(home: NodeDirectory) -> dict[NodeDirectory, ConfigError]:
+def find_unreadable_coalitions(home: NodeDirectory) -> dict[NodeDirectory, ConfigError]:
     """The coalitions of a home whose files are lost or cannot be read, each with the error."""
-    return _read(home)[1]
+    return _read_coalition_files(home)[1]
 
 
-def coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
+def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
     """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
-    notes = {place: read_note(place) for place in home.places()}
+    notes = {place: read_coverage_file(place) for place in home.list_coalitions_including_damaged()}
     out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
-    return out | {place: (reach_of(place).name, str(error)) for place, error in unreadable(home).items()}
+    return out | {
+        place: (load_coverage(place).name, str(error))
+        for place, error in find_unreadable_coalitions(home).items()
+    }
 
 
-def home_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMembership]:
+def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMembership]:
     """All coalitions of a home. One whose file cannot be read has the name in its note.
 
     Raises:
         ConfigError: as `memberships`.
     """
-    by_place = {membership.home: membership.belonging for membership in memberships(home)}
-    for place in home.places():
+    by_place = {membership.home: membership.belonging for membership in list_memberships(home)}
+    for place in home.list_coalitions_including_damaged():
         if place not in by_place:
-            reach = reach_of(place)
+            reach = load_coverage(place)
             by_place[place] = CoalitionMembership(
                 reach.name, reach.coalition, "left" if place.left.exists() else "member"
             )
     return by_place
 
 
-def taken_part_in(home: NodeDirectory) -> list[JoinedCoalition]:
+def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     """The coalitions of a home that the organization takes part in, or else all."""
-    joined = memberships(home)
-    parts = present([membership.belonging for membership in joined])
+    joined = list_memberships(home)
+    parts = filter_active_coalitions([membership.belonging for membership in joined])
     return [membership for membership in joined if membership.belonging in parts]
 
 
-def chosen_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
+def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
     """The home with the coalition that is meant, and the id in hex that tells a node so.
 
     If several coalitions or none could be meant, the home raises an error only when a file of one is needed. So a
@@ -107,11 +112,11 @@ def chosen_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirector
     Raises:
         ConfigError: as `memberships`.
     """
-    if not named and not home.has_several:
+    if not named and not home.has_multiple_coalitions:
         return home, ""
-    homes = home_coalitions(home)
+    homes = list_all_coalitions(home)
     try:
-        choice = chosen(list(homes.values()), named)
+        choice = select_coalition(list(homes.values()), named)
     except RequestRefusedError as exc:
         return replace(home, undecided=exc), named
     place = next(place for place in homes if homes[place] == choice)
@@ -119,7 +124,7 @@ def chosen_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirector
     return place, (choice.coalition or named) if named else ""
 
 
-def place_of(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
+def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
     """The place of a coalition in a home, whether or not the home has joined it.
 
     Raises:
@@ -127,11 +132,11 @@ def place_of(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
     """
     first = NodeDirectory(home.path)
     further = NodeDirectory(home.path, coalition.hex()[:32])
-    if further in home.places():
+    if further in home.list_coalitions_including_damaged():
         return further
-    if _may_hold(first, coalition):
+    if _can_store_coalition(first, coalition):
         return first
-    if len(home.coalitions()) >= COALITIONS_MAX:
+    if len(home.list_coalitions()) >= COALITIONS_MAX:
         raise ConfigError(
             f"{home.path} already has the maximum of {COALITIONS_MAX} coalitions. Use a different node"
             " directory."
@@ -139,27 +144,27 @@ def place_of(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
     return further
 
 
-def _may_hold(first: NodeDirectory, coalition: bytes) -> bool:
+def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
     """Whether the first place of a home is that of a coalition, or is free."""
     try:
-        return read_coalition(first.coalition).coalition == coalition
+        return read_coalition_file(first.coalition).coalition == coalition
     except ConfigError:
-        if (note := read_note(first)) is not None:
+        if (note := read_coverage_file(first)) is not None:
             return note.coalition == coalition.hex()
         if first.coalition.exists():
             raise
         return True
 
 
-def require_new_name(home: NodeDirectory, file: CoalitionFile) -> None:
+def require_unique_coalition_name(home: NodeDirectory, file: CoalitionFile) -> None:
     """Check that a coalition that is new to a home cannot be mistaken for one that the home takes part in.
 
     Raises:
         ConfigError: another coalition has its name, and it is not the successor of that one.
     """
     genesis = file.epochs[0] if file.epochs else file.draft
-    before = epoch_of(genesis).founded_from if genesis is not None else None
-    joined = memberships(home)
+    before = decode_epoch(genesis).founded_from if genesis is not None else None
+    joined = list_memberships(home)
     if any(other.file.coalition == file.coalition for other in joined):
         return
     for membership in joined:

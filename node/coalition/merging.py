@@ -13,8 +13,8 @@ from typing import Any
 
 from comity.attestation.authority.signing import merge_signatures
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry, NodeEntry
-from comity.node.coalition.epoch_signing import completed
-from comity.node.coalition.file_verification import verified
+from comity.node.coalition.epoch_signing import finalize_draft_if_signed
+from comity.node.coalition.file_verification import verify_coalition_file
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -29,7 +29,7 @@ class CoalitionFileCopy:
     file: CoalitionFile
 
 
-def merge_copies(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
+def merge_coalition_files(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
     """One file with the epochs, signatures, nodes and records of all copies.
 
     Raises:
@@ -44,21 +44,21 @@ def merge_copies(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
                 f"{copy.source} contains no epoch or draft. To draft a coalition, run `comity coalition new`."
             )
         try:
-            verified(copy.file)
+            verify_coalition_file(copy.file)
         except ConfigError as exc:
             raise ConfigError(f"{copy.source}: {exc}") from exc
         _require_same_coalition(copies[0], copy)
-    epochs = _merged_epochs(copies)
+    epochs = _merge_epochs(copies)
     chain = [epochs[number] for number in sorted(epochs)]
     merged = CoalitionFile(
         name=copies[0].file.name,
         made=max(copy.file.made for copy in copies),
-        members=_merged_members(copies),
-        records=(*chain[:-1], *_governing(copies)),
+        members=_merge_members(copies),
+        records=(*chain[:-1], *_merge_non_epoch_records(copies)),
         # The newest epoch counts as a draft until `completed` finds that no signature is missing.
         draft=chain[-1],
     )
-    return completed(merged)
+    return finalize_draft_if_signed(merged)
 
 
 def _require_same_coalition(first: CoalitionFileCopy, other: CoalitionFileCopy) -> None:
@@ -72,7 +72,7 @@ def _require_same_coalition(first: CoalitionFileCopy, other: CoalitionFileCopy) 
     )
 
 
-def _merged_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord]:
+def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord]:
     """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
     by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
@@ -88,7 +88,7 @@ def _merged_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecor
     return {number: record for number, (_, record) in by_number.items()}
 
 
-def _governing(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
+def _merge_non_epoch_records(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
     """Every other record once. If two have the same name and number, the one with the smaller id stays.
 
     A member that signs two copies certifies its node in both. Both records say the same, and neither would count
@@ -103,10 +103,10 @@ def _governing(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
         elif header.kind != "epoch":
             kept.setdefault((header.member, header.kind, header.name, header.number), record)
     for copy in copies:
-        for record in copy.file.of_kind("node_certificate"):
+        for record in copy.file.get_records_by_kind("node_certificate"):
             header = record.header
             other = kept[header.member, header.kind, header.name, header.number]
-            if _certified_keys(other) != _certified_keys(record):
+            if _get_certified_keys(other) != _get_certified_keys(record):
                 raise ConfigError(
                     f"{copy.source} and another file certify different keys for {header.name} under the same"
                     f" certificate number ({header.number}). Ask {header.member} to confirm which file is"
@@ -115,12 +115,12 @@ def _governing(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
     return [*kept.values(), *nameless.values()]
 
 
-def _certified_keys(record: SignedRecord) -> tuple[Any, ...]:
+def _get_certified_keys(record: SignedRecord) -> tuple[Any, ...]:
     body = decode_body(record)
     return (body.node, body.key, body.transport_key) if isinstance(body, NodeCertificate) else ()
 
 
-def _merged_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ...]:
+def _merge_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ...]:
     """Every member once, with the nodes that any copy lists."""
     by_id: dict[str, MemberEntry] = {}
     for copy in copies:
@@ -132,12 +132,12 @@ def _merged_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, .
                 )
             nodes = {node.node: node for node in known.nodes}
             for node in entry.nodes:
-                nodes[node.node] = _merged_node(copy.source, nodes.get(node.node, node), node)
+                nodes[node.node] = _merge_node_entries(copy.source, nodes.get(node.node, node), node)
             by_id[entry.id] = MemberEntry(entry.id, entry.keys, entry.namespaces, tuple(nodes.values()))
     return tuple(by_id.values())
 
 
-def _merged_node(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
+def _merge_node_entries(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
     """A node with the addresses of both entries."""
     if (known.key, known.transport_key) != (node.key, node.transport_key):
         raise ConfigError(f"{source} and another file list different keys for {node.node}.")

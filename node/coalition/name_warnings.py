@@ -12,22 +12,27 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from comity.attestation.policy.classification_lint import classification_doubts
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.classification_lint import lint_classification
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.connectivity import meeting_warnings, with_address
-from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.coalition.epoch_view import policies_of, taxonomy_of
+from comity.node.coalition.connectivity import check_connectivity, find_dialable_members
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy, read_taxonomy
-from comity.node.coalition.table_terms import table_doubts
-from comity.node.coalition.warnings import FileWarning, warning, warning_at, warnings_among
+from comity.node.coalition.table_terms import lint_pooled_tables
+from comity.node.coalition.warnings import (
+    FileWarning,
+    build_file_warning,
+    build_key_warning,
+    collect_lint_warnings,
+)
 from comity.node.node_dir.private_files import read_toml
 from comity.protocol.bodies.governance import Member, Policy, Taxonomy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, nearest
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, suggest_closest_name
 
 _NEAR: Final = 0.75
 """How alike a part of a path and a misspelling of it are, by difflib's ratio."""
@@ -37,10 +42,12 @@ def require_members(option: str, named: Iterable[str], members: Sequence[str]) -
     """Raises: ConfigError: a name is not a member. The message suggests the nearest member."""
     for name in named:
         if name not in members:
-            raise ConfigError(f"{option}: {name} is not a member of the coalition; {nearest(name, members)}")
+            raise ConfigError(
+                f"{option}: {name} is not a member of the coalition; {suggest_closest_name(name, members)}"
+            )
 
 
-def name_warnings(
+def check_policy_names(
     policies: Sequence[Path],
     taxonomy: Path | None,
     members: Sequence[Member] | None = None,
@@ -60,33 +67,33 @@ def name_warnings(
     names = [member.id for member in members or ()]
     sources = [read_policy(path) for path in policies]
     bodies = [source.policy for source in sources]
-    published = _class_names(read_taxonomy(taxonomy) if taxonomy else in_force)
+    published = _list_class_names(read_taxonomy(taxonomy) if taxonomy else in_force)
     warnings += (doubt for source in sources for doubt in source.lines.warnings)
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
         others = [other for other in bodies if other is not body]
-        doubts = classification_doubts(body, _namespaces(members), others)
-        doubts += table_doubts(body, bodies, names, published)
-        warnings += [warning_at(document, d.key, d.code, d.message, d.hint) for d in doubts]
+        doubts = lint_classification(body, _collect_namespaces(members), others)
+        doubts += lint_pooled_tables(body, bodies, names, published)
+        warnings += [build_key_warning(document, d.key, d.code, d.message, d.hint) for d in doubts]
         if members is not None:
-            warnings += _member_warnings(
+            warnings += _check_member_names(
                 document, ("observers",), document.values.get("observers", ()), names
             )
             for index, release in enumerate(body.releases):
                 key = ("releases", index, "recipients")
-                warnings += _member_warnings(document, key, set(release.recipients) - {EVERYBODY}, names)
+                warnings += _check_member_names(document, key, set(release.recipients) - {EVERYBODY}, names)
     if taxonomy is not None:
         for path, body in zip(policies, bodies, strict=True):
-            warnings += _approval_warnings(read_toml(path, FILE_BYTES_MAX), body, published)
+            warnings += _check_approval_classes(read_toml(path, FILE_BYTES_MAX), body, published)
     if taxonomy is not None and members is not None:
         document = read_toml(taxonomy, FILE_BYTES_MAX)
         for index, entry in enumerate(document.values["classes"]):
             key = ("classes", index, "issuers")
-            warnings += _member_warnings(document, key, entry.get("issuers", ()), names)
+            warnings += _check_member_names(document, key, entry.get("issuers", ()), names)
     return warnings
 
 
-def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
+def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
     """Patterns that match no known asset, and differ from a known one by a misspelt part of the path.
 
     Args:
@@ -95,16 +102,17 @@ def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWa
     """
     # By the other parts of a path, or of its beginning: the known parts in one place.
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
-    for parts in {AssetName.of_id(asset).parts for asset in assets}:
+    for parts in {AssetName.from_id(asset).parts for asset in assets}:
         for end in range(1, len(parts) + 1):
             for place in range(end):
                 known[parts[:place], parts[place + 1 : end], end == len(parts)].add(parts[place])
     listed = [
-        (file, [AssetName.of_id(rule.pattern) for rule in read_policy(file).policy.assets]) for file in files
+        (file, [AssetName.from_id(rule.pattern) for rule in read_policy(file).policy.assets])
+        for file in files
     ]
     named = {pattern.path for _, patterns in listed for pattern in patterns}
     return [
-        warning_at(
+        build_key_warning(
             read_toml(file, FILE_BYTES_MAX),
             ("assets", index, "pattern"),
             "pattern_unmatched",
@@ -113,11 +121,11 @@ def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWa
         )
         for file, patterns in listed
         for index, pattern in enumerate(patterns)
-        if (meant := _path_meant(pattern, known, named))
+        if (meant := _suggest_path(pattern, known, named))
     ]
 
 
-def _path_meant(
+def _suggest_path(
     pattern: AssetName, known: Mapping[tuple[object, ...], set[str]], named: Collection[str]
 ) -> str:
     """The path that a pattern probably means; empty if the pattern matches a known asset, or is like none."""
@@ -138,61 +146,75 @@ def _path_meant(
     return ""
 
 
-def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[FileWarning]:
+def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[FileWarning]:
     """Entries without effect in the policies of an epoch.
 
     By default it is the file's draft, or else the newest one. Then members that cannot meet are named, too.
     """
-    warnings = [] if epoch else _meeting_warnings(file)
-    epoch = epoch or file.newest
+    warnings = [] if epoch else _check_member_connectivity(file)
+    epoch = epoch or file.latest_epoch_or_draft
     if epoch is None:
         return []
-    policies, members = policies_of(file, epoch), epoch_of(epoch).members
-    names, classes = [member.id for member in members], _class_names(taxonomy_of(file, epoch))
+    policies, members = get_epoch_policies(file, epoch), decode_epoch(epoch).members
+    names, classes = [member.id for member in members], _list_class_names(get_epoch_taxonomy(file, epoch))
     for name, body in policies.items():
         others = [other for other in policies.values() if other is not body]
-        doubts = classification_doubts(body, _namespaces(members), others)
-        doubts += table_doubts(body, policies.values(), names, classes)
-        warnings += [warning(f"policy {name}", doubt.code, doubt.message, doubt.hint) for doubt in doubts]
+        doubts = lint_classification(body, _collect_namespaces(members), others)
+        doubts += lint_pooled_tables(body, policies.values(), names, classes)
+        warnings += [
+            build_file_warning(f"policy {name}", doubt.code, doubt.message, doubt.hint) for doubt in doubts
+        ]
     return warnings
 
 
-def _meeting_warnings(file: CoalitionFile) -> list[FileWarning]:
+def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
     """Say who cannot meet. Nodes on one machine hear that only when the members change."""
-    members = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
+    members = (
+        {member.id for member in decode_epoch(file.latest_epoch_or_draft).members}
+        if file.latest_epoch_or_draft
+        else set[str]()
+    )
     nodes = {entry.id: entry.nodes for entry in file.members}
     addresses = {member: [a for node in nodes.get(member, ()) for a in node.addresses] for member in members}
-    is_known = members == set(file.in_force) and any(addresses.values()) and not with_address(addresses)
-    return [] if is_known else meeting_warnings(addresses)
+    is_known = (
+        members == set(file.current_members)
+        and any(addresses.values())
+        and not find_dialable_members(addresses)
+    )
+    return [] if is_known else check_connectivity(addresses)
 
 
-def rule_warnings(file: CoalitionFile) -> list[FileWarning]:
+def lint_epoch_rules(file: CoalitionFile) -> list[FileWarning]:
     """Warnings of `comity policy lint` about the rules of the file's draft, or else of its newest epoch.
 
     Members that sign have only this file. The line and column are those of the policy's text.
     """
-    epoch = file.newest
+    epoch = file.latest_epoch_or_draft
     if epoch is None:
         return []
-    policies, taxonomy, body = policies_of(file, epoch), taxonomy_of(file, epoch), epoch_of(epoch)
+    policies, taxonomy, body = (
+        get_epoch_policies(file, epoch),
+        get_epoch_taxonomy(file, epoch),
+        decode_epoch(epoch),
+    )
     warnings: list[FileWarning] = []
     for name, policy in policies.items():
-        names = PolicyNames.of(
+        names = PolicyNames.from_policy(
             policy, taxonomy, body, [other for other in policies.values() if other is not policy]
         )
-        warnings += warnings_among(f"policy {name}", lint(policy.rules, names))
+        warnings += collect_lint_warnings(f"policy {name}", lint_rules(policy.rules, names))
     return warnings
 
 
-def _class_names(taxonomy: Taxonomy | None) -> list[str]:
+def _list_class_names(taxonomy: Taxonomy | None) -> list[str]:
     return [entry.name for entry in taxonomy.classes] if taxonomy else []
 
 
-def _namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:
+def _collect_namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:
     return None if members is None else frozenset(name for member in members for name in member.namespaces)
 
 
-def _member_warnings(
+def _check_member_names(
     document: TomlDocument, key: KeyPath, named: Iterable[str], members: Sequence[str]
 ) -> Iterator[FileWarning]:
     for name in named:
@@ -202,12 +224,16 @@ def _member_warnings(
                 if "recipients" in key
                 else ""
             )
-            yield warning_at(
-                document, key, "unknown_member", f"{name} is not a member{only}", nearest(name, members)
+            yield build_key_warning(
+                document,
+                key,
+                "unknown_member",
+                f"{name} is not a member{only}",
+                suggest_closest_name(name, members),
             )
 
 
-def _approval_warnings(
+def _check_approval_classes(
     document: TomlDocument, policy: Policy, classes: Sequence[str]
 ) -> Iterator[FileWarning]:
     """Approvals of releases that nobody can give."""
@@ -215,4 +241,6 @@ def _approval_warnings(
         for name in release.approvals:
             if name not in classes:
                 key, message = ("releases", index, "approvals"), f"unknown authority class {name}"
-                yield warning_at(document, key, "name_unpublished", message, nearest(name, classes))
+                yield build_key_warning(
+                    document, key, "name_unpublished", message, suggest_closest_name(name, classes)
+                )

@@ -14,25 +14,31 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import BALLOT_KEYS
-from comity.attestation.authority.signing import Signer, add_signature, key_id
-from comity.attestation.bundles.engine_ids import ENGINES, engine_id, vectors_digest
+from comity.attestation.authority.signing import Signer, add_signature, compute_key_id
+from comity.attestation.bundles.engine_ids import ENGINES, compute_engine_id, compute_vectors_digest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.epoch_signing import (
-    completed,
-    digest_of,
-    digests_of,
-    epoch_of,
-    governing_records,
-    suites_of,
-    write_epoch,
+    compute_body_digest,
+    compute_policy_digests,
+    decode_epoch,
+    finalize_draft_if_signed,
+    list_signature_suites,
+    sign_epoch,
+    sign_policy_records,
 )
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.policy_editions import require_readable
-from comity.node.node_dir.keystore import PassphraseCallback, is_encrypted, is_public, load_key, load_public
+from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.node_dir.keystore import (
+    PassphraseCallback,
+    is_encrypted,
+    is_public_key_file,
+    load_key,
+    load_public_key,
+)
 from comity.node.node_dir.signing_devices import SigningDevice
 from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
-from comity.protocol.decision_inputs.editions import Edition, engine_for
+from comity.protocol.decision_inputs.editions import Edition, select_engine
 from comity.protocol.errors import ConfigError
 
 BALLOTS_FROM: Final = 4
@@ -62,7 +68,7 @@ class EpochChanges(TypedDict, total=False):
     """Whether the epoch introduces ballots: its successors need a quorum instead of all members."""
 
 
-def draft_successor(
+def draft_next_epoch(
     file: CoalitionFile, author: SigningIdentity, now: int, **changes: Unpack[EpochChanges]
 ) -> CoalitionFile:
     """Draft the next epoch of a founded coalition: with other members, another taxonomy or other policies.
@@ -81,22 +87,22 @@ def draft_successor(
             " first."
         )
     newest = file.epochs[-1]
-    before, number = epoch_of(newest), newest.header.number + 1
-    listed = _entries(file, author, changes)
-    wanted = _members_after(before, changes)
+    before, number = decode_epoch(newest), newest.header.number + 1
+    listed = _build_member_entries(file, author, changes)
+    wanted = _compute_next_members(before, changes)
     taxonomy, policies = changes.get("taxonomy"), changes.get("policies") or ()
     parts: dict[str, Any] = {
         "salt": NO_SALT,
         "started": max(now, before.started),
         "previous": newest.id,
-        "members": tuple(listed[member].member() for member in wanted),
+        "members": tuple(listed[member].to_member() for member in wanted),
         "certificate": "ballot" if before.ballot_keys else "unanimous",
         # The members raised the quorum for a coalition of the old size. Nobody has asked for that in the new one.
         "quorum": before.quorum if len(wanted) == len(before.members) else 0,
         "publishers": tuple(
             sorted(set(changes.get("publishers", before.publishers)) - {changes.get("without", "")})
         ),
-        **_engines_after(before, upgrade=changes.get("upgrade", False)),
+        **_compute_next_engines(before, upgrade=changes.get("upgrade", False)),
     }
     if changes.get("ballots") and len(wanted) < BALLOTS_FROM:
         raise ConfigError(
@@ -110,30 +116,32 @@ def draft_successor(
         voter = changes.get("voter")
         chosen = {author.member: voter} if voter is not None else {}
         parts |= {
-            BALLOT_KEYS: tuple(_ballot_key_after(listed[member], before, chosen) for member in wanted),
+            BALLOT_KEYS: tuple(_choose_next_ballot_key(listed[member], before, chosen) for member in wanted),
             "critical": tuple(sorted({*before.critical, BALLOT_KEYS})),
         }
     if taxonomy is not None:
-        parts["taxonomy"] = digest_of(taxonomy)
+        parts["taxonomy"] = compute_body_digest(taxonomy)
     if changes.get("policies") is not None:
-        parts["policies"] = digests_of(policies)
-    require_readable(policies, parts["engines"])
-    parts["suites"] = _suites_after(before, parts["members"])
-    draft = write_epoch(author, msgspec.structs.replace(before, **parts), now, number=number)
-    records = governing_records(author, taxonomy, policies, now, number=number)
+        parts["policies"] = compute_policy_digests(policies)
+    require_supported_policies(policies, parts["engines"])
+    parts["suites"] = _compute_next_suites(before, parts["members"])
+    draft = sign_epoch(author, msgspec.structs.replace(before, **parts), now, number=number)
+    records = sign_policy_records(author, taxonomy, policies, now, number=number)
     return CoalitionFile(file.name, now, tuple(listed.values()), (*file.records, *records), draft)
 
 
-def _entries(file: CoalitionFile, author: SigningIdentity, changes: EpochChanges) -> dict[str, MemberEntry]:
+def _build_member_entries(
+    file: CoalitionFile, author: SigningIdentity, changes: EpochChanges
+) -> dict[str, MemberEntry]:
     """The organizations of the file and the new ones, by their ids."""
     listed = {entry.id: entry for entry in file.members}
-    listed |= {card.member: card.entry() for card in changes.get("cards", ())}
+    listed |= {card.member: card.to_member_entry() for card in changes.get("cards", ())}
     if keys := changes.get("keys"):
         listed[author.member] = replace(listed[author.member], keys=keys)
     return listed
 
 
-def _members_after(before: Epoch, changes: EpochChanges) -> list[str]:
+def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
     """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
     present, leaving = {member.id for member in before.members}, changes.get("without", "")
     coming = {card.member for card in changes.get("cards", ())}
@@ -148,11 +156,11 @@ def _members_after(before: Epoch, changes: EpochChanges) -> list[str]:
     return sorted((present | coming) - {leaving})
 
 
-def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
+def _compute_next_suites(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
     """Raises: ConfigError: a partner's node may run a release that cannot verify one of the keys."""
-    suites = suites_of(members)
+    suites = list_signature_suites(members)
     new = set(suites) - set(before.suites)
-    if new and len(before.members) > 1 and engine_for(before.engines, ENGINES)[1] < Edition.FOURTH:
+    if new and len(before.members) > 1 and select_engine(before.engines, ENGINES)[1] < Edition.FOURTH:
         raise ConfigError(
             f"Nodes older than Comity 0.3.0 can't verify {min(new)} keys, and this coalition still allows"
             " such nodes. First upgrade all nodes, then run `comity coalition upgrade` and have the members"
@@ -161,28 +169,28 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
     return suites
 
 
-def _engines_after(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
-    if upgrade and before.engines == (engine_id(),):
+def _compute_next_engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
+    if upgrade and before.engines == (compute_engine_id(),):
         raise ConfigError(
             "The coalition already uses the newest evaluation rules that this version of Comity supports."
         )
     if upgrade or not any(engine in ENGINES for engine in before.engines):
-        return {"engines": (engine_id(),), "vectors": vectors_digest()}
+        return {"engines": (compute_engine_id(),), "vectors": compute_vectors_digest()}
     return {"engines": before.engines}
 
 
-def ballot_key_of(epoch: Epoch, member: str) -> PublicKey | None:
+def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
     """The key with which a member takes part in the ballots on the next epoch."""
     keys = zip((entry.id for entry in epoch.members), epoch.ballot_keys, strict=False)
     return dict(keys).get(member)
 
 
-def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
+def _choose_next_ballot_key(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
     """The key that a member has chosen, else its ballot key so far, else the key of its first node.
 
     Only the member itself can choose another key, because it has to sign that.
     """
-    key = chosen.get(entry.id, ballot_key_of(before, entry.id))
+    key = chosen.get(entry.id, get_ballot_key(before, entry.id))
     if key is not None:
         return key
     if not entry.nodes:
@@ -192,7 +200,7 @@ def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, Pu
     return entry.nodes[0].key
 
 
-def read_keys(
+def load_organization_keys(
     places: Sequence[Path | SigningDevice], passphrase: PassphraseCallback
 ) -> tuple[tuple[PublicKey, ...], Signer | None]:
     """The public keys of some files and devices, and the first key among them that can sign; None if there is none.
@@ -205,17 +213,17 @@ def read_keys(
     for place in places:
         if isinstance(place, SigningDevice):
             key: Signer = place
-        elif is_public(place):
-            public.append(load_public(place))
+        elif is_public_key_file(place):
+            public.append(load_public_key(place))
             continue
         else:
             key = load_key(place, passphrase=passphrase(place) if is_encrypted(place) else None)
-        public.append(key.public)
+        public.append(key.public_key)
         private = private or key
     return tuple(public), private
 
 
-def draft_keys(
+def draft_key_change(
     file: CoalitionFile,
     author: SigningIdentity,
     now: int,
@@ -236,8 +244,8 @@ def draft_keys(
         ConfigError: nothing would change, no key or too many would be left, a key to drop is unknown, or the new key
             has to sign and is not here.
     """
-    before = file.keys_of(author.member)
-    unknown = [key_id(key).hex()[:16] for key in drop if key not in before]
+    before = file.get_member_keys(author.member)
+    unknown = [compute_key_id(key).hex()[:16] for key in drop if key not in before]
     if unknown:
         raise ConfigError(f"The latest epoch doesn't list key {unknown[0]} for {author.member}.")
     keys = (*(key for key in before if key not in drop), *(key for key in add if key not in before))
@@ -245,31 +253,35 @@ def draft_keys(
         raise ConfigError(
             f"An organization must have 1 to {KEYS_MAX} keys, but {author.member} would have {len(keys)}."
         )
-    newest = epoch_of(file.epochs[-1]) if file.epochs else None
+    newest = decode_epoch(file.epochs[-1]) if file.epochs else None
     is_voter_new = newest is not None and newest.ballot_keys and voter not in (None, *newest.ballot_keys)
     if keys == before and not is_voter_new:
         raise ConfigError(f"{author.member} already has exactly these keys, so there is nothing to change.")
-    if author.signer.public not in keys and signer is not None and signer.public in set(before) & set(keys):
+    if (
+        author.signer.public_key not in keys
+        and signer is not None
+        and signer.public_key in set(before) & set(keys)
+    ):
         # A node keeps one signature of each member, so two keys that are both in force must not both sign.
         author = replace(author, signer=signer)
-    drafted = draft_successor(file, author, now, keys=keys, voter=voter)
-    if author.signer.public not in keys and drafted.draft is not None:
-        if signer is None or signer.public not in keys:
+    drafted = draft_next_epoch(file, author, now, keys=keys, voter=voter)
+    if author.signer.public_key not in keys and drafted.draft is not None:
+        if signer is None or signer.public_key not in keys:
             raise ConfigError(
                 "You are removing the key that signs this change, so a new key must also sign it. Pass the"
                 " new key's private key file or key address to --add."
             )
         drafted = replace(drafted, draft=add_signature(drafted.draft, signer))
-    return completed(drafted)
+    return finalize_draft_if_signed(drafted)
 
 
-def card_with_new_key(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
+def update_card_key(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
     """The card of a home, with the organization key that a newer epoch gives.
 
     The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
     organization, the card stays as it is. A later check refuses it.
     """
-    before, after = held.keys_of(card.member), newer.keys_of(card.member)
+    before, after = held.get_member_keys(card.member), newer.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:
         return card
     return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

@@ -9,25 +9,25 @@ from collections.abc import Mapping
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
-from comity.node.node_dir.address import ADDRESSES_MAX, dial_address, is_local
+from comity.node.node_dir.address import ADDRESSES_MAX, is_local, parse_dial_address
 from comity.protocol.bodies.governance import Address, NodeCertificate
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def stated_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
+def get_published_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
     """The addresses that nodes state, by the name of the node. Those that cannot be dialled are left out.
 
     A node that has withdrawn its addresses has an empty entry.
     """
     now = core.clock.now()
     return {
-        node: tuple(filter(_can_be_dialled, record.body.addresses)) if now < record.body.not_after else ()
-        for node, record in _newest_by_node(core).items()
+        node: tuple(filter(_is_dialable, record.body.addresses)) if now < record.body.not_after else ()
+        for node, record in _find_latest_address_records(core).items()
         if not record.header.at < record.body.not_after <= now
     }
 
 
-def joined_addresses(
+def merge_addresses(
     listed: Mapping[str, tuple[str, ...]], stated: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...]]:
     """The addresses that a coalition file lists, and after them those that each node states."""
@@ -37,7 +37,7 @@ def joined_addresses(
     }
 
 
-def kept_addresses(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> tuple[str, ...]:
+def select_addresses_to_store(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> tuple[str, ...]:
     """The addresses of a node for the coalition file, by which drafts tell who can meet.
 
     Listed addresses stay unless the node has withdrawn its own. If they are all loopback, better ones are added.
@@ -49,16 +49,20 @@ def kept_addresses(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> t
     return stated and (listed or stated[:ADDRESSES_MAX])
 
 
-def state_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
+def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
     """Publish the addresses of this node, unless its newest record says the same. They hold as long as its certificate.
 
     Without an address, the record before ends.
     """
     author, now = core.identity.author, core.clock.now()
     certificate = core.holdings.get(author.authority, NodeCertificate)
-    if certificate is None or core.is_set_back or core.identity.member not in core.holdings.epoch.members:
+    if (
+        certificate is None
+        or core.is_disk_reverted
+        or core.identity.member not in core.holdings.epoch.members
+    ):
         return
-    stated = _newest_by_node(core).get(core.identity.node)
+    stated = _find_latest_address_records(core).get(core.identity.node)
     until = certificate.body.not_after
     if not addresses:
         if stated is None or stated.body.not_after <= now:
@@ -68,15 +72,15 @@ def state_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
         body = Address(salt=NO_SALT, addresses=addresses, not_after=until)
         # The time is a number that a restored node has not used.
         number = max(now, stated.header.number + 1) if stated is not None else now
-        core.publish([author.write("address", body, now, name="address", number=number)])
+        core.publish([author.create_record("address", body, now, name="address", number=number)])
 
 
-def _newest_by_node(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
+def _find_latest_address_records(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
     by_node: dict[str, VerifiedRecord[Address]] = {}
-    for record in core.holdings.every(Address):
+    for record in core.holdings.list_by_type(Address):
         certificate = core.holdings.get(record.authority, NodeCertificate)
-        if certificate is None or core.holdings.state.rivals(record):
+        if certificate is None or core.holdings.state.find_conflicting_records(record):
             continue
         before = by_node.get(certificate.body.node)
         if before is None or before.header.number < record.header.number:
@@ -84,8 +88,8 @@ def _newest_by_node(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
     return by_node
 
 
-def _can_be_dialled(address: str) -> bool:
+def _is_dialable(address: str) -> bool:
     try:
-        return dial_address(address) == address
+        return parse_dial_address(address) == address
     except ValueError:
         return False

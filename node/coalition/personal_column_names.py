@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 from unicodedata import combining, normalize
 
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _BEHIND: Final = frozenset(
@@ -120,45 +120,48 @@ USUAL_NAMES: Final = """
 """The last words of the most usual personal names. Proposed rules look for them in tables that nobody has seen yet."""
 
 
-def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
+def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
     """The columns that probably name a person or lead to one, each with what it seems to hold.
 
     Args:
         table: the name of the asset. It can say that each row is a person.
     """
-    words = {column: _words(column) for column in columns}
-    kinds = {column: _kind_of(parts, _PATTERNS) for column, parts in words.items()}
-    about = _words(parts_of(table)[-1])
+    words = {column: _split_into_words(column) for column in columns}
+    kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
+    about = _split_into_words(split_asset_name(table)[-1])
     if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(kinds.values()):
         kinds |= {
-            column: kinds[column] or _kind_of(parts, _PATTERNS_OF_PERSONS) for column, parts in words.items()
+            column: kinds[column] or _detect_pii_kind(parts, _PATTERNS_OF_PERSONS)
+            for column, parts in words.items()
         }
     return {column: what for column, what in kinds.items() if what}
 
 
-def looking_personal(table: str, columns: Collection[str]) -> list[str]:
+def list_possibly_personal_columns(table: str, columns: Collection[str]) -> list[str]:
     """The columns to point out to a reader. A wrong hint costs little, so `name` counts in any table."""
-    personal = personal_columns(table, columns)
-    return [column for column in columns if column in personal or _words(column) == ["name"]]
+    personal = detect_personal_columns(table, columns)
+    return [column for column in columns if column in personal or _split_into_words(column) == ["name"]]
 
 
-def _unaccented(text: str) -> str:
+def _strip_accents(text: str) -> str:
     folded = text.replace("ß", "ss").replace("ø", "o").replace("Ø", "O").replace("ł", "l")
     return "".join(char for char in normalize("NFKD", folded) if not combining(char))
 
 
-def _words(name: str) -> list[str]:
+def _split_into_words(name: str) -> list[str]:
     """The words of a name in lower case, without accents and digits."""
-    return [word.lower() for word in _WORDS.findall(_unaccented(name))]
+    return [word.lower() for word in _WORDS.findall(_strip_accents(name))]
 
 
-_PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_unaccented(names)})") for what, names in _CLEAR.items()}
+_PATTERNS: Final = {
+    what: re.compile(f"(?:.* )?(?:{_strip_accents(names)})") for what, names in _CLEAR.items()
+}
 _PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
 _TELLING: Final = frozenset(("a person's name", "a date of birth"))
 """A table with such a column is one of persons."""
 
 
-def _kind_of(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
+def _detect_pii_kind(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
     while len(words) > 1 and words[-1] in _BEHIND:
         words = words[:-1]
     if not _COUNTED.isdisjoint(words) or words[:1] == ["n"]:

@@ -15,25 +15,30 @@ from typing import Final
 import msgspec
 
 from comity.attestation.policy.count_lint import (
-    compared_columns,
-    count_doubt,
+    get_min_count_columns,
+    lint_unchecked_count,
+    lint_uncounted_persons,
+    list_rule_obligations,
     looks_like_count,
-    obligations_of,
-    person_doubt,
 )
-from comity.attestation.policy.masking_lint import columns_named
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.masking_lint import list_obligation_columns
+from comity.attestation.policy.releases import is_class_within
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
-from comity.node.coalition.warnings import FileWarning, warning_at
+from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.node_dir.private_files import read_file, read_toml
-from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, dbt_tables
+from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, list_dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, column_spelled, has_member, parts_of
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    escape_column_name,
+    has_member_prefix,
+    split_asset_name,
+)
 from comity.protocol.serialization.toml_document import KeyPath
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
@@ -66,7 +71,7 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
         )
     data, _ = read_file(file, MANIFEST_BYTES_MAX)
     try:
-        return dbt_tables(msgspec.json.decode(data))
+        return list_dbt_tables(msgspec.json.decode(data))
     except msgspec.DecodeError as exc:
         raise ConfigError(f"{file} is not a dbt manifest, because it is not valid JSON: {exc}") from exc
     except ConfigError as exc:
@@ -90,41 +95,43 @@ def compare_with_dbt(
     Raises:
         ConfigError: the policy cannot be read, or the project states something else than a data class.
     """
-    document, entries = read_toml(file, FILE_BYTES_MAX), PolicyEntryIndex(policy.entries(), member)
+    document, entries = read_toml(file, FILE_BYTES_MAX), PolicyEntryIndex(policy.list_entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
     differences: list[_PolicyDbtDifference] = []
     for table in tables:
-        stated, asset = _stated_classes(table), entries.whole(table.asset)
-        index = entries.applying_to(asset)
+        stated, asset = _read_declared_classes(table), entries.to_asset_id(table.asset)
+        index = entries.find_matching_entry(asset)
         if index is not None:
             governed[index].append(table)
-            differences += _class_differences(index, entries.rules[index], table, stated, asset)
+            differences += _find_class_differences(index, entries.rules[index], table, stated, asset)
         elif stated:
             column, data_class = next(iter(stated.items()))
             message = (
-                f"{_label(table, column)} is classified as {data_class} in dbt, but no policy pattern"
+                f"{_format_model_label(table, column)} is classified as {data_class} in dbt, but no policy pattern"
                 f" matches {asset}"
             )
             hint = "add an [[assets]] entry that matches this asset"
             differences.append(
                 _PolicyDbtDifference(("assets",), "dbt_ungoverned", message, hint, table.id, column)
             )
-    obligations = _obligations_by_entry(policy)
+    obligations = _group_obligations_by_entry(policy)
     for index, group in governed.items():
-        differences += _missing_in_contracts(index, entries.rules[index], group)
-        differences += _count_doubts(index, entries.rules[index], group, obligations.get(index, ()))
-        differences += _types_changed(index, entries.rules[index], group, obligations.get(index, ()))
-    unmatched = dict(_unmatched_patterns(entries, tables))
+        differences += _find_columns_missing_from_contracts(index, entries.rules[index], group)
+        differences += _find_group_size_problems(
+            index, entries.rules[index], group, obligations.get(index, ())
+        )
+        differences += _find_type_changes(index, entries.rules[index], group, obligations.get(index, ()))
+    unmatched = dict(_find_unmatched_patterns(entries, tables))
     differences += filter(None, unmatched.values())
     warnings = [
-        warning_at(document, difference.key, difference.code, difference.message, difference.hint)
+        build_key_warning(document, difference.key, difference.code, difference.message, difference.hint)
         | {"model": difference.model, "model_column": difference.column}
         for difference in differences
     ]
     return warnings, [pattern for pattern, difference in unmatched.items() if difference is None]
 
 
-def _stated_classes(table: DbtTable) -> dict[str, str]:
+def _read_declared_classes(table: DbtTable) -> dict[str, str]:
     """The data classes that the project states, by column. That of the table itself has an empty name.
 
     Raises:
@@ -137,23 +144,23 @@ def _stated_classes(table: DbtTable) -> dict[str, str]:
                 classes[column] = msgspec.convert(meta["comity"], DbtComityMeta).data_class
             except msgspec.ValidationError as exc:
                 text = (
-                    f"Invalid meta.comity for {_label(table, column)} in dbt. Expected a mapping such as"
+                    f"Invalid meta.comity for {_format_model_label(table, column)} in dbt. Expected a mapping such as"
                     " {data_class: health}"
                 )
                 raise ConfigError(f"{text}: {exc}") from exc
     return classes
 
 
-def _label(table: DbtTable, column: str) -> str:
+def _format_model_label(table: DbtTable, column: str) -> str:
     return f"column {column} of {table.id}" if column else table.id
 
 
-def _class_differences(
+def _find_class_differences(
     index: int, rule: AssetRule, table: DbtTable, stated: Mapping[str, str], asset: str
 ) -> Iterator[_PolicyDbtDifference]:
     """Data classes that differ, and columns that the policy lacks."""
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
-    if "" in stated and not class_within(rule.data_class, stated[""]):
+    if "" in stated and not is_class_within(rule.data_class, stated[""]):
         message = f"{table.id} is classified as {stated['']} in dbt, but as {rule.data_class} in this policy"
         hint = f"use {stated['']} in {entry}, or correct the dbt project"
         yield _PolicyDbtDifference(
@@ -161,8 +168,8 @@ def _class_differences(
         )
     key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
-        wanted, here = stated.get(column), listed.get(column_spelled(column))
-        named = _label(table, column)
+        wanted, here = stated.get(column), listed.get(escape_column_name(column))
+        named = _format_model_label(table, column)
         if here is not None:
             if wanted not in (None, here):
                 message = f"{named} is classified as {wanted} in dbt, but as {here} in this policy"
@@ -174,12 +181,12 @@ def _class_differences(
             yield _PolicyDbtDifference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
-def _missing_in_contracts(
+def _find_columns_missing_from_contracts(
     index: int, rule: AssetRule, tables: Sequence[DbtTable]
 ) -> Iterator[_PolicyDbtDifference]:
     """Columns of an entry that no table under it has, if all of these tables have contracts."""
     if all(table.contract for table in tables):
-        known = {column_spelled(column) for table in tables for column in table.columns}
+        known = {escape_column_name(column) for table in tables for column in table.columns}
         for column in (listed.name for listed in rule.columns if listed.name not in known):
             message = (
                 f"column {column} is not in the dbt contract for"
@@ -190,15 +197,15 @@ def _missing_in_contracts(
             yield _PolicyDbtDifference(key, "dbt_column_missing", message, hint, tables[0].id, column)
 
 
-def _obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
+def _group_obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for demand in obligations_of(policy.rules, PolicyNames.of(policy)):
+    for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy)):
         if demand.entry is not None:
             by_entry[demand.entry[0]].append(demand.obligation)
     return by_entry
 
 
-def _count_doubts(
+def _find_group_size_problems(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_PolicyDbtDifference]:
     """Tables with a column that looks like a count, by its name and its type in dbt, and that no rule compares.
@@ -207,24 +214,28 @@ def _count_doubts(
 
     `policy lint` itself warns of the columns that the policy lists.
     """
-    known = compared_columns(obligations) | {listed.name for listed in rule.columns}
+    known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:
         counting = [name for name in table.columns if looks_like_count(name, table.types.get(name, ""))]
-        column = next((name for name in counting if column_spelled(name) not in known), "")
-        doubts = (count_doubt(term, [column_spelled(column)], known) for term in obligations if column)
+        column = next((name for name in counting if escape_column_name(name) not in known), "")
+        doubts = (
+            lint_unchecked_count(term, [escape_column_name(column)], known) for term in obligations if column
+        )
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _PolicyDbtDifference(
                 ("assets", index), code, f"{table.id}: {message}", hint, table.id, column
             )
-        classes = dict.fromkeys(() if rule.classed() else map(column_spelled, table.columns), "")
-        doubts = (person_doubt(term, obligations, classes) for term in obligations if classes)
+        classes = dict.fromkeys(
+            () if rule.list_column_classes() else map(escape_column_name, table.columns), ""
+        )
+        doubts = (lint_uncounted_persons(term, obligations, classes) for term in obligations if classes)
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _PolicyDbtDifference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
 
 
-def _types_changed(
+def _find_type_changes(
     index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_PolicyDbtDifference]:
     """Columns that get another type by a replacement than the project declares."""
@@ -233,7 +244,7 @@ def _types_changed(
         wanted = "text" if obligation.code == PSEUDONYM else generalized
         if wanted is None:
             continue
-        named = {name.casefold() for name in columns_named(obligation, rule)}
+        named = {name.casefold() for name in list_obligation_columns(obligation, rule)}
         for table in tables:
             for name, kind in table.types.items():
                 if name.casefold() in named and kind and not re.search(_TYPES[wanted], kind, re.IGNORECASE):
@@ -247,19 +258,19 @@ def _types_changed(
                     )
 
 
-def _unmatched_patterns(
+def _find_unmatched_patterns(
     entries: PolicyEntryIndex, tables: Sequence[DbtTable]
 ) -> Iterator[tuple[str, _PolicyDbtDifference | None]]:
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
-    schemas = {_schema_of(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
-    names = [*schemas, *(table.asset for table in tables if not entries.names(table.asset))]
-    slips = {slip: name for name in names for slip in _slips(name)}
-    for index in entries.without(tables):
+    schemas = {_get_schema_path(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
+    names = [*schemas, *(table.asset for table in tables if not entries.has_exact_entry(table.asset))]
+    slips = {slip: name for name in names for slip in _list_typo_variants(name)}
+    for index in entries.iter_unmatched_entries(tables):
         pattern = entries.rules[index].pattern
-        parsed = AssetName.of_id(pattern)
+        parsed = AssetName.from_id(pattern)
         name = parsed.path.rstrip("/*")
-        near = next((slips[slip] for slip in _slips(name) if slip in slips), "")
-        if not near and _schema_of(parsed.path) not in schemas:
+        near = next((slips[slip] for slip in _list_typo_variants(name) if slip in slips), "")
+        if not near and _get_schema_path(parsed.path) not in schemas:
             yield pattern, None
             continue
         rest = parsed.path[len(name) :] or ("/**" if near in schemas else "")
@@ -275,11 +286,11 @@ def _unmatched_patterns(
         )
 
 
-def _schema_of(path: str) -> str:
-    return "/".join(parts_of(path)[:-1])
+def _get_schema_path(path: str) -> str:
+    return "/".join(split_asset_name(path)[:-1])
 
 
-def _slips(name: str) -> list[str]:
+def _list_typo_variants(name: str) -> list[str]:
     """A name, and the name without each one of its characters. Two names that share one of these differ by one slip."""
     return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _SLIP_CHARS_MIN)]
 
@@ -290,35 +301,41 @@ class PolicyEntryIndex:
     def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:
         self.rules = rules
         self._member = member or "*"
-        self._patterns = [rule.pattern if member else _of_any_member(rule.pattern) for rule in rules]
+        self._patterns = [
+            rule.pattern if member else _replace_member_with_wildcard(rule.pattern) for rule in rules
+        ]
         # Most patterns name one asset, and are found without a search.
         self._exact = {p: i for i, p in reversed([*enumerate(self._patterns)]) if not p.endswith("*")}
         self._wide = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
 
-    def whole(self, asset: str) -> str:
+    def to_asset_id(self, asset: str) -> str:
         """The id of an asset, from its name in Dagster."""
-        return asset if has_member(asset) else f"{self._member}/{asset}"
+        return asset if has_member_prefix(asset) else f"{self._member}/{asset}"
 
-    def applying_to(self, asset: str) -> int | None:
+    def find_matching_entry(self, asset: str) -> int | None:
         """The first entry whose pattern matches an asset."""
-        indexes = [self._exact[name] for name in (asset, _of_any_member(asset)) if name in self._exact]
-        indexes += [index for index, pattern in self._wide if pattern_matches(pattern, asset)][:1]
+        indexes = [
+            self._exact[name] for name in (asset, _replace_member_with_wildcard(asset)) if name in self._exact
+        ]
+        indexes += [index for index, pattern in self._wide if matches_pattern(pattern, asset)][:1]
         return min(indexes, default=None)
 
-    def names(self, asset: str) -> bool:
+    def has_exact_entry(self, asset: str) -> bool:
         """Whether an entry is for this asset alone."""
-        return not self._exact.keys().isdisjoint((self.whole(asset), _of_any_member(self.whole(asset))))
+        return not self._exact.keys().isdisjoint(
+            (self.to_asset_id(asset), _replace_member_with_wildcard(self.to_asset_id(asset)))
+        )
 
-    def without(self, tables: Iterable[DbtTable]) -> Iterator[int]:
+    def iter_unmatched_entries(self, tables: Iterable[DbtTable]) -> Iterator[int]:
         """The entries for assets of this organization whose pattern matches no table."""
-        assets = {self.whole(table.asset) for table in tables}
-        exact = assets.union(map(_of_any_member, assets))
+        assets = {self.to_asset_id(table.asset) for table in tables}
+        exact = assets.union(map(_replace_member_with_wildcard, assets))
         for index, pattern in enumerate(self._patterns):
             wide = pattern.endswith("*")
-            matches = any(pattern_matches(pattern, asset) for asset in assets) if wide else pattern in exact
+            matches = any(matches_pattern(pattern, asset) for asset in assets) if wide else pattern in exact
             if not matches and pattern.startswith(("*/", f"{self._member}/")):
                 yield index
 
 
-def _of_any_member(asset: str) -> str:
-    return f"*/{AssetName.of_id(asset).path}"
+def _replace_member_with_wildcard(asset: str) -> str:
+    return f"*/{AssetName.from_id(asset).path}"

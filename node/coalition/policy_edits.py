@@ -7,12 +7,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
-from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, pattern_spelled
-from comity.protocol.serialization.toml_document import TomlDocument, parse_toml, with_items, with_value
-from comity.protocol.serialization.toml_values import quote
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_pattern
+from comity.protocol.serialization.toml_document import (
+    TomlDocument,
+    append_toml_items,
+    parse_toml,
+    set_toml_value,
+)
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 _OWN_TABLE: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
 """The header of a table within an entry, such as `[assets.mask]`."""
@@ -24,85 +29,99 @@ class PolicyEditor:
     def __init__(self, document: TomlDocument) -> None:
         self.document = document
 
-    def _replace(self, text: str) -> None:
+    def _replace_text(self, text: str) -> None:
         self.document = parse_toml(text, FILE_BYTES_MAX, self.document.source)
 
-    def _position_of(self, asset: str) -> int | None:
-        patterns = (pattern_spelled(entry["pattern"]) for entry in self.document.values.get("assets", ()))
+    def _find_entry_index(self, asset: str) -> int | None:
+        patterns = (
+            escape_asset_pattern(entry["pattern"]) for entry in self.document.values.get("assets", ())
+        )
         return next(
-            (place for place, pattern in enumerate(patterns) if pattern_matches(pattern, asset)), None
+            (place for place, pattern in enumerate(patterns) if matches_pattern(pattern, asset)), None
         )
 
-    def entry_for(self, asset: str) -> Mapping[str, Any]:
+    def find_entry(self, asset: str) -> Mapping[str, Any]:
         """The first entry that matches an asset; empty if there is none."""
-        position = self._position_of(asset)
+        position = self._find_entry_index(asset)
         return {} if position is None else self.document.values["assets"][position]
 
-    def close(self, data_class: str) -> None:
+    def close_data_class(self, data_class: str) -> None:
         """Close a data class, and let the classes of its columns begin at their sources."""
-        self._replace(with_value(self.document, "closed", f"[{quote(data_class)}]"))
+        self._replace_text(set_toml_value(self.document, "closed", f"[{quote_toml_string(data_class)}]"))
         header = re.compile(rf"(?m)^\[column_classes\.{data_class}\]")
         tables = self.document.values.get("column_classes", {}).values()
         if all(isinstance(table, dict) for table in tables) and "[column_classes]" not in self.document.text:
-            self._replace(header.sub("[column_classes]", self.document.text))
+            self._replace_text(header.sub("[column_classes]", self.document.text))
 
-    def place(self, asset: str, data_class: str) -> None:
+    def set_data_class(self, asset: str, data_class: str) -> None:
         """Give an asset an entry of its own with a data class."""
-        self._set(self._own_entry(asset), "data_class", quote(data_class))
+        self._set_entry_value(self._ensure_exact_entry(asset), "data_class", quote_toml_string(data_class))
 
-    def decide(self, asset: str, lines: Mapping[str, Sequence[str]]) -> None:
+    def add_column_decisions(self, asset: str, lines: Mapping[str, Sequence[str]]) -> None:
         """Add columns to lines such as `keep` and `withhold` of an asset's own entry. It then has `keep`."""
-        position = self._own_entry(asset)
-        kept = self.entry_for(asset).get("keep", [])
-        if gone := names_among(kept, lines.get("withhold", ())):
-            self._set(position, "keep", f"[{', '.join(quote(name) for name in kept if name not in gone)}]")
+        position = self._ensure_exact_entry(asset)
+        kept = self.find_entry(asset).get("keep", [])
+        if gone := filter_listed_columns(kept, lines.get("withhold", ())):
+            self._set_entry_value(
+                position,
+                "keep",
+                f"[{', '.join(quote_toml_string(name) for name in kept if name not in gone)}]",
+            )
         for line, names in reversed({"keep": (), **lines}.items()):
-            if line not in self.entry_for(asset):
-                self._set(position, line, "[]")
-            listed = self.entry_for(asset)[line]
-            items = [quote(name) for name in names if not names_among([name], listed)]
+            if line not in self.find_entry(asset):
+                self._set_entry_value(position, line, "[]")
+            listed = self.find_entry(asset)[line]
+            items = [quote_toml_string(name) for name in names if not filter_listed_columns([name], listed)]
             if isinstance(listed, dict):
                 # An empty text stands for a missing value.
                 items = [f'{item} = ""' for item in items]
             if items:
-                self._replace(with_items(self.document, ("assets", position, line), items))
+                self._replace_text(append_toml_items(self.document, ("assets", position, line), items))
 
-    def _set(self, position: int, key: str, value: str) -> None:
+    def _set_entry_value(self, position: int, key: str, value: str) -> None:
         if key in self.document.values["assets"][position]:
-            self._replace(with_value(self.document, ("assets", position, key), value))
+            self._replace_text(set_toml_value(self.document, ("assets", position, key), value))
             return
         lines, below = (
             self.document.text.split("\n"),
-            self.document.line_of(("assets", position, "data_class")) or 0,
+            self.document.find_key_line(("assets", position, "data_class")) or 0,
         )
-        self._replace("\n".join([*lines[:below], f"{key} = {value}", *lines[below:]]))
+        self._replace_text("\n".join([*lines[:below], f"{key} = {value}", *lines[below:]]))
 
-    def _own_entry(self, asset: str) -> int:
+    def _ensure_exact_entry(self, asset: str) -> int:
         """The position of an entry for this asset alone. A new one copies the lines of the wider entry below it."""
-        position, own = self._position_of(asset), quote(f"*/{AssetName.of_id(asset).written_path}")
+        position, own = (
+            self._find_entry_index(asset),
+            quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}"),
+        )
         if position is None:
-            self._replace(
+            self._replace_text(
                 f'{self.document.text.rstrip()}\n\n[[assets]]\npattern = {own}\ndata_class = "internal"\n'
             )
             return len(self.document.values["assets"]) - 1
-        lines, first = self.document.text.split("\n"), (self.document.line_of(("assets", position)) or 1) - 1
+        lines, first = (
+            self.document.text.split("\n"),
+            (self.document.find_key_line(("assets", position)) or 1) - 1,
+        )
         if not lines[first].lstrip().startswith("[["):
             raise ConfigError(
                 f"Can't edit {self.document.source} automatically. Give each asset entry its own [[assets]]"
                 " header instead of using an inline table."
             )
-        pattern = AssetName.of_id(self.entry_for(asset)["pattern"])
+        pattern = AssetName.from_id(self.find_entry(asset)["pattern"])
         if "*" not in pattern.path:
             return position
-        copied = [line for line in lines[first : self._end_of(first)] if line.strip()[:1] not in ("", "#")]
+        copied = [
+            line for line in lines[first : self._find_entry_end(first)] if line.strip()[:1] not in ("", "#")
+        ]
         while first and lines[first - 1].lstrip().startswith("#"):
             first -= 1
-        self._replace("\n".join([*lines[:first], *copied, "", *lines[first:]]))
-        self._set(position, "pattern", own.replace("*", pattern.member, 1))
+        self._replace_text("\n".join([*lines[:first], *copied, "", *lines[first:]]))
+        self._set_entry_value(position, "pattern", own.replace("*", pattern.member, 1))
         return position
 
-    def _end_of(self, header: int) -> int:
+    def _find_entry_end(self, header: int) -> int:
         """The index of the line after the entry that begins at an index."""
         lines = self.document.text.split("\n")
-        later = (line - 1 for line in self.document.header_lines() if line - 1 > header)
+        later = (line - 1 for line in self.document.list_header_lines() if line - 1 > header)
         return next((index for index in later if not _OWN_TABLE.match(lines[index])), len(lines))

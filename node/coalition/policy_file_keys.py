@@ -39,7 +39,7 @@ from comity.protocol.serialization.identifiers import (
     Recipient,
     ShortText,
 )
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""
@@ -164,10 +164,12 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_group: GroupEntry | None = None
     min_count: dict[_Column, _Count] = {}
 
-    def classed(self) -> tuple[ColumnClass, ...]:
+    def list_classified_columns(self) -> tuple[ColumnClass, ...]:
         if isinstance(self.columns, dict):
-            return tuple(ColumnClass(column_spelled(name), kind) for name, kind in self.columns.items())
-        return tuple(ColumnClass(column_spelled(column.name), column.column_class) for column in self.columns)
+            return tuple(ColumnClass(escape_column_name(name), kind) for name, kind in self.columns.items())
+        return tuple(
+            ColumnClass(escape_column_name(column.name), column.column_class) for column in self.columns
+        )
 
 
 class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

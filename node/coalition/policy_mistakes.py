@@ -15,20 +15,25 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.policy.lint import names_in_rules
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.lint import collect_names_in_rules
+from comity.attestation.policy.releases import is_class_within
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.coalition.entry_settings import REPLACING, EntrySetting
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
-from comity.node.coalition.protections import AssetProtections, classes_in, examples_of
+from comity.node.coalition.protections import AssetProtections, build_example_asset_ids, get_column_classes
 from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
-from comity.protocol.serialization.identifiers import pattern_within
-from comity.protocol.serialization.name_escaping import column_spelled
-from comity.protocol.serialization.toml_document import KeyPath, nearest
-from comity.protocol.serialization.toml_values import quote
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    WILDCARD,
+    compute_policy_column_key,
+    list_name_and_wildcard_keys,
+)
+from comity.protocol.serialization.identifiers import is_pattern_within
+from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.protocol.serialization.toml_document import KeyPath, suggest_closest_name
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 _NEAR: Final = 0.8
 """How alike a name and its misspelling are, by difflib's ratio."""
@@ -49,9 +54,9 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
     """Raises: ConfigError: the file has a class that nothing else names, or that nearly is another class."""
     policies, document = (source.policy, *others), source.lines.document
     texts = (source.lines.written, *(policy.rules for policy in others))
-    entries = [entry for policy in in_force for entry in policy.entries()]
+    entries = [entry for policy in in_force for entry in policy.list_entries()]
     named = {"internal", "outgoing"}.union(
-        *(names_in_rules(text, "data class") for text in texts),
+        *(collect_names_in_rules(text, "data class") for text in texts),
         *(policy.sealed for policy in policies),
         (entry.data_class for policy in policies if policy.tables for entry in ENTRIES),
         (release.data_class for policy in policies for release in policy.releases),
@@ -66,14 +71,14 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
         (("assets", place, "data_class"), entry.data_class)
         for place, entry in enumerate(source.policy.assets)
     )
-    _require_named(source, uses, named, {entry.data_class for entry in entries})
-    named = {PLAIN, "personal"}.union(*(names_in_rules(text, "column class") for text in texts))
+    _require_referenced_classes(source, uses, named, {entry.data_class for entry in entries})
+    named = {PLAIN, "personal"}.union(*(collect_names_in_rules(text, "column class") for text in texts))
     named.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
-    published = {column.column_class for entry in entries for column in entry.classed()}
-    _require_named(source, list(_column_classes(source)), named, published)
+    published = {column.column_class for entry in entries for column in entry.list_column_classes()}
+    _require_referenced_classes(source, list(_iter_column_class_uses(source)), named, published)
 
 
-def _column_classes(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
+def _iter_column_class_uses(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
     values = source.lines.document.values
     for data_class, table in values.get("column_classes", {}).items():
         if isinstance(table, list):
@@ -82,35 +87,35 @@ def _column_classes(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
             yield from ((("column_classes", data_class, name), name) for name in table)
     for place, entry in enumerate(values.get("assets", ())):
         yield from ((("assets", place, "column_classes"), name) for name in entry.get("column_classes", ()))
-        listed = msgspec.convert(entry, AssetEntry).classed()
+        listed = msgspec.convert(entry, AssetEntry).list_classified_columns()
         yield from ((("assets", place, "columns"), name) for name in sorted({c.column_class for c in listed}))
     yield from ((line.key, name) for line in source.lines for name in line.classes)
 
 
-def _require_named(
+def _require_referenced_classes(
     source: PolicySource, uses: Sequence[tuple[KeyPath, str]], named: set[str], published: Collection[str]
 ) -> None:
     counts = Counter(name.partition("/")[0] for _, name in uses)
     for key, name in (use for use in uses if use[1] not in named):
-        above = {known for known in named if class_within(name, known)}
+        above = {known for known in named if is_class_within(name, known)}
         # `outgoing/sub` is no misspelling of `outgoing`, and neither is `non_personal` of `personal`.
         alike = [known for known in named - above if abs(len(known) - len(name)) <= 1]
         is_used = bool(above) or name in published or counts[name.partition("/")[0]] > 1
         if near := get_close_matches(name, alike, 1, _NEAR):
-            is_used = is_used and _differ_in_a_mark(name, near[0])
+            is_used = is_used and _differs_only_by_short_tag(name, near[0])
         if not is_used:
             known = sorted({*named, *(other for _, other in uses)} - {name})
-            raise source.lines.document.error(
-                key, f"class {name} is not used by any rule; {nearest(name, near or known)}"
+            raise source.lines.document.build_error(
+                key, f"class {name} is not used by any rule; {suggest_closest_name(name, near or known)}"
             )
 
 
-def _differ_in_a_mark(name: str, other: str) -> bool:
+def _differs_only_by_short_tag(name: str, other: str) -> bool:
     """Whether two names differ only as `tier1` and `tier2` do, or `region_a` and `region_b`."""
     return re.findall("[a-z]{3,}", name) == re.findall("[a-z]{3,}", other)
 
 
-def check_lines(
+def check_entry_settings(
     source: PolicySource, foresee: Callable[[AssetRule], Sequence[AssetForecast]]
 ) -> Iterator[str]:
     """Yield a sentence for each column that may be misspelled.
@@ -118,44 +123,46 @@ def check_lines(
     Raises:
         ConfigError: a line would have no effect.
     """
-    document, entries = source.lines.document, source.policy.entries()
-    classes = {column.column_class for entry in entries for column in entry.classed()}
+    document, entries = source.lines.document, source.policy.list_entries()
+    classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
 
     @cache
-    def dropped_in(position: int) -> set[str]:
-        asset = examples_of(entries[position].pattern)[0]
-        return AssetProtections.of(source.policy.rules, entries[position], asset, classes).dropped
+    def get_dropped_classes(position: int) -> set[str]:
+        asset = build_example_asset_ids(entries[position].pattern)[0]
+        return AssetProtections.from_rules(source.policy.rules, entries[position], asset, classes).dropped
 
     for line in source.lines:
         entry = entries[line.position]
-        if (wider := _earlier_wider_entry(entries, line.position)) is not None:
+        if (wider := _find_shadowing_entry(entries, line.position)) is not None:
             text = (
                 f"this setting never applies, because the earlier entry {wider.pattern} matches first. Move"
                 " this entry above it."
             )
-            raise document.error(line.key, text)
+            raise document.build_error(line.key, text)
         assets = foresee(entry)
         if line.verb in REPLACING:
-            _require_kept(source, line, assets, dropped_in)
+            _require_column_not_dropped(source, line, assets, get_dropped_classes)
         known = [column.name for column in entry.columns]
         known += (name for asset in assets for name in asset.columns)
         spelled = {name.casefold(): name for name in known}
         for name in (name for name in line.columns if name.casefold() not in spelled and name[0] != WILDCARD):
             for near in get_close_matches(name.casefold(), spelled, 1, _NEAR - 0.1):
-                yield str(document.error(line.key, f"unknown column {name}; did you mean {spelled[near]}?"))
-    _require_classes_apply(source)
+                yield str(
+                    document.build_error(line.key, f"unknown column {name}; did you mean {spelled[near]}?")
+                )
+    _require_unshadowed_entries(source)
 
 
-def _earlier_wider_entry(entries: Sequence[AssetRule], position: int) -> AssetRule | None:
+def _find_shadowing_entry(entries: Sequence[AssetRule], position: int) -> AssetRule | None:
     pattern = entries[position].pattern
-    return next((entry for entry in entries[:position] if pattern_within(pattern, entry.pattern)), None)
+    return next((entry for entry in entries[:position] if is_pattern_within(pattern, entry.pattern)), None)
 
 
-def _require_classes_apply(source: PolicySource) -> None:
+def _require_unshadowed_entries(source: PolicySource) -> None:
     """Refuse an entry whose assets get another data class, or another list, from an earlier entry."""
     entries, document = source.policy.assets, source.lines.document
     for position, entry in enumerate(entries):
-        first = _earlier_wider_entry(entries, position)
+        first = _find_shadowing_entry(entries, position)
         if first is None:
             continue
         cure = (
@@ -165,55 +172,61 @@ def _require_classes_apply(source: PolicySource) -> None:
         )
         why = f"never applies, because the earlier entry {first.pattern} matches first. {cure}"
         if first.data_class != entry.data_class:
-            raise document.error(("assets", position, "data_class"), f"this data class {why}")
+            raise document.build_error(("assets", position, "data_class"), f"this data class {why}")
         if "keep" in document.values["assets"][position] and first.export != entry.export:
-            raise document.error(("assets", position, "keep"), f"this allowlist {why}")
+            raise document.build_error(("assets", position, "keep"), f"this allowlist {why}")
 
 
-def _require_kept(
+def _require_column_not_dropped(
     source: PolicySource,
     line: EntrySetting,
     assets: Sequence[AssetForecast],
     dropped_in: Callable[[int], set[str]],
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
-    entries = source.policy.entries()
+    entries = source.policy.list_entries()
     entry = entries[line.position]
     if entry.export is not None:
         return
     dropped, listed = dropped_in(line.position), {column.name.casefold() for column in entry.columns}
-    of_class = (c.name for other in entries for c in other.classed() if c.column_class in line.classes)
-    replaced = sorted({*map(column_spelled, line.columns), *of_class})
+    of_class = (
+        c.name for other in entries for c in other.list_column_classes() if c.column_class in line.classes
+    )
+    replaced = sorted({*map(escape_column_name, line.columns), *of_class})
     for name in (name for name in replaced if name.casefold() not in listed):
         origins = [
             f"the class {column_class} from {other.pattern}"
             for position, other in enumerate(entries)
-            if other.classed() and (passing := dropped - dropped_in(position))
-            for column_class in sorted(classes_in(other, name) & passing)
+            if other.list_column_classes() and (passing := dropped - dropped_in(position))
+            for column_class in sorted(get_column_classes(other, name) & passing)
         ]
         if assets:
-            is_dropped = any(_drops(asset, name) for asset in assets)
+            is_dropped = any(_is_column_dropped(asset, name) for asset in assets)
             cause = f"inherits {origins[0] if origins else 'a class from an input or its definition'}"
         else:
             is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
         if is_dropped and (origins or name in line.columns):
             kept = dict.fromkeys(
-                column for asset in assets for column in asset.permitted.allowed(asset.written)
+                column for asset in assets for column in asset.permitted.filter_allowed_columns(asset.written)
             )
             cure = (
-                f"Add `keep = [{', '.join(map(quote, kept)) or '...'}]` to the entry, listing the other"
+                f"Add `keep = [{', '.join(map(quote_toml_string, kept)) or '...'}]` to the entry, listing the other"
                 " columns that may be exported. With an allowlist, the entry's settings apply regardless of"
                 " which classes a column inherits."
             )
-            raise source.lines.document.error(
+            raise source.lines.document.build_error(
                 line.key, f"column {name} would still be dropped, because it {cause}. {cure}"
             )
 
 
-def _matching(asset: AssetForecast, name: str) -> list[str]:
-    return [column for column in asset.columns if key_in_policy(name) in keys_of_name(column_spelled(column))]
+def _find_matching_columns(asset: AssetForecast, name: str) -> list[str]:
+    return [
+        column
+        for column in asset.columns
+        if compute_policy_column_key(name) in list_name_and_wildcard_keys(escape_column_name(column))
+    ]
 
 
-def _drops(asset: AssetForecast, name: str) -> bool:
-    names = _matching(asset, name)
-    return bool(asset.permitted.withheld_keys) and asset.permitted.allowed(names) != names
+def _is_column_dropped(asset: AssetForecast, name: str) -> bool:
+    names = _find_matching_columns(asset, name)
+    return bool(asset.permitted.withheld_keys) and asset.permitted.filter_allowed_columns(names) != names

@@ -10,24 +10,29 @@ from collections.abc import Collection, Iterator, Sequence
 from difflib import SequenceMatcher
 from functools import cached_property
 
-from comity.attestation.policy.exports import lines_of
-from comity.node.client.export_detection import ProjectAsset, sign_of_leaving
-from comity.node.client.problems import first_of
+from comity.attestation.policy.exports import get_export_settings
+from comity.node.client.export_detection import ProjectAsset, detect_export
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
-from comity.node.coalition.protections import DROPPED, classes_in
-from comity.node.coalition.warnings import FileWarning, warning, warning_at
+from comity.node.coalition.protections import DROPPED, get_column_classes
+from comity.node.coalition.warnings import FileWarning, build_file_warning, build_key_warning
 from comity.node.derived_state.export_entries import has_wildcard, is_internal_wildcard, is_retired
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.decision_inputs.column_classes import PERSONAL, folded, names_among, words_in
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
+    filter_listed_columns,
+    fold_case,
+    split_into_words,
+)
+from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import (
     AssetName,
-    asset_spelled,
-    assets_as_written,
-    column_spelled,
+    escape_asset_name,
+    escape_column_name,
+    unescape_asset_names,
 )
-from comity.protocol.serialization.toml_values import quote
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 _RENAME_SIMILARITY_MIN = 0.6
 """The similarity, by difflib's ratio, from which the last segments of two names suggest a rename."""
@@ -47,75 +52,82 @@ class ProjectComparison:
     ) -> None:
         self._policy, self._document, self._member = source.policy, source.lines.document, member
         self._tables = {table.asset: table for table in tables}
-        self.ids = {name: f"{member}/{asset_spelled(name)}" for name in (*self._tables, *external)}
-        self._entries = {name: self._policy.entry_for(self.ids[name]) for name in self._tables}
+        self.ids = {name: f"{member}/{escape_asset_name(name)}" for name in (*self._tables, *external)}
+        self._entries = {name: self._policy.find_entry(self.ids[name]) for name in self._tables}
         self._read = {parent for table in tables for parent in table.parents if parent != table.asset}
         self._personal: dict[str, set[str]] = {}
 
     def find_problems(self) -> Iterator[FileWarning]:
         yield from self._find_stale_entries()
-        for name, reason in self._unclassified.items():
+        for name, reason in self._unclassified_assets.items():
             hint = (
-                f'add an entry with pattern = {quote(f"*/{name}")} and data_class = "outgoing" or "internal"'
+                f'add an entry with pattern = {quote_toml_string(f"*/{name}")} and data_class = "outgoing"'
+                ' or "internal"'
             )
             message = f"{name} has no policy entry of its own, but {reason}"
-            yield warning(self._document.source, "asset_unclassified", message, hint)
+            yield build_file_warning(self._document.source, "asset_unclassified", message, hint)
         yield from self._find_undecided_columns()
 
     def list_unused_patterns(self) -> list[str]:
         """Return the stale patterns that protect nothing, and therefore get no warning."""
-        unused = (entry for position, entry in self._stale.items() if not self._protects(position))
-        return [assets_as_written(entry.pattern) for entry in unused]
+        unused = (
+            entry
+            for position, entry in self._stale_entries.items()
+            if not self._is_protective_entry(position)
+        )
+        return [unescape_asset_names(entry.pattern) for entry in unused]
 
     # Stale entries
 
     @cached_property
-    def _stale(self) -> dict[int, AssetRule]:
+    def _stale_entries(self) -> dict[int, AssetRule]:
         # A partner's asset has its domain as its first key prefix.
         known = {
             *self.ids.values(),
-            *(asset_spelled(name) for name in self.ids if "." in name.partition("/")[0]),
+            *(escape_asset_name(name) for name in self.ids if "." in name.partition("/")[0]),
         }
         placeholders = {f"*/{prefix}/**" for prefix in EXPORT_PREFIXES}
         return {
             position: entry
             for position, entry in enumerate(self._policy.assets)
-            if AssetName.of_id(entry.pattern).member in ("*", self._member)
+            if AssetName.from_id(entry.pattern).member in ("*", self._member)
             and not is_retired(entry)
-            and (entry.pattern not in placeholders or self._has_settings(position))
-            and not any(pattern_matches(entry.pattern, asset) for asset in known)
+            and (entry.pattern not in placeholders or self._has_entry_settings(position))
+            and not any(matches_pattern(entry.pattern, asset) for asset in known)
         }
 
-    def _has_settings(self, position: int) -> bool:
+    def _has_entry_settings(self, position: int) -> bool:
         return bool(self._document.values["assets"][position].keys() - {"pattern", "data_class"})
 
-    def _protects(self, position: int) -> bool:
-        return self._policy.assets[position].data_class != "internal" or self._has_settings(position)
+    def _is_protective_entry(self, position: int) -> bool:
+        return self._policy.assets[position].data_class != "internal" or self._has_entry_settings(position)
 
     def _find_stale_entries(self) -> Iterator[FileWarning]:
-        for position in filter(self._protects, self._stale):
+        for position in filter(self._is_protective_entry, self._stale_entries):
             entry, hint = (
-                self._stale[position],
+                self._stale_entries[position],
                 "update the pattern, or remove the entry if the asset was deleted",
             )
-            if renamed := self._renames.get(position):
+            if renamed := self._likely_renames.get(position):
                 hint = f"likely renamed to {renamed}; {hint}"
             message = (
-                f"{assets_as_written(entry.pattern)} is stale because it doesn't match any asset in the"
+                f"{unescape_asset_names(entry.pattern)} is stale because it doesn't match any asset in the"
                 " project"
             )
-            yield warning_at(self._document, ("assets", position, "pattern"), "entry_stale", message, hint)
+            yield build_key_warning(
+                self._document, ("assets", position, "pattern"), "entry_stale", message, hint
+            )
 
     @cached_property
-    def _renames(self) -> dict[int, str]:
+    def _likely_renames(self) -> dict[int, str]:
         """By the position of a stale entry: its asset's likely new name. Each must be the other's single best match."""
         names = [name for name, entry in self._entries.items() if not entry or has_wildcard(entry.pattern)]
         scores = {
             (position, name): score
-            for position, entry in self._stale.items()
+            for position, entry in self._stale_entries.items()
             if not has_wildcard(entry.pattern)
             for name in names
-            if (score := self._score_rename(entry, name))
+            if (score := self._compute_rename_score(entry, name))
         }
         renames: dict[int, str] = {}
         while scores:
@@ -126,17 +138,21 @@ class ProjectComparison:
                 renames[position] = name
         return renames
 
-    def _score_rename(self, entry: AssetRule, name: str) -> float:
+    def _compute_rename_score(self, entry: AssetRule, name: str) -> float:
         """Score the evidence, from names and columns, that an entry's asset now has this name. Return 0 for none."""
-        table, old = self._tables[name], AssetName.of_id(entry.pattern).written_path
+        table, old = self._tables[name], AssetName.from_id(entry.pattern).unescaped_path
         # A shared folder is no evidence, so only the last segments are compared.
         old_leaf, new_leaf = old.rpartition("/")[2], name.rpartition("/")[2]
         similarity = SequenceMatcher(None, old_leaf, new_leaf).ratio()
         kept = entry.export.columns if entry.export else ()
-        has_columns = bool(kept) and len(names_among(kept, table.columns or table.selected)) == len(kept)
-        has_common_word = not set(words_in(old_leaf)).isdisjoint(words_in(new_leaf))
+        has_columns = bool(kept) and len(filter_listed_columns(kept, table.columns or table.selected)) == len(
+            kept
+        )
+        has_common_word = not set(split_into_words(old_leaf)).isdisjoint(split_into_words(new_leaf))
         # Deleting an export leaves its source unread, so an asset without inputs is no suspect.
-        is_suspect = bool(table.parents) and name in self._unclassified and (has_columns or has_common_word)
+        is_suspect = (
+            bool(table.parents) and name in self._unclassified_assets and (has_columns or has_common_word)
+        )
         if not is_suspect and similarity < _RENAME_SIMILARITY_MIN:
             return 0
         return (
@@ -146,22 +162,24 @@ class ProjectComparison:
     # Unclassified assets
 
     @cached_property
-    def _unclassified(self) -> dict[str, str]:
+    def _unclassified_assets(self) -> dict[str, str]:
         """By asset: why it may be an export, although only `internal` wildcards match it."""
         reasons: dict[str, str] = {}
         for name, table in self._tables.items() if self._policy.closed else ():
             entry = self._entries[name]
             if entry is not None and not is_internal_wildcard(entry):
                 continue
-            is_acknowledged = entry is not None and sign_of_leaving(AssetName.of_id(entry.pattern).path)
-            if name not in self._read and (columns := sorted(self._trace_personal(name))):
+            is_acknowledged = entry is not None and detect_export(AssetName.from_id(entry.pattern).path)
+            if name not in self._read and (columns := sorted(self._trace_personal_columns(name))):
                 verb = "has" if table.all_columns else "may have"
-                reasons[name] = f"it {verb} personal columns ({first_of(columns)}) and no asset reads it"
-            elif not is_acknowledged and (sign := table.leaves(is_closed=True)):
+                reasons[name] = (
+                    f"it {verb} personal columns ({format_truncated_list(columns)}) and no asset reads it"
+                )
+            elif not is_acknowledged and (sign := table.find_export_reason(is_closed=True)):
                 reasons[name] = f"it looks like an export ({sign})"
         return reasons
 
-    def _trace_personal(self, asset: str) -> set[str]:
+    def _trace_personal_columns(self, asset: str) -> set[str]:
         """Return an asset's personal columns. If its columns are unknown, assume that it has those of its inputs."""
         # A chain of assets can be longer than Python's recursion limit.
         stack, entered = [asset], set[str]()
@@ -170,28 +188,30 @@ class ProjectComparison:
             if table.asset in self._personal:
                 stack.pop()
             elif table.asset in entered:
-                self._personal[table.asset] = self._select_personal(table)
+                self._personal[table.asset] = self._select_personal_columns(table)
             else:
                 entered.add(table.asset)
                 stack += (name for name in table.parents if name in self._tables and name not in entered)
         return self._personal[asset]
 
-    def _select_personal(self, table: ProjectAsset) -> set[str]:
+    def _select_personal_columns(self, table: ProjectAsset) -> set[str]:
         entry = self._entries[table.asset] or AssetRule(
             "*/**", "internal", column_classes=self._policy.column_classes
         )
-        inherited = {name for parent in table.parents for name in self._filter_stored(parent)}
+        inherited = {name for parent in table.parents for name in self._get_stored_personal_columns(parent)}
 
         def is_personal(name: str) -> bool:
-            return bool(names_among([name], inherited)) or PERSONAL in classes_in(entry, column_spelled(name))
+            return bool(filter_listed_columns([name], inherited)) or PERSONAL in get_column_classes(
+                entry, escape_column_name(name)
+            )
 
         names = table.all_columns or {*inherited, *table.mentioned, *table.sources}
         return {name for name in names if any(map(is_personal, (name, *table.sources.get(name, ()))))}
 
-    def _filter_stored(self, asset: str) -> Collection[str]:
+    def _get_stored_personal_columns(self, asset: str) -> Collection[str]:
         """Return the personal columns that an asset passes on. An export stores only those in `keep_personal`."""
         entry, names = self._entries.get(asset), self._personal.get(asset, set())
-        return names_among(names, entry.export.personal) if entry and entry.export else names
+        return filter_listed_columns(names, entry.export.personal) if entry and entry.export else names
 
     # Undecided columns
 
@@ -201,26 +221,31 @@ class ProjectComparison:
             entry = self._entries[name]
             if entry is None or entry.export is None or entry.export.any_column:
                 continue
-            lines, personal = lines_of(entry.export), set(map(folded, self._trace_personal(name)))
+            lines, personal = (
+                get_export_settings(entry.export),
+                set(map(fold_case, self._trace_personal_columns(name))),
+            )
             undecided: list[str] = []
             for column in table.columns or [column for column in table.selected if column != "*"]:
-                spelled = column_spelled(column)
-                if not lines.lists(spelled):
-                    if not names_among([spelled], entry.export.withheld) and DROPPED not in classes_in(
-                        entry, spelled
-                    ):
+                spelled = escape_column_name(column)
+                if not lines.is_allowlisted(spelled):
+                    if not filter_listed_columns(
+                        [spelled], entry.export.withheld
+                    ) and DROPPED not in get_column_classes(entry, spelled):
                         undecided.append(column)
-                elif folded(column) in personal and not lines.decides(spelled, [PERSONAL]):
+                elif fold_case(column) in personal and not lines.allows_classified_column(
+                    spelled, [PERSONAL]
+                ):
                     undecided.append(f"{column} (kept, but personal)")
             key = ("assets", positions[entry.pattern], "pattern")
             hint = "list each column under `keep`, `withhold`, or `mask`, or run `comity policy review`"
             if is_retired(entry):
                 message = f"{name} is retired in the policy, but still exists in the project"
                 hint = 'delete the asset, or set data_class = "outgoing" and run `comity policy review`'
-                yield warning_at(self._document, key, "column_undecided", message, hint)
+                yield build_key_warning(self._document, key, "column_undecided", message, hint)
             elif undecided:
-                message = f"export {name} has undecided columns: {first_of(undecided)}"
-                yield warning_at(self._document, key, "column_undecided", message, hint)
+                message = f"export {name} has undecided columns: {format_truncated_list(undecided)}"
+                yield build_key_warning(self._document, key, "column_undecided", message, hint)
             elif not entry.export.columns and not table.tableless:
                 message = f"export {name} has an empty allowlist, so its step will fail"
-                yield warning_at(self._document, key, "column_undecided", message, hint)
+                yield build_key_warning(self._document, key, "column_undecided", message, hint)

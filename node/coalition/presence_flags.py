@@ -9,36 +9,38 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
 from comity.node.client.export_schemas import ExportColumn
-from comity.node.client.flag_names import is_contact_name, is_flag_name
+from comity.node.client.flag_names import is_contact_flag_name, is_contact_name
 from comity.node.coalition.column_proposals import ColumnProposal
-from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 
 
-def propose_flags(columns: Iterable[ExportColumn], policy: Mapping[str, Any]) -> dict[str, ColumnProposal]:
+def propose_plain_for_flags(
+    columns: Iterable[ExportColumn], policy: Mapping[str, Any]
+) -> dict[str, ColumnProposal]:
     """Propose `plain` for the flags among an export's columns, unless the policy classifies them by exact name."""
     tables = (policy, *policy.get("assets", ()))
     classified = list(
-        _list_strings([table.get(key) for table in tables for key in ("column_classes", "columns")])
+        _iter_strings([table.get(key) for table in tables for key in ("column_classes", "columns")])
     )
     return {
         column.name: ColumnProposal("plain", "it is a boolean flag, not contact data")
         for column in filter(_is_presence_flag, columns)
-        if not names_among([column.name], classified)
+        if not filter_listed_columns([column.name], classified)
     }
 
 
 def _is_presence_flag(column: ExportColumn) -> bool:
     if not column.is_personal or column.shape is None or column.shape.type != "boolean":
         return False
-    return is_flag_name(column.name) and all(map(is_contact_name, column.sources))
+    return is_contact_flag_name(column.name) and all(map(is_contact_name, column.sources))
 
 
-def _list_strings(value: object) -> Iterator[str]:
+def _iter_strings(value: object) -> Iterator[str]:
     """Yield every key and string in a TOML value."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):
-        yield from _list_strings(list(cast("dict[str, object]", value).items()))
+        yield from _iter_strings(list(cast("dict[str, object]", value).items()))
     elif isinstance(value, list | tuple):
         for item in cast("Iterable[object]", value):
-            yield from _list_strings(item)
+            yield from _iter_strings(item)

@@ -12,40 +12,40 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.policy.exports import lines_of
-from comity.attestation.policy.lint import names_in_rules
+from comity.attestation.policy.exports import get_export_settings
+from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
-from comity.attestation.policy.releases import EVERYBODY, class_within
-from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
+from comity.attestation.policy.releases import EVERYBODY, is_class_within
+from comity.attestation.policy.rules import ACTIONS, ParsedRule, parse_rules
 from comity.attestation.policy.satisfiability import (
     RequestAssumptions,
-    certain_from,
-    like_pattern,
-    possible_from,
+    is_always_satisfied_in_state,
+    is_satisfiable_in_state,
+    parse_like_pattern,
 )
-from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
-from comity.node.client.flag_names import is_flag_name
-from comity.node.client.problems import first_of
-from comity.node.messages.coded_reasons import obligation_form
+from comity.attestation.policy.vocabulary import Glob, PolicyNames, globs_overlap
+from comity.node.client.flag_names import is_contact_flag_name
+from comity.node.client.problems import format_truncated_list
+from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation, OutcomeKind
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
     PLAIN,
     WILDCARD,
-    folded,
-    key_in_policy,
-    keys_of,
+    compute_matching_keys,
+    compute_policy_column_key,
+    fold_case,
 )
 from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
     PERIOD,
     REPLACEMENTS,
-    columns_of,
-    for_columns,
-    period_of,
+    expand_class_to_columns,
+    get_grace_period_days,
+    resolve_obligation_columns,
 )
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 DROPPED: Final = "dropped"
 """The class of the columns that a line `drop` names."""
@@ -57,36 +57,38 @@ _THRESHOLDS: Final = ("rows", "least")
 
 
 @lru_cache(maxsize=8)
-def _forbids_in(text: str) -> list[tuple[ParsedRule, list[Glob]]]:
+def _parse_forbid_rules(text: str) -> list[tuple[ParsedRule, list[Glob]]]:
     """The `forbid` rules, each with patterns that the asset's name has to match. These rule out most assets quickly."""
-    rules = (written for written in examine(text).written if written.rule.effect == "forbid")
-    return [(written, list(_patterns_of(written))) for written in rules]
+    rules = (written for written in parse_rules(text).written if written.rule.effect == "forbid")
+    return [(written, list(_iter_name_patterns(written))) for written in rules]
 
 
-def _patterns_of(written: ParsedRule) -> Iterator[Glob]:
+def _iter_name_patterns(written: ParsedRule) -> Iterator[Glob]:
     for body in (clause["body"] for clause in written.policy["conditions"] if clause["kind"] == "when"):
         first = body
         while "&&" in first:
             first = first["&&"]["left"]
         if "like" in first and first["like"]["left"].get(".", {}).get("attr") == "name":
-            yield like_pattern(first)
+            yield parse_like_pattern(first)
 
 
-def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
+def build_example_asset_ids(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
     """Assets that a pattern matches, and that no more specific pattern does."""
-    name = AssetName.of_id(pattern)
+    name = AssetName.from_id(pattern)
     paths = dict.fromkeys(name.path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
     return [f"{member if name.member == '*' else name.member}/{path}" for path in paths]
 
 
-def classes_in(entry: AssetRule, name: str) -> set[str]:
+def get_column_classes(entry: AssetRule, name: str) -> set[str]:
     """The classes that an entry gives to a column, or to all columns of a wildcard."""
     if listed := {column.column_class for column in entry.columns if column.name == name}:
         return listed - {PLAIN}
-    key = key_in_policy(name)
-    keys = {key, *keys_of(name)}
-    matching = [column for column in entry.column_classes if key_in_policy(column.name) in keys]
-    if any(column.column_class == PLAIN and key_in_policy(column.name) == key for column in matching):
+    key = compute_policy_column_key(name)
+    keys = {key, *compute_matching_keys(name)}
+    matching = [column for column in entry.column_classes if compute_policy_column_key(column.name) in keys]
+    if any(
+        column.column_class == PLAIN and compute_policy_column_key(column.name) == key for column in matching
+    ):
         return set()
     return {column.column_class for column in matching} - {PLAIN}
 
@@ -109,132 +111,157 @@ class AssetProtections:
     rules_on: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict[str, set[str]](set))
 
     @classmethod
-    def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
+    def from_rules(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
         """Read some rules for an asset, which may have columns of some classes."""
         protections, classes = cls(entry), sorted(classes)
         premises = {action: RequestAssumptions(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
-        for written, patterns in _forbids_in(rules):
-            if all(meets(pattern, name) for pattern in patterns):
+        for written, patterns in _parse_forbid_rules(rules):
+            if all(globs_overlap(pattern, name) for pattern in patterns):
                 for action in written.rule.actions:
-                    protections._add(written, premises[action], asset, classes)
+                    protections._add_rule_effects(written, premises[action], asset, classes)
         return protections
 
-    def _add(
+    def _add_rule_effects(
         self, written: ParsedRule, premises: RequestAssumptions, asset: str, classes: Sequence[str]
     ) -> None:
         known = {
             "name": TextDomain("asset", only=frozenset([asset])),
             "column_class": TextDomain("column class"),
         }
-        state, effects = {**premises.states[1], **known}, written.rule.effects
-        if not possible_from(state, premises, written.policy):
+        state, effects = {**premises.initial_states[1], **known}, written.rule.effects
+        if not is_satisfiable_in_state(state, premises, written.policy):
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
             state["column_class"] = TextDomain("column class", only=frozenset([name]))
-            if not possible_from(state, premises, written.policy):
+            if not is_satisfiable_in_state(state, premises, written.policy):
                 continue
             self.rules_on[name].add(written.rule.id)
-            if effects.mode is OutcomeKind.RESTRICT and certain_from(state, premises, written.policy):
+            if effects.mode is OutcomeKind.RESTRICT and is_always_satisfied_in_state(
+                state, premises, written.policy
+            ):
                 self.dropped.update([name] if premises.action == "include" else [])
-                self.obligations += (single for term in effects.obliges for single in _by_column(term))
+                self.obligations += (single for term in effects.obliges for single in _split_by_column(term))
             else:
                 self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
 
-    def drops(self, name: str) -> bool:
+    def is_dropped(self, name: str) -> bool:
         export = self.entry.export
         if export is not None and not name.startswith(WILDCARD):
-            lines, classes = lines_of(export), classes_in(self.entry, name)
-            if not lines.lists(name):
+            lines, classes = get_export_settings(export), get_column_classes(self.entry, name)
+            if not lines.is_allowlisted(name):
                 return True
-            if lines.decides(name, classes):
+            if lines.allows_classified_column(name, classes):
                 return False
         if export is not None and not export.any_column and name.startswith(WILDCARD):
             return True
-        return not self.dropped.isdisjoint(classes_in(self.entry, name))
+        return not self.dropped.isdisjoint(get_column_classes(self.entry, name))
 
-    def hides(self, name: str) -> bool:
+    def is_masked_or_dropped(self, name: str) -> bool:
         """Whether no value of a column is left."""
         masks = [term.parameters for term in self.obligations if term.code == FIXED]
-        if any(mask.get("class") in classes_in(self.entry, name) for mask in masks):
+        if any(mask.get("class") in get_column_classes(self.entry, name) for mask in masks):
             return True
-        masked = {column_spelled(column).casefold() for mask in masks for column in columns_of(mask)}
-        return name.casefold() in masked or self.drops(name)
+        masked = {
+            escape_column_name(column).casefold()
+            for mask in masks
+            for column in resolve_obligation_columns(mask)
+        }
+        return name.casefold() in masked or self.is_dropped(name)
 
-    def meets(self, wanted: Obligation) -> bool:
+    def satisfies_obligation(self, wanted: Obligation) -> bool:
         """Whether an obligation holds, or a stricter one."""
-        columns = columns_of(wanted.parameters) if wanted.code in REPLACEMENTS else []
-        if columns and self.hides(column_spelled(columns[0])):
+        columns = resolve_obligation_columns(wanted.parameters) if wanted.code in REPLACEMENTS else []
+        if columns and self.is_masked_or_dropped(escape_column_name(columns[0])):
             return True
-        return any(_implies(term, wanted) for term in self.obligations)
+        return any(_is_at_least_as_strict(term, wanted) for term in self.obligations)
 
-    def _drop_phrase(self, names: Sequence[str]) -> str:
+    def _describe_dropped_columns(self, names: Sequence[str]) -> str:
         """Name dropped columns and wildcards, and the columns that stay although such a wildcard matches them."""
         unnamed = [name for name in names if name.startswith(WILDCARD)][_WILDCARDS_NAMED:]
-        phrase = f"drop {first_of([column_as_written(name) for name in names if name not in unnamed])}"
+        phrase = f"drop {format_truncated_list([unescape_column_name(name) for name in names if name not in unnamed])}"
         phrase += f" and {len(unnamed)} more" if unnamed else ""
-        keys = {key_in_policy(name) for name in names if name.startswith(WILDCARD)}
-        matched = dict.fromkeys(column.name for column in self.entry.classed() if keys & keys_of(column.name))
-        staying = [column_as_written(name) for name in matched if not self.drops(name)]
-        return f"{phrase} (except {first_of(staying)})" if staying else phrase
+        keys = {compute_policy_column_key(name) for name in names if name.startswith(WILDCARD)}
+        matched = dict.fromkeys(
+            column.name
+            for column in self.entry.list_column_classes()
+            if keys & compute_matching_keys(column.name)
+        )
+        staying = [unescape_column_name(name) for name in matched if not self.is_dropped(name)]
+        return f"{phrase} (except {format_truncated_list(staying)})" if staying else phrase
 
     @property
-    def _list(self) -> tuple[str, ...] | None:
+    def _allowlist(self) -> tuple[str, ...] | None:
         """The only columns that the asset may have; None if it may have others."""
         export = self.entry.export
         return None if export is None or export.any_column else export.columns
 
-    def _lost_of_export(self, other: AssetProtections) -> Iterator[str]:
+    def _describe_lost_export_protections(self, other: AssetProtections) -> Iterator[str]:
         """The locks of an export that another policy lacks: its list, its classes, and the search of values."""
         export, weaker = self.entry.export, other.entry.export
         if export is None:
             return
-        if self._list is not None and other._list is None:
+        if self._allowlist is not None and other._allowlist is None:
             yield (
-                f"write only {_in_words(self._list)}"
-                if self._list
+                f"write only {_format_column_list(self._allowlist)}"
+                if self._allowlist
                 else "block it until its columns are listed in `keep`"
             )
         if weaker is None:
-            if self._list != ():
+            if self._allowlist != ():
                 yield "scan its text values for contact details and account numbers"
             return
-        lines = lines_of(export)
-        if added := [name for name in weaker.columns if not lines.lists(name) and not other.hides(name)]:
-            yield f"withhold {_in_words(added)}"
-        if personal := [name for name in weaker.personal if folded(name) not in lines.personal]:
-            yield f"block personal data in {_in_words(personal)}"
+        lines = get_export_settings(export)
+        if added := [
+            name
+            for name in weaker.columns
+            if not lines.is_allowlisted(name) and not other.is_masked_or_dropped(name)
+        ]:
+            yield f"withhold {_format_column_list(added)}"
+        if personal := [name for name in weaker.personal if fold_case(name) not in lines.personal]:
+            yield f"block personal data in {_format_column_list(personal)}"
         if plain := [
-            name for name in weaker.plain if folded(name) not in lines.plain and not other.hides(name)
+            name
+            for name in weaker.plain
+            if fold_case(name) not in lines.plain and not other.is_masked_or_dropped(name)
         ]:
             yield from _describe_plain_checks(plain)
 
-    def lost_in(self, other: AssetProtections) -> Iterator[str]:
+    def describe_lost_protections(self, other: AssetProtections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
-        names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
+        names = dict.fromkeys(
+            column.name for column in (*self.entry.list_column_classes(), *other.entry.list_column_classes())
+        )
         # A long list is cut, and the wildcards are mostly those of `comity init`.
         shown = sorted(
-            (name for name in names if not other.hides(name)), key=lambda name: name.startswith(WILDCARD)
+            (name for name in names if not other.is_masked_or_dropped(name)),
+            key=lambda name: name.startswith(WILDCARD),
         )
-        yield from self._lost_of_export(other)
-        if self._list is not None:
+        yield from self._describe_lost_export_protections(other)
+        if self._allowlist is not None:
             # A list withholds every other column, whichever classes and rules there are.
             shown = []
-        elif kept := [name for name in shown if self.drops(name)]:
-            yield self._drop_phrase(kept)
-        elif other._list is None:
+        elif kept := [name for name in shown if self.is_dropped(name)]:
+            yield self._describe_dropped_columns(kept)
+        elif other._allowlist is None:
             yield from (
                 f"drop {f'columns of class {name}' if name else 'unclassified columns'}"
                 for name in sorted(self.dropped - other.dropped - {DROPPED})
             )
-        unclassed = (name for name in shown if classes_in(self.entry, name) - classes_in(other.entry, name))
-        if lowered := [column_as_written(name) for name in unclassed if not self.drops(name)]:
-            yield f"classify {first_of(lowered)}"
+        unclassed = (
+            name
+            for name in shown
+            if get_column_classes(self.entry, name) - get_column_classes(other.entry, name)
+        )
+        if lowered := [unescape_column_name(name) for name in unclassed if not self.is_dropped(name)]:
+            yield f"classify {format_truncated_list(lowered)}"
         listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
-        others = others if other._list is None else set(other._list)
-        if listed and other._list != () and not set[str]() < others <= listed:
+        others = others if other._allowlist is None else set(other._allowlist)
+        if listed and other._allowlist != () and not set[str]() < others <= listed:
             yield "write only the columns listed in its entry"
-        yield from (_describe_obligation(term) for term in self.obligations if not other.meets(term))
+        yield from (
+            _describe_obligation(term) for term in self.obligations if not other.satisfies_obligation(term)
+        )
         yield from (
             f"apply rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
         )
@@ -242,35 +269,37 @@ class AssetProtections:
 
 def _describe_obligation(term: Obligation) -> str:
     """Describe an obligation as a single verb phrase, which can follow "no longer"."""
-    form = obligation_form(term)
+    form = convert_obligation_to_reason(term)
     if not form.message:
-        return f"apply the obligation {form.in_words()}"
-    days = period_of(term.code, term.parameters)
+        return f"apply the obligation {form.describe()}"
+    days = get_grace_period_days(term.code, term.parameters)
     if days is None:
         return form.message
     # The full message puts the period in a separate clause, which would not read correctly after "no longer".
     parameters = {name: value for name, value in term.parameters.items() if name != PERIOD}
-    action = obligation_form(Obligation(term.code, parameters)).message
+    action = convert_obligation_to_reason(Obligation(term.code, parameters)).message
     return f"{action}, with withdrawals taking effect within {days} day{'' if days == 1 else 's'}"
 
 
 def _describe_plain_checks(columns: Sequence[str]) -> Iterator[str]:
     """Describe the checks that `plain` turns off. The values of a flag are searched regardless."""
-    if flags := [name for name in columns if is_flag_name(column_as_written(name))]:
+    if flags := [name for name in columns if is_contact_flag_name(unescape_column_name(name))]:
         yield (
-            f"classify {_in_words(flags)} as personal based on name or source (values are scanned either way)"
+            f"classify {_format_column_list(flags)} as personal based on name or source (values are scanned either way)"
         )
     if others := [name for name in columns if name not in flags]:
-        yield f"check whether {_in_words(others)} {'is' if len(others) == 1 else 'are'} personal"
+        yield f"check whether {_format_column_list(others)} {'is' if len(others) == 1 else 'are'} personal"
 
 
-def _in_words(columns: Iterable[str]) -> str:
-    return ", ".join(map(column_as_written, columns))
+def _format_column_list(columns: Iterable[str]) -> str:
+    return ", ".join(map(unescape_column_name, columns))
 
 
-def _by_column(term: Obligation) -> list[Obligation]:
-    columns = columns_of(term.parameters) if term.code in REPLACEMENTS else []
-    named = (parameters for name in columns for parameters in for_columns(term.parameters, [name]))
+def _split_by_column(term: Obligation) -> list[Obligation]:
+    columns = resolve_obligation_columns(term.parameters) if term.code in REPLACEMENTS else []
+    named = (
+        parameters for name in columns for parameters in expand_class_to_columns(term.parameters, [name])
+    )
     return [Obligation(term.code, parameters) for parameters in named] or [term]
 
 
@@ -287,7 +316,7 @@ def _is_coarser(term: Obligation, wanted: Obligation) -> bool:
             return False
 
 
-def _implies(term: Obligation, wanted: Obligation) -> bool:
+def _is_at_least_as_strict(term: Obligation, wanted: Obligation) -> bool:
     parameters = dict(term.parameters)
     for name in _THRESHOLDS:
         least, needed = parameters.get(name), wanted.parameters.get(name)
@@ -308,95 +337,109 @@ class PolicyComparison:
 
     def __init__(self, before: Policy, after: Policy) -> None:
         self.before, self.after = before, after
-        entries = (*before.entries(), *after.entries())
-        self.classes = {column.column_class for entry in entries for column in entry.classed()}
-        self.classes.update(*(names_in_rules(policy.rules, "column class") for policy in (before, after)))
+        entries = (*before.list_entries(), *after.list_entries())
+        self.classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
+        self.classes.update(
+            *(collect_names_in_rules(policy.rules, "column class") for policy in (before, after))
+        )
 
-    def lost(self, asset: str) -> list[str]:
-        return self._only_in(self.before, self.after, asset)
+    def list_lost_protections(self, asset: str) -> list[str]:
+        return self._diff_protections(self.before, self.after, asset)
 
-    def gained(self, asset: str) -> list[str]:
-        return self._only_in(self.after, self.before, asset)
+    def list_gained_protections(self, asset: str) -> list[str]:
+        return self._diff_protections(self.after, self.before, asset)
 
-    def added(self, asset: str) -> list[str]:
+    def list_added_or_changed_protections(self, asset: str) -> list[str]:
         """As `gained`, and the changes between a mask and a drop."""
         before, after = (
-            AssetProtections.of(policy.rules, entry, asset, ()).obligations
-            if (entry := policy.entry_for(asset))
+            AssetProtections.from_rules(policy.rules, entry, asset, ()).obligations
+            if (entry := policy.find_entry(asset))
             else []
             for policy in (self.before, self.after)
         )
         new = (_describe_obligation(term) for term in after if term not in before)
         masks = (term for term in before if term.code == FIXED and term not in after)
-        masked = [name for term in masks for name in columns_of(term.parameters)]
-        entry, dropped = self.after.entry_for(asset), list[str]()
+        masked = [name for term in masks for name in resolve_obligation_columns(term.parameters)]
+        entry, dropped = self.after.find_entry(asset), list[str]()
         if entry and masked:
-            effects = AssetProtections.of(self.after.rules, entry, asset, self.classes)
-            dropped = [f"drop {name}" for name in masked if effects.drops(column_spelled(name))]
-        return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
+            effects = AssetProtections.from_rules(self.after.rules, entry, asset, self.classes)
+            dropped = [f"drop {name}" for name in masked if effects.is_dropped(escape_column_name(name))]
+        return list(dict.fromkeys([*self.list_gained_protections(asset), *new, *dropped]))
 
-    def wider_permits(self) -> list[str]:
+    def find_widened_permit_rules(self) -> list[str]:
         """The ids of the `permit` rules that may allow more than the earlier ones."""
         before, after = (
-            [written for written in examine(policy.rules).written if written.rule.effect == "permit"]
+            [written for written in parse_rules(policy.rules).written if written.rule.effect == "permit"]
             for policy in (self.before, self.after)
         )
         return [
             new.rule.id
             for new in after
-            if not all(any(_covers(old, new, action) for old in before) for action in new.rule.actions)
+            if not all(
+                any(_covers_permit_rule(old, new, action) for old in before) for action in new.rule.actions
+            )
         ]
 
-    def lost_by_name(self, asset: str, name: str) -> list[str]:
+    def list_protections_lost_by_rename(self, asset: str, name: str) -> list[str]:
         """The protections that an asset loses under another name."""
-        return [phrase for phrase in self._only_in(self.before, self.after, asset, name) if phrase != GOVERN]
+        return [
+            phrase
+            for phrase in self._diff_protections(self.before, self.after, asset, name)
+            if phrase != GOVERN
+        ]
 
-    def classes_gained(self, assets: Iterable[str]) -> set[str]:
+    def find_newly_assigned_classes(self, assets: Iterable[str]) -> set[str]:
         """The classes that further columns of some assets get."""
-        entries = ((self.before.entry_for(asset), self.after.entry_for(asset)) for asset in assets)
+        entries = ((self.before.find_entry(asset), self.after.find_entry(asset)) for asset in assets)
         return {
             name
             for before, after in entries
             if after is not None and after != before
-            for column in (*after.classed(), *(before.classed() if before else ()))
-            for name in classes_in(after, column.name).difference(
-                classes_in(before, column.name) if before else ()
+            for column in (*after.list_column_classes(), *(before.list_column_classes() if before else ()))
+            for name in get_column_classes(after, column.name).difference(
+                get_column_classes(before, column.name) if before else ()
             )
         }
 
-    def withheld_by(self, inherited: set[str], asset: str) -> list[str]:
+    def list_inherited_protections(self, inherited: set[str], asset: str) -> list[str]:
         """The protections that an asset gains if further columns inherit some classes. Listed columns inherit none."""
-        entry = self.after.entry_for(asset) if inherited else None
+        entry = self.after.find_entry(asset) if inherited else None
         if entry is None or entry.columns:
             return []
         if entry.export is not None and entry.export.columns and PERSONAL in inherited:
             return [f"treat more input columns as {PERSONAL}"]
-        effects = AssetProtections.of(self.after.rules, entry, asset, inherited)
+        effects = AssetProtections.from_rules(self.after.rules, entry, asset, inherited)
         withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
         return [
             f"withhold more input columns that have class {name}" for name in sorted(inherited & withheld)
         ]
 
-    def _only_in(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
+    def _diff_protections(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
         renamed = renamed or asset
-        entry, counterpart = policy.entry_for(asset), other.entry_for(renamed)
+        entry, counterpart = policy.find_entry(asset), other.find_entry(renamed)
         if entry is None:
             return []
         phrases = [GOVERN] if counterpart is None else []
         if (entry, policy.rules) != (counterpart, other.rules):
             bare = AssetProtections(AssetRule(entry.pattern, entry.data_class))
             weaker = (
-                AssetProtections.of(other.rules, counterpart, renamed, self.classes) if counterpart else bare
+                AssetProtections.from_rules(other.rules, counterpart, renamed, self.classes)
+                if counterpart
+                else bare
             )
-            phrases += AssetProtections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
+            phrases += AssetProtections.from_rules(
+                policy.rules, entry, asset, self.classes
+            ).describe_lost_protections(weaker)
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append("seal (encrypt) it")
-        if policy.releases and not (other.releases and _gives_no_more(other, counterpart, policy, entry)):
+        if policy.releases and not (
+            other.releases and _has_no_wider_releases(other, counterpart, policy, entry)
+        ):
             phrases.append("restrict which partners can receive copies of it")
         return list(dict.fromkeys(phrases))
 
 
-def _covers(old: ParsedRule, new: ParsedRule, action: str) -> bool:
+def _covers_permit_rule(old: ParsedRule, new: ParsedRule, action: str) -> bool:
     """Whether a `permit` surely allows all requests of an action that another one allows."""
     if action not in old.rule.actions:
         return False
@@ -408,13 +451,15 @@ def _covers(old: ParsedRule, new: ParsedRule, action: str) -> bool:
 
 
 def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
-    return entry is not None and any(class_within(entry.data_class, name) for name in policy.sealed)
+    return entry is not None and any(is_class_within(entry.data_class, name) for name in policy.sealed)
 
 
-def _gives_no_more(new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule) -> bool:
+def _has_no_wider_releases(
+    new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule
+) -> bool:
     """Whether each release of an asset was there before, or needs all that its member's releases needed before."""
-    before = _releases(old, old_entry)
-    for member, approvals, each_version in _releases(new, new_entry) - before:
+    before = _get_releases(old, old_entry)
+    for member, approvals, each_version in _get_releases(new, new_entry) - before:
         earlier = [release for release in before if release[0] in (member, EVERYBODY)]
         if not earlier:
             return False
@@ -429,10 +474,10 @@ def _gives_no_more(new: Policy, new_entry: AssetRule | None, old: Policy, old_en
     return True
 
 
-def _releases(policy: Policy, entry: AssetRule | None) -> set[tuple[str, tuple[str, ...], bool]]:
+def _get_releases(policy: Policy, entry: AssetRule | None) -> set[tuple[str, tuple[str, ...], bool]]:
     return {
         (member, release.approvals, release.each_version)
         for release in policy.releases
-        if entry and class_within(entry.data_class, release.data_class)
+        if entry and is_class_within(entry.data_class, release.data_class)
         for member in release.recipients
     }

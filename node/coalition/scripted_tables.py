@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client.export_detection import ProjectAsset
-from comity.protocol.serialization.identifiers import AssetId, has_form
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.protocol.serialization.identifiers import AssetId, matches_type
+from comity.protocol.serialization.name_escaping import escape_asset_name
 
 FOLDERS_MAX: Final = 500
 """Folders that are searched, the nearest first. Somebody may run the command in the root of a whole disk."""
@@ -21,13 +21,19 @@ _NAME_CHARS_MAX: Final = 64
 _OTHER_CODE: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
 
 
-def scripted_tables(folder: Path) -> list[ProjectAsset]:
+def find_script_outputs(folder: Path) -> list[ProjectAsset]:
     """The outputs that `with comity.step(...)` names in plain strings, each with the strings of its block."""
-    tables = {table.asset: table for path in _scripts(folder) for table in _tables_in(path)}
-    return [tables[name] for name in sorted(tables) if has_form(f"a.example/{asset_spelled(name)}", AssetId)]
+    tables = {
+        table.asset: table for path in _iter_python_files(folder) for table in _parse_step_outputs(path)
+    }
+    return [
+        tables[name]
+        for name in sorted(tables)
+        if matches_type(f"a.example/{escape_asset_name(name)}", AssetId)
+    ]
 
 
-def _scripts(folder: Path) -> Iterator[Path]:
+def _iter_python_files(folder: Path) -> Iterator[Path]:
     folders = [folder]
     for directory in islice(folders, FOLDERS_MAX):
         for _, inside, files in islice(os.walk(directory), 1):
@@ -38,7 +44,7 @@ def _scripts(folder: Path) -> Iterator[Path]:
                 yield from (directory / name for name in sorted(files) if name.endswith(".py"))
 
 
-def _tables_in(path: Path) -> Iterator[ProjectAsset]:
+def _parse_step_outputs(path: Path) -> Iterator[ProjectAsset]:
     try:
         source = path.read_bytes() if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX else b""
         nodes = list(ast.walk(ast.parse(source if b"comity" in source else b"")))
@@ -49,29 +55,34 @@ def _tables_in(path: Path) -> Iterator[ProjectAsset]:
         name.id: node.value for node in assignments for name in node.targets if isinstance(name, ast.Name)
     }
     for block in (node for node in nodes if isinstance(node, ast.With)):
-        texts = {text for statement in block.body for node in ast.walk(statement) if (text := _text(node))}
+        texts = {
+            text
+            for statement in block.body
+            for node in ast.walk(statement)
+            if (text := _get_string_literal(node))
+        }
         mentioned = tuple(sorted(text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text))
         for item in block.items:
             match item.context_expr:
                 case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
-                    named = {keyword.arg: _assets(keyword.value, values) for keyword in keywords}
+                    named = {keyword.arg: _extract_asset_names(keyword.value, values) for keyword in keywords}
                     for asset in named.get("outputs", ()):
                         yield ProjectAsset(asset, mentioned=mentioned, parents=named.get("inputs", ()))
                 case _:
                     pass
 
 
-def _assets(listed: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
+def _extract_asset_names(listed: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
     """The names in a list of strings and of calls such as `Asset("patients")`, or of variables with such `values`."""
 
-    def value_of(node: ast.expr) -> ast.expr:
+    def resolve_variable(node: ast.expr) -> ast.expr:
         return values.get(node.id, node) if isinstance(node, ast.Name) else node
 
-    listed = value_of(listed)
-    entries = map(value_of, listed.elts if isinstance(listed, ast.List | ast.Tuple) else [])
+    listed = resolve_variable(listed)
+    entries = map(resolve_variable, listed.elts if isinstance(listed, ast.List | ast.Tuple) else [])
     firsts = (entry.args[0] if isinstance(entry, ast.Call) and entry.args else entry for entry in entries)
-    return tuple(filter(None, map(_text, firsts)))
+    return tuple(filter(None, map(_get_string_literal, firsts)))
 
 
-def _text(node: ast.AST) -> str:
+def _get_string_literal(node: ast.AST) -> str:
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""

@@ -6,10 +6,14 @@ from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from comity.node.client.export_schemas import OUTGOING
-from comity.node.coalition.warnings import FileWarning, warning_at
+from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.derived_state.export_entries import EXCEPTION, is_export_entry
-from comity.protocol.serialization.identifiers import pattern_matches, pattern_within, patterns_overlap
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.protocol.serialization.identifiers import (
+    are_patterns_overlapping,
+    is_pattern_within,
+    matches_pattern,
+)
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.node.coalition.governance_files import PolicySource
@@ -30,22 +34,22 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
     for position, entry in enumerate(policy.assets):
         if not is_export_entry(entry):
             is_covered = any(
-                pattern_within(entry.pattern, other.pattern) for other in policy.assets[:position]
+                is_pattern_within(entry.pattern, other.pattern) for other in policy.assets[:position]
             )
             if _can_shadow(entry) and not is_covered:
                 earlier.append(entry.pattern)
             continue
-        shadowing = [pattern for pattern in earlier if patterns_overlap(pattern, entry.pattern)]
-        matched = [asset for asset in assets if pattern_matches(entry.pattern, asset)] if shadowing else []
-        taken = [asset for asset in matched if (first := policy.entry_for(asset)) and _can_shadow(first)]
+        shadowing = [pattern for pattern in earlier if are_patterns_overlapping(pattern, entry.pattern)]
+        matched = [asset for asset in assets if matches_pattern(entry.pattern, asset)] if shadowing else []
+        taken = [asset for asset in matched if (first := policy.find_entry(asset)) and _can_shadow(first)]
         # `pattern_behind` already reports an entry that never applies, but it lists no assets.
-        taken += (pattern for pattern in shadowing if not pattern_within(entry.pattern, pattern))
-        if names := sorted({AssetName.of_id(name).written_path for name in taken}):
-            yield warning_at(
+        taken += (pattern for pattern in shadowing if not is_pattern_within(entry.pattern, pattern))
+        if names := sorted({AssetName.from_id(name).unescaped_path for name in taken}):
+            yield build_key_warning(
                 source.lines.document,
                 ("assets", position, "pattern"),
                 "export_shadowed",
-                f"earlier entries shadow {assets_as_written(entry.pattern)}, so these assets are not protected as"
+                f"earlier entries shadow {unescape_asset_names(entry.pattern)}, so these assets are not protected as"
                 f" exports: {', '.join(names)}",
                 f'if they are exports, remove the earlier entries or set their data_class to "{OUTGOING}"; if they are'
                 f' deliberately internal, set it to "{EXCEPTION}"',

@@ -13,39 +13,39 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.epoch_view import policies_of
+from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.governance_files import PolicySource, read_policy
-from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files
+from comity.node.coalition.initial_policy import TAXONOMY_FILE, generate_shared_policy_files
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.protocol.bodies.governance import AssetRule, Export, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
 
 
-def is_folder_name(coalition: str) -> bool:
+def is_safe_folder_name(coalition: str) -> bool:
     """Whether a coalition's name can be that of a folder. A partner may have chosen it."""
     return re.fullmatch(r"\w[\w .-]*", coalition) is not None
 
 
-def files_in_force(path: Path, held: CoalitionFile) -> dict[Path, str]:
+def regenerate_policy_files(path: Path, held: CoalitionFile) -> dict[Path, str]:
     """The texts that a missing or outdated policy file needs. Empty if the file is in force, or has edits of its own.
 
     Raises:
         ConfigError: the policy in force has other changes than lists of columns.
     """
-    in_force = policies_of(held, held.epochs[-1])
+    in_force = get_epoch_policies(held, held.epochs[-1])
     if path.exists():
         source = read_policy(path)
-        if not _is_outdated(source, held):
+        if not _is_from_earlier_epoch(source, held):
             return {}
         texts = {source.rules_path: source.lines.written, path: source.lines.document.text}
         candidates = [(texts, policy) for name, policy in in_force.items() if name == source.name]
     else:
-        candidates = [(_proposed_files(path, policy), policy) for policy in in_force.values()]
+        candidates = [(_build_initial_policy_files(path, policy), policy) for policy in in_force.values()]
     for texts, policy in candidates:
         with suppress(ConfigError):
-            texts[path] = _with_lists(read_policy(path, texts), policy)
-            if has_effect_of(read_policy(path, texts), policy):
+            texts[path] = _apply_column_lists(read_policy(path, texts), policy)
+            if compiles_to_policy(read_policy(path, texts), policy):
                 return texts
     raise ConfigError(
         f"{path} is missing or out of date, and Comity can't regenerate it from the active policy of"
@@ -54,16 +54,16 @@ def files_in_force(path: Path, held: CoalitionFile) -> dict[Path, str]:
     )
 
 
-def has_effect_of(source: PolicySource, policy: Policy) -> bool:
+def compiles_to_policy(source: PolicySource, policy: Policy) -> bool:
     """Whether a file compiles to a policy, apart from the order of listed columns and the numbers of its lines."""
 
-    def comparable(body: Policy) -> Policy:
+    def normalize_policy(body: Policy) -> Policy:
         sentences = {
             rule: text for rule, text in body.sentences.items() if rule not in source.lines.sentences
         }
         return replace(body, sentences=sentences, assets=tuple(map(_with_sorted_lists, body.assets)))
 
-    return comparable(source.policy).is_same_as(comparable(policy))
+    return normalize_policy(source.policy).is_same_as(normalize_policy(policy))
 
 
 def _with_sorted_lists(entry: AssetRule) -> AssetRule:
@@ -73,35 +73,35 @@ def _with_sorted_lists(entry: AssetRule) -> AssetRule:
     return replace(entry, export=replace(entry.export, columns=columns, withheld=withheld))
 
 
-def _is_outdated(source: PolicySource, held: CoalitionFile) -> bool:
+def _is_from_earlier_epoch(source: PolicySource, held: CoalitionFile) -> bool:
     """Whether a file has the rules of an earlier epoch, and not those in force."""
     *earlier, newest = (
-        any(has_effect_of(source, policy) for policy in policies_of(held, epoch).values())
+        any(compiles_to_policy(source, policy) for policy in get_epoch_policies(held, epoch).values())
         for epoch in held.epochs
     )
     return any(earlier) and not newest
 
 
-def _proposed_files(path: Path, policy: Policy) -> dict[Path, str]:
-    patterns = (assets_as_written(entry.pattern) for entry in policy.assets)
+def _build_initial_policy_files(path: Path, policy: Policy) -> dict[Path, str]:
+    patterns = (unescape_asset_names(entry.pattern) for entry in policy.assets)
     purpose = next((purpose.name for purpose in policy.purposes), "")
-    files = shared_files(path.parent.name, patterns, purpose, is_closed=bool(policy.closed))
+    files = generate_shared_policy_files(path.parent.name, patterns, purpose, is_closed=bool(policy.closed))
     return {path.with_name(name): text for name, text in files.items() if name != TAXONOMY_FILE}
 
 
-def _with_lists(source: PolicySource, policy: Policy) -> str:
+def _apply_column_lists(source: PolicySource, policy: Policy) -> str:
     text = PolicyEditor(source.lines.document)
     for data_class in set(policy.closed).difference(source.policy.closed):
-        text.close(data_class)
+        text.close_data_class(data_class)
     for entry in policy.assets:
-        lines = _lines_of(entry.export) if entry.export else {}
+        lines = _build_export_settings(entry.export) if entry.export else {}
         if lines:
             # A star is no member's name, but only the star of a pattern matches it.
-            text.decide(entry.pattern, lines)
+            text.add_column_decisions(entry.pattern, lines)
     return text.document.text
 
 
-def _lines_of(export: Export) -> dict[str, list[str]]:
+def _build_export_settings(export: Export) -> dict[str, list[str]]:
     lines = {
         "keep": [name for name in export.columns if name not in (*export.replaced, *export.personal)],
         "mask": export.replaced,
@@ -109,4 +109,4 @@ def _lines_of(export: Export) -> dict[str, list[str]]:
         "plain": export.plain,
         "withhold": export.withheld,
     }
-    return {line: list(map(column_as_written, names)) for line, names in lines.items() if names}
+    return {line: list(map(unescape_column_name, names)) for line, names in lines.items() if names}

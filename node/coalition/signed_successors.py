@@ -18,11 +18,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot
-from comity.node.coalition.warnings import FileWarning, warning
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch, requires_ballot
+from comity.node.coalition.warnings import FileWarning, build_file_warning
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
+from comity.node.node_dir.private_files import (
+    OWNER_ONLY,
+    read_file,
+    sync_folder,
+    translate_os_errors,
+    write_file,
+)
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -48,7 +54,7 @@ class SignedDraftEntry(msgspec.Struct, frozen=True):
     sent: bool = False
 
 
-def keep_to_successor(
+def record_signed_draft(
     home: NodeDirectory,
     member: str,
     draft: SignedRecord | None,
@@ -73,13 +79,13 @@ def keep_to_successor(
         ConfigError: another successor of the same epoch was signed here before, or another member has proposed one and
             cannot sign this one; or the note cannot be kept.
     """
-    before = epoch_of(draft).previous if draft is not None else None
-    if draft is None or before is None or is_by_ballot(draft):
+    before = decode_epoch(draft).previous if draft is not None else None
+    if draft is None or before is None or requires_ballot(draft):
         return False
     path = home.signed_successors
     wanted = SignedDraftEntry(draft.id.hex(), draft.header.member, here=drafted_now)
-    with _locked(path):
-        signed = _read(path)
+    with _lock_signed_drafts(path):
+        signed = _read_signed_drafts(path)
         kept = signed.get(before.hex(), wanted)
         if drafted_now and kept is wanted:
             _require_no_rival_proposal(home, member, before)
@@ -96,7 +102,7 @@ def keep_to_successor(
             if not kept.sent:
                 cure += (
                     " If your signature has never left this machine, you can withdraw it with: comity"
-                    f" coalition sign {kept.draft[:16]} --undo --home {home.word}"
+                    f" coalition sign {kept.draft[:16]} --undo --home {home.quoted_path}"
                 )
             raise ConfigError(
                 f"Can't sign draft {wanted.draft[:16]}, because {member} has already signed a different"
@@ -108,27 +114,27 @@ def keep_to_successor(
             wanted = replace(wanted, files=tuple(dict.fromkeys((*wanted.files, str(file.absolute())))))
         # An earlier draft of this home may have left, so the note of a later one is never taken back.
         is_replaced = kept.draft != wanted.draft
-        _write(path, signed | {before.hex(): replace(wanted, sent=wanted.sent or is_replaced)})
+        _write_signed_drafts(path, signed | {before.hex(): replace(wanted, sent=wanted.sent or is_replaced)})
         return is_replaced
 
 
-def note_drafted(home: NodeDirectory, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
+def record_new_draft(home: NodeDirectory, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
     """Note a draft that a command has just made, and will write to `out`. Warn if it replaces another one.
 
     Raises:
         ConfigError: as `keep_to_successor`.
     """
-    if not keep_to_successor(home, member, file.draft, drafted_now=True, file=out):
+    if not record_signed_draft(home, member, file.draft, drafted_now=True, file=out):
         return []
     message = (
         f"a different draft of epoch {len(file.epochs)} was created earlier from this node directory, and"
         " each member can sign only one of them"
     )
     hint = "if another member has already signed the earlier draft, finish signing that draft instead"
-    return [warning(str(out), "draft_replaced", message, hint)]
+    return [build_file_warning(str(out), "draft_replaced", message, hint)]
 
 
-def note_sent(home: NodeDirectory, draft: SignedRecord) -> None:
+def mark_signature_sent(home: NodeDirectory, draft: SignedRecord) -> None:
     """Note that the signature under a draft leaves through the node, before it does.
 
     Raises:
@@ -136,13 +142,13 @@ def note_sent(home: NodeDirectory, draft: SignedRecord) -> None:
     """
     path = home.signed_successors
     if path.exists():
-        with _locked(path):
-            signed = _read(path)
+        with _lock_signed_drafts(path):
+            signed = _read_signed_drafts(path)
             sent = {k: replace(note, sent=True) for k, note in signed.items() if note.draft == draft.id.hex()}
-            _write(path, signed | sent)
+            _write_signed_drafts(path, signed | sent)
 
 
-def unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tuple[str, list[Path]]:
+def find_unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tuple[str, list[Path]]:
     """The id of a draft that was signed here, and the files that are known to have the signature.
 
     Args:
@@ -151,9 +157,11 @@ def unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tup
     Raises:
         ConfigError: no such draft was signed here; or the home shows that the signature has left it.
     """
-    begins = named if isinstance(named, str) else _newest_in(named)
+    begins = named if isinstance(named, str) else _read_latest_epoch_id(named)
     noted = [
-        note for note in _read(home.signed_successors).values() if begins and note.draft.startswith(begins)
+        note
+        for note in _read_signed_drafts(home.signed_successors).values()
+        if begins and note.draft.startswith(begins)
     ]
     if len(noted) != 1:
         raise ConfigError(
@@ -161,27 +169,27 @@ def unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tup
             " draft, so there is nothing to withdraw."
         )
     (kept,) = noted
-    places = home.coalitions()
-    joined = {epoch.id.hex() for place in places for epoch in read_coalition(place.coalition).epochs}
-    proposed = {_newest_in(path) for place in places for path in place.proposals.glob("*.toml")}
+    places = home.list_coalitions()
+    joined = {epoch.id.hex() for place in places for epoch in read_coalition_file(place.coalition).epochs}
+    proposed = {_read_latest_epoch_id(path) for place in places for path in place.proposals.glob("*.toml")}
     refusal = f"Can't withdraw your signature from draft {kept.draft[:16]}"
     if kept.draft in joined:
         raise ConfigError(f"{refusal}, because this node has already joined that epoch.")
     if kept.sent or kept.draft in proposed:
         raise ConfigError(f"{refusal}, because other members may already have received the signature.")
     files = [*map(Path, kept.files), *([named.absolute()] if isinstance(named, Path) else [])]
-    return kept.draft, [path for path in dict.fromkeys(files) if _newest_in(path) == kept.draft]
+    return kept.draft, [path for path in dict.fromkeys(files) if _read_latest_epoch_id(path) == kept.draft]
 
 
-def take_back(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
+def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
     """Delete the signed files of a draft, and then its note.
 
     Raises:
         ConfigError: the signature has left meanwhile, or the note cannot be kept.
     """
     path = home.signed_successors
-    with _locked(path):
-        signed = _read(path)
+    with _lock_signed_drafts(path):
+        signed = _read_signed_drafts(path)
         if any(note.sent for note in signed.values() if note.draft == draft):
             raise ConfigError(
                 f"Can't withdraw your signature from draft {draft[:16]}, because the signature was just"
@@ -190,18 +198,18 @@ def take_back(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
         for file in files:
             file.unlink(missing_ok=True)
             sync_folder(file.parent)
-        _write(path, {before: note for before, note in signed.items() if note.draft != draft})
+        _write_signed_drafts(path, {before: note for before, note in signed.items() if note.draft != draft})
 
 
-def _newest_in(path: Path) -> str:
+def _read_latest_epoch_id(path: Path) -> str:
     """The id of the draft in a file, or of its last epoch if all have signed; empty if it cannot be read."""
     with suppress(ConfigError):
-        newest = read_coalition(path).newest
+        newest = read_coalition_file(path).latest_epoch_or_draft
         return newest.id.hex() if newest is not None else ""
     return ""
 
 
-def _read(path: Path) -> dict[str, SignedDraftEntry]:
+def _read_signed_drafts(path: Path) -> dict[str, SignedDraftEntry]:
     if not path.exists():
         return {}
     try:
@@ -210,7 +218,7 @@ def _read(path: Path) -> dict[str, SignedDraftEntry]:
         raise ConfigError(f"{path} is not a valid list of signed epochs: {exc}") from exc
 
 
-def _write(path: Path, signed: dict[str, SignedDraftEntry]) -> None:
+def _write_signed_drafts(path: Path, signed: dict[str, SignedDraftEntry]) -> None:
     write_file(path, msgspec.json.format(msgspec.json.encode(signed), indent=2))
 
 
@@ -219,8 +227,8 @@ def _require_no_rival_proposal(home: NodeDirectory, member: str, before: bytes) 
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None
         with suppress(ConfigError):
-            draft = read_coalition(path).draft
-        if draft is not None and draft.header.member != member and epoch_of(draft).previous == before:
+            draft = read_coalition_file(path).draft
+        if draft is not None and draft.header.member != member and decode_epoch(draft).previous == before:
             drafter = draft.header.member
             raise ConfigError(
                 f"{drafter} has already proposed epoch {draft.header.number}. Without ballots, each member"
@@ -230,13 +238,13 @@ def _require_no_rival_proposal(home: NodeDirectory, member: str, before: bytes) 
 
 
 @contextmanager
-def _locked(path: Path) -> Generator[None]:
+def _lock_signed_drafts(path: Path) -> Generator[None]:
     """Let only one command at a time read and write the note.
 
     Two commands at once would each see that nothing was signed yet.
     """
     lock = path.with_name(f".{path.name}.lock")
-    with translated(lock, "opened"):
+    with translate_os_errors(lock, "opened"):
         descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, OWNER_ONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -13,15 +13,15 @@ from typing import Any, Final, cast, get_args
 from msgspec.structs import replace
 
 from comity.attestation.policy.classification_lint import ClassificationWarning
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.releases import is_class_within
 from comity.node.coalition.policy_file_keys import KeyEntry, MeasureEntry, TableEntry
-from comity.node.messages.escaping import named
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.pooling.records import ANSWERS, POOLED
 from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, TableTerms
-from comity.protocol.serialization.identifiers import pattern_within
-from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, nearest
+from comity.protocol.serialization.identifiers import is_pattern_within
+from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, suggest_closest_name
 
 ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
 _TYPES: Final = get_args(ColumnType)
@@ -35,27 +35,33 @@ _TYPE_OF: Final[dict[type, str]] = {
 _EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
 
 
-def entries_for(tables: Sequence[TableTerms], written: Sequence[AssetRule]) -> tuple[AssetRule, ...]:
+def list_missing_pooling_entries(
+    tables: Sequence[TableTerms], written: Sequence[AssetRule]
+) -> tuple[AssetRule, ...]:
     """The entries for answers and pooled results that a policy with some tables still needs."""
     lacking = (
-        entry for entry in ENTRIES if not any(pattern_within(entry.pattern, own.pattern) for own in written)
+        entry
+        for entry in ENTRIES
+        if not any(is_pattern_within(entry.pattern, own.pattern) for own in written)
     )
     return tuple(lacking) if tables else ()
 
 
-def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[TableTerms, ...]:
+def parse_pooled_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[TableTerms, ...]:
     """Raises: ConfigError: naming the line and the key."""
     names = [entry.name for entry in entries]
     for place, name in enumerate(names):
         if names.index(name) != place:
-            raise document.error(
+            raise document.build_error(
                 ("tables", place, "name"),
                 f"table {name} is defined more than once. Rename or remove one of the definitions.",
             )
-    return tuple(_terms(document, ("tables", place), entry) for place, entry in enumerate(entries))
+    return tuple(
+        _parse_table_terms(document, ("tables", place), entry) for place, entry in enumerate(entries)
+    )
 
 
-def _terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerms:
+def _parse_table_terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerms:
     columns, spelled = dict[str, Column](), dict[str, str]()
     for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
@@ -70,13 +76,13 @@ def _terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerm
                     " throughout."
                 )
             if role == "keys":
-                columns[name] = _key_column(name, entry.keys[name])
+                columns[name] = _parse_key_column(name, entry.keys[name])
             else:
-                columns[name] = _measure_column(name, entry.measures[name], columns.get(name))
+                columns[name] = _parse_measure_column(name, entry.measures[name], columns.get(name))
         except ValueError as exc:
-            raise document.error((*key, role, name), str(exc)) from exc
+            raise document.build_error((*key, role, name), str(exc)) from exc
     if not 0 < len(columns) <= COLUMNS_MAX:
-        raise document.error(
+        raise document.build_error(
             key,
             f"a table must have 1 to {COLUMNS_MAX} keys and measures in total (columns to group by and to"
             ' aggregate), for example: keys = { ward = "text" }',
@@ -93,9 +99,11 @@ def _terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerm
     )
 
 
-def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
+def _build_typed_column(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     if entry.type not in _TYPES:
-        raise ValueError(f"unknown type {entry.type!r:.40}; {nearest(entry.type.lower(), _TYPES)}")
+        raise ValueError(
+            f"unknown type {entry.type!r:.40}; {suggest_closest_name(entry.type.lower(), _TYPES)}"
+        )
     if (entry.type == "decimal") == (entry.places is None):
         raise ValueError(
             "`places` is required for decimals and not allowed for other types, for example: { type ="
@@ -104,17 +112,19 @@ def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
 
 
-def _key_column(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
+def _parse_key_column(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
     if isinstance(written, tuple):
         written = KeyEntry(_TYPE_OF.get(written[0].__class__, "text"), values=written)
     entry = KeyEntry(written) if isinstance(written, str) else written
-    column = _typed(name, entry)
+    column = _build_typed_column(name, entry)
     return replace(
-        column, key=True, values=tuple(dict.fromkeys(_value_as_text(column, value) for value in entry.values))
+        column,
+        key=True,
+        values=tuple(dict.fromkeys(_format_key_value(column, value) for value in entry.values)),
     )
 
 
-def _value_as_text(column: Column, value: object) -> str:
+def _format_key_value(column: Column, value: object) -> str:
     """A listed value as SQL casts it to text."""
     text = str(value)
     with suppress(ValueError, ArithmeticError):
@@ -139,9 +149,9 @@ def _value_as_text(column: Column, value: object) -> str:
     )
 
 
-def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
+def _parse_measure_column(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
     entry = MeasureEntry(written) if isinstance(written, str) else written
-    column = _typed(name, entry)
+    column = _build_typed_column(name, entry)
     if column.sql_type != (key or column).sql_type:
         raise ValueError(
             "this column is also listed as a key, with a different type. Use the same type in both places."
@@ -159,29 +169,31 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
         measure=True,
         places=column.places,
         values=(key or column).values,
-        edges=_edges(entry.bins),
-        cutoffs=_cutoffs(entry.edges),
+        edges=_parse_bin_edges(entry.bins),
+        cutoffs=_parse_cutoffs(entry.edges),
     )
 
 
-def _cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
+def _parse_cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
     if len(edges) > CUTOFFS_MAX:
         raise ValueError(
             f"a measure can have at most {CUTOFFS_MAX} edges (thresholds that queries can compare the column"
             " with). Remove some edges, or make the column a key."
         )
     try:
-        return _edges(edges)
+        return _parse_bin_edges(edges)
     except ValueError as exc:
         raise ValueError(
             "edges must be in ascending order and have at most 18 digits each, for example: [25, 30]"
         ) from exc
 
 
-def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
+def _parse_bin_range(bins: dict[str, int | float]) -> list[int | float]:
     names = ("from", "to", "step")
     if unknown := bins.keys() - names:
-        raise ValueError(f"unknown key {min(unknown)!r:.40} in `bins`; {nearest(min(unknown), names)}")
+        raise ValueError(
+            f"unknown key {min(unknown)!r:.40} in `bins`; {suggest_closest_name(min(unknown), names)}"
+        )
     if lacking := names - bins.keys():
         raise ValueError(
             f"`bins` is missing `{min(lacking)}`. Specify a range such as {{ from = 0, to = 100, step = 5 }}."
@@ -189,8 +201,8 @@ def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
     return [bins[name] for name in names]
 
 
-def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, ...]:
-    numbers = _bin_range(bins) if isinstance(bins, dict) else bins
+def _parse_bin_edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, ...]:
+    numbers = _parse_bin_range(bins) if isinstance(bins, dict) else bins
     edges = [Decimal(str(number)) for number in numbers]
     if not all(_EDGE.fullmatch(f"{edge:f}") for edge in edges):
         raise ValueError(
@@ -212,7 +224,7 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
     return tuple(f"{edge.normalize():f}" for edge in edges)
 
 
-def table_doubts(
+def lint_pooled_tables(
     policy: Policy, policies: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
 ) -> Iterator[ClassificationWarning]:
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
@@ -221,18 +233,21 @@ def table_doubts(
         key, approval = ("tables", place), terms.approval
         for name in (name for name in terms.askers if members and name not in members):
             yield ClassificationWarning(
-                (*key, "askers"), "unknown_member", f"{name} is not a member", nearest(name, members)
+                (*key, "askers"),
+                "unknown_member",
+                f"{name} is not a member",
+                suggest_closest_name(name, members),
             )
         if approval and classes and approval not in classes:
             message = f"unknown authority class {approval}"
             yield ClassificationWarning(
-                (*key, "approval"), "name_unpublished", message, nearest(approval, classes)
+                (*key, "approval"), "name_unpublished", message, suggest_closest_name(approval, classes)
             )
         answers = f"*/{ANSWERS}/{terms.name}/*"
-        entry = next((entry for entry in policy.assets if pattern_within(answers, entry.pattern)), None)
+        entry = next((entry for entry in policy.assets if is_pattern_within(answers, entry.pattern)), None)
         if entry is None:
             continue
-        if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
+        if not all(any(is_class_within(entry.data_class, name) for name in names) for names in released):
             hint = f'add a [[releases]] entry with data_class = "{entry.data_class}" and recipients = ["*"]'
             message = (
                 f"a policy has [[releases]] entries that don't cover query responses for table {terms.name},"
@@ -241,10 +256,10 @@ def table_doubts(
             yield ClassificationWarning((*key, "name"), "answers_unreleased", message, hint)
 
 
-def terms_in_words(terms: TableTerms) -> list[str]:
+def describe_table_terms(terms: TableTerms) -> list[str]:
     """All of the terms, in a line for each subject, so that a change shows as changed lines."""
     lines = [
-        f"Column {named(terms.person)} identifies an individual."
+        f"Column {quote_if_needed(terms.person)} identifies an individual."
         if terms.person
         else "Each row is counted as one individual.",
         f"A site shares an aggregate only if it covers at least {terms.least_group} individuals.",
@@ -263,20 +278,20 @@ def terms_in_words(terms: TableTerms) -> list[str]:
         roles = ["group and filter by"] if column.key else []
         roles += ["sum"] if column.measure else []
         parts = [column.type + (f" with {column.places} decimal places" if column.type == "decimal" else "")]
-        parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
-        parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []
+        parts += [f"values {', '.join(map(quote_if_needed, column.values))}"] if column.values else []
+        parts += [f"bins {_describe_bins(column.edges)}"] if column.edges else []
         parts += (
             [f"grouping and filtering allowed at the thresholds {', '.join(column.cutoffs)}"]
             if column.cutoffs
             else []
         )
         lines.append(
-            f"Queries may {', and '.join(roles) or 'count'} {named(column.name)} ({'; '.join(parts)})."
+            f"Queries may {', and '.join(roles) or 'count'} {quote_if_needed(column.name)} ({'; '.join(parts)})."
         )
     return lines
 
 
-def _bins_in_words(edges: Sequence[str]) -> str:
+def _describe_bins(edges: Sequence[str]) -> str:
     widths = {Decimal(upper) - Decimal(lower) for lower, upper in pairwise(edges)}
     if len(widths) == 1:
         return f"of width {widths.pop():f} from {edges[0]} to {edges[-1]}"

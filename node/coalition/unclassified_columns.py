@@ -10,39 +10,44 @@ from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
 from comity.node.client.column_schemas import describe_values
-from comity.node.client.problems import first_of
-from comity.node.coalition.personal_column_names import personal_columns
+from comity.node.client.problems import format_truncated_list
+from comity.node.coalition.personal_column_names import detect_personal_columns
 from comity.node.coalition.policy_dbt_comparison import PolicyEntryIndex
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.decision_inputs.column_classes import PLAIN, column_key, key_in_policy, keys_of
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    compute_column_key,
+    compute_matching_keys,
+    compute_policy_column_key,
+)
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import ClassificationGap
 
 
-def _key(name: str) -> bytes:
-    return column_key(column_spelled(name))
+def _compute_column_key(name: str) -> bytes:
+    return compute_column_key(escape_column_name(name))
 
 
 def _matches_keys(name: str, keys: set[bytes]) -> bool:
-    return not keys.isdisjoint(keys_of(column_spelled(name)))
+    return not keys.isdisjoint(compute_matching_keys(escape_column_name(name)))
 
 
-def names_classed(rules: Iterable[AssetRule]) -> dict[bytes, str]:
+def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
     """By key of a column that an entry classes: its class and that entry, in words."""
     return {
-        column_key(column.name): f"{column.column_class} in {rule.pattern}"
+        compute_column_key(column.name): f"{column.column_class} in {rule.pattern}"
         for rule in reversed(list(rules))
         for column in rule.columns
         if column.column_class != PLAIN
     }
 
 
-def unclassed_columns(
+def find_unclassified_columns(
     classed: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
 ) -> Iterator[ClassificationGap]:
     """Name those of some unclassed columns that look personal, or whose name another entry classes.
@@ -50,15 +55,15 @@ def unclassed_columns(
     Args:
         contacts: further unclassed columns, each with the kind of values that a step has seen in it.
     """
-    looks = personal_columns(asset, columns)
+    looks = detect_personal_columns(asset, columns)
     reasons = {
-        name: classed.get(_key(name)) or f"looks like {looks[name]}"
+        name: classed.get(_compute_column_key(name)) or f"looks like {looks[name]}"
         for name in columns
-        if _key(name) in classed or name in looks
+        if _compute_column_key(name) in classed or name in looks
     }
     reasons |= {name: f"its values look like {describe_values(kind)}" for name, kind in contacts.items()}
     if reasons:
-        listed = first_of([f"{name} ({why})" for name, why in reasons.items()])
+        listed = format_truncated_list([f"{name} ({why})" for name, why in reasons.items()])
         yield {
             "asset": asset,
             "columns": list(reasons),
@@ -66,7 +71,7 @@ def unclassed_columns(
         }
 
 
-def classes_end(asset: str, source: str) -> ClassificationGap:
+def build_propagation_gap_notice(asset: str, source: str) -> ClassificationGap:
     """Say that an asset without an entry does not pass the classes of its columns on."""
     message = (
         f"no policy pattern matches this asset, so column classes inherited from {source} may not propagate"
@@ -75,20 +80,24 @@ def classes_end(asset: str, source: str) -> ClassificationGap:
     return {"asset": asset, "columns": [], "message": message}
 
 
-def in_policy(policy: Policy) -> Iterator[ClassificationGap]:
+def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGap]:
     """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
-    classed = names_classed(policy.entries())
+    classed = index_classified_columns(policy.list_entries())
     for rule in policy.assets:
-        lowered = [c.name for c in rule.columns if c.column_class == PLAIN and column_key(c.name) in classed]
+        lowered = [
+            c.name for c in rule.columns if c.column_class == PLAIN and compute_column_key(c.name) in classed
+        ]
         if lowered:
-            text = first_of([f"{column_as_written(name)} ({classed[column_key(name)]})" for name in lowered])
-            columns = [column_as_written(name) for name in lowered]
+            text = format_truncated_list(
+                [f"{unescape_column_name(name)} ({classed[compute_column_key(name)]})" for name in lowered]
+            )
+            columns = [unescape_column_name(name) for name in lowered]
             yield {
                 "asset": rule.pattern,
                 "columns": columns,
                 "message": f"the policy entry reclassifies {text} as {PLAIN}",
             }
-    if classed and all(AssetName.of_id(rule.pattern).path != "**" for rule in policy.assets):
+    if classed and all(AssetName.from_id(rule.pattern).path != "**" for rule in policy.assets):
         text = (
             "the policy has no catch-all entry with this pattern, so column classes stop propagating at the"
             " first asset that no pattern matches"
@@ -96,39 +105,45 @@ def in_policy(policy: Policy) -> Iterator[ClassificationGap]:
         yield {"asset": "*/**", "columns": [], "message": text}
 
 
-def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> Iterator[ClassificationGap]:
+def find_dbt_classification_gaps(
+    policy: Policy, tables: Sequence[DbtTable], member: str | None
+) -> Iterator[ClassificationGap]:
     """Follow the classes through a dbt project, and name the models and columns at which they may be lost.
 
     Raises:
         ConfigError: models are made from each other, or `meta.comity` of a column does not name a class.
     """
-    entries, by_id = PolicyEntryIndex(policy.entries(), member), {table.id: table for table in tables}
+    entries, by_id = PolicyEntryIndex(policy.list_entries(), member), {table.id: table for table in tables}
     try:
         order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
     except CycleError as exc:
         raise ConfigError(
-            f"The dbt project has a dependency cycle between these models: {first_of(exc.args[1])}"
+            f"The dbt project has a dependency cycle between these models: {format_truncated_list(exc.args[1])}"
         ) from exc
     classed: dict[str, set[bytes]] = {}
-    elsewhere = names_classed(policy.entries())
+    elsewhere = index_classified_columns(policy.list_entries())
     for table in (by_id[table_id] for table_id in order):
-        asset, traced = entries.whole(table.asset), table.described()
-        index = entries.applying_to(asset)
+        asset, traced = entries.to_asset_id(table.asset), table.described()
+        index = entries.find_matching_entry(asset)
         listed = entries.rules[index].columns if index is not None else ()
         named = entries.rules[index].column_classes if index is not None else ()
         parent = next((by_id[source].asset for source in table.parents if classed[source]), "")
         keys = set[bytes]().union(*(classed[source] for source in table.parents))
-        keys.update(key_in_policy(column.name) for column in named if column.column_class != PLAIN)
+        keys.update(
+            compute_policy_column_key(column.name) for column in named if column.column_class != PLAIN
+        )
         keys |= {
-            _key(name)
+            _compute_column_key(name)
             for name, read in traced.sources.items()
             if (keys and ALL_COLUMNS in read) or any(_matches_keys(column, keys) for column in read)
         }
         if listed:
-            keys = {column_key(column.name) for column in listed if column.column_class != PLAIN}
-        classed[table.id] = keys | {_key(name) for name, kind in traced.classes.items() if kind != PLAIN}
+            keys = {compute_column_key(column.name) for column in listed if column.column_class != PLAIN}
+        classed[table.id] = keys | {
+            _compute_column_key(name) for name, kind in traced.classes.items() if kind != PLAIN
+        }
         if parent and index is None:
-            yield classes_end(asset, parent)
+            yield build_propagation_gap_notice(asset, parent)
         if listed:
             continue
         if parent and not traced.complete:
@@ -138,8 +153,8 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
                 f" renames {then}"
             )
             yield {"asset": asset, "columns": [], "message": unread}
-        decided = keys | {key_in_policy(column.name) for column in named}
+        decided = keys | {compute_policy_column_key(column.name) for column in named}
         names = [
             name for name in table.columns if name not in traced.classes and not _matches_keys(name, decided)
         ]
-        yield from unclassed_columns(elsewhere, asset, names, {})
+        yield from find_unclassified_columns(elsewhere, asset, names, {})

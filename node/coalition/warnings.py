@@ -12,19 +12,28 @@ FileWarning = dict[str, Any]
 """A warning in the form of `comity policy lint`: file, line, column, code, message and hint."""
 
 
-def warning(file: str, code: str, message: str, hint: str, line: int = 0, column: int = 0) -> FileWarning:
+def build_file_warning(
+    file: str, code: str, message: str, hint: str, line: int = 0, column: int = 0
+) -> FileWarning:
     """A warning about a file, or about a place in it."""
     return {"file": file, "line": line, "column": column, "code": code, "message": message, "hint": hint}
 
 
-def warnings_among(file: str, problems: Iterable[LintProblem]) -> list[FileWarning]:
+def collect_lint_warnings(file: str, problems: Iterable[LintProblem]) -> list[FileWarning]:
     """Those of the problems of some rules that are no errors."""
     warnings = (problem for problem in problems if problem.severity == "warning")
-    return [warning(file, w.code, w.message, w.hint, w.line, w.column) for w in warnings]
+    return [build_file_warning(file, w.code, w.message, w.hint, w.line, w.column) for w in warnings]
 
 
-def warning_at(document: TomlDocument, key: KeyPath, code: str, message: str, hint: str) -> FileWarning:
+def build_key_warning(
+    document: TomlDocument, key: KeyPath, code: str, message: str, hint: str
+) -> FileWarning:
     """A warning about one key of a file."""
-    return warning(
-        document.source, code, f"{document.written(key)}: {message}", hint, document.line_of(key) or 1, 1
+    return build_file_warning(
+        document.source,
+        code,
+        f"{document.format_key(key)}: {message}",
+        hint,
+        document.find_key_line(key) or 1,
+        1,
     )

@@ -14,16 +14,21 @@ from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import StatementFrame, StatementRequestFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import (
+    StatementFrame,
+    StatementRequestFrame,
+    decode_response,
+    encode_frame,
+)
 
 
-async def statement_shown(service: CoalitionService, intent: bytes) -> Any:
+async def fetch_statement_field(service: CoalitionService, intent: bytes) -> Any:
     """The field `statement` for the view of an intent; empty if there is none."""
-    sql = await _statement_of(service, intent)
+    sql = await _fetch_sql_statement(service, intent)
     return {"statement": {"salt": sql.salt.hex(), "text": sql.text}} if sql is not None else {}
 
 
-async def _statement_of(service: CoalitionService, intent: bytes) -> SqlStatement | None:
+async def _fetch_sql_statement(service: CoalitionService, intent: bytes) -> SqlStatement | None:
     """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
     core = service.core
     asked = await service.call(lambda: core.holdings.get(intent, Intent))
@@ -33,14 +38,16 @@ async def _statement_of(service: CoalitionService, intent: bytes) -> SqlStatemen
     if asked.member == core.identity.member:
         if requests is None:
             return None
-        request = await service.call(requests.with_statement, digest)
+        request = await service.call(requests.find_by_statement_digest, digest)
         return request.statement if request is not None else None
     try:
-        frame = decode_answer(
-            await service.answer_of(asked.member, encode_frame(StatementRequestFrame(intent)))
+        frame = decode_response(
+            await service.request_from_member(asked.member, encode_frame(StatementRequestFrame(intent)))
         )
     except DecodeError:
         return None
     return (
-        frame.statement if isinstance(frame, StatementFrame) and frame.statement.digest() == digest else None
+        frame.statement
+        if isinstance(frame, StatementFrame) and frame.statement.compute_digest() == digest
+        else None
     )

@@ -14,8 +14,8 @@ import structlog
 from comity.attestation.state_machines.record_set import AdmissionResult, RecordSet
 from comity.protocol.errors import StoreError
 from comity.protocol.limits import FRAME_BYTES_MAX
-from comity.protocol.serialization.envelope import SignedRecord, decode_record, id_of
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.envelope import SignedRecord, decode_record, peek_record_id
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 PORTION_RECORDS_MAX: Final = 16
 """Records that are admitted before waiting calls get a turn: some milliseconds, and one flush to the disk."""
@@ -23,7 +23,7 @@ log = structlog.get_logger("comity.node")
 
 FRAME_RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 65_536
 """Bytes of records that fit into a frame, beside its other content."""
-_WITH_RULES: Final = kinds_with("has_rules")
+_WITH_RULES: Final = list_kinds_with_trait("has_rules")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class RequestWithRecords:
     answer: bytes | None
 
 
-def in_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
+def split_into_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
     """Split records into lists that each fit into one frame."""
     portion: list[bytes] = []
     size = 0
@@ -53,7 +53,7 @@ def are_slow_to_admit(records: Iterable[SignedRecord]) -> bool:
     return any(record.header.kind in _WITH_RULES for record in records)
 
 
-def next_portion(
+def decode_next_batch(
     records: Sequence[bytes], position: int, held: Container[object]
 ) -> tuple[list[SignedRecord], int]:
     """The next few records that are not held, and the position after them. A record with rules ends the portion.
@@ -67,7 +67,7 @@ def next_portion(
     while position < len(records) and len(portion) < PORTION_RECORDS_MAX:
         data = records[position]
         position += 1
-        if id_of(data) in held:
+        if peek_record_id(data) in held:
             continue
         portion.append(decode_record(data))
         if are_slow_to_admit(portion[-1:]):
@@ -75,7 +75,7 @@ def next_portion(
     return portion, position
 
 
-def admit_unharmed(holdings: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
+def admit_records_safely(holdings: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
     """Admit records. If a record makes the machines fail, it is logged, and the others are still admitted."""
     try:
         return holdings.admit(offered, source)

@@ -11,9 +11,9 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Challenge
-from comity.protocol.decision_inputs.evidence import tpm_digest
+from comity.protocol.decision_inputs.evidence import compute_tpm_digest
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import ChallengeRequestFrame, RecordsFrame, decode_answer
+from comity.protocol.exchange.frames import ChallengeRequestFrame, RecordsFrame, decode_response
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -23,7 +23,7 @@ RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
 """The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""
 
 
-def challenge_for(core: CoalitionCore, request: ChallengeRequestFrame) -> RecordsFrame:
+def issue_challenge(core: CoalitionCore, request: ChallengeRequestFrame) -> RecordsFrame:
     """A new challenge. It is not stored: it comes back with the ask that relies on it.
 
     Raises:
@@ -32,18 +32,22 @@ def challenge_for(core: CoalitionCore, request: ChallengeRequestFrame) -> Record
     secret = os.urandom(32)
     body = Challenge(salt=NO_SALT, nonce=secret)
     if request.certificate:
-        from comity.node.core.tpm_wrapping import wrapped
+        from comity.node.core.tpm_wrapping import wrap_secret_for_tpm
 
-        named = tpm_digest(request.certificate, request.key)
-        blob = wrapped(request.certificate, request.key, secret)
+        named = compute_tpm_digest(request.certificate, request.key)
+        blob = wrap_secret_for_tpm(request.certificate, request.key, secret)
         body = Challenge(salt=NO_SALT, nonce=sha256(secret), tpm=named, wrapped=blob)
-    return RecordsFrame(records=(core.identity.author.write("challenge", body, core.clock.now()).encoded(),))
+    return RecordsFrame(
+        records=(core.identity.author.create_record("challenge", body, core.clock.now()).to_bytes(),)
+    )
 
 
-def taken_challenge(core: CoalitionCore, member: str, answer: bytes) -> VerifiedRecord[Challenge] | None:
+def store_received_challenge(
+    core: CoalitionCore, member: str, answer: bytes
+) -> VerifiedRecord[Challenge] | None:
     """Store the challenge in a member's answer. Returns None if there is none that could make evidence fresh."""
     try:
-        frame = decode_answer(answer)
+        frame = decode_response(answer)
         record = (
             decode_record(frame.records[0]) if isinstance(frame, RecordsFrame) and frame.records else None
         )
@@ -53,5 +57,5 @@ def taken_challenge(core: CoalitionCore, member: str, answer: bytes) -> Verified
         return None
     if abs(core.clock.now() - record.header.at) > RENEW_S:
         return None
-    core.admit([record], tell=False)
+    core.admit_records([record], tell=False)
     return core.holdings.get(record.id, Challenge)

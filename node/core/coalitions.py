@@ -18,16 +18,16 @@ from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import CoalitionMembership, MembershipStatus
 from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import Clock
-from comity.node.core.batches import in_frames
+from comity.node.core.batches import split_into_frames
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.outgoing import Outgoing, OutgoingRecords
 from comity.node.core.own_log import NodeLog
 from comity.node.core.versions_to_recheck import VersionsToRecheck
 from comity.node.store.agent_requests import AgentRequestStore
-from comity.node.store.queries import Store, about_of_all
-from comity.node.store.rows import launch_subject, slot_subject
-from comity.protocol.bodies.contradictions import VersionSlot, slot_of
+from comity.node.store.queries import Store, find_subject_records_per_member
+from comity.node.store.rows import compute_launch_subject, compute_slot_subject
+from comity.protocol.bodies.contradictions import VersionSlot, get_version_slot
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
@@ -38,7 +38,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def set_back(renewing: str) -> RequestRefusedError:
+def build_disk_reverted_error(renewing: str) -> RequestRefusedError:
     """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
     text = (
         "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
@@ -65,7 +65,7 @@ class BaseCore(ABC):
         *,
         has_left: Callable[[], bool],
     ) -> None:
-        self.identity = identity.guarded(self.require_signing)
+        self.identity = identity.with_signing_check(self.require_can_sign)
         self.was_set_back = False
         """Whether a store of the home said so at the start. Its coalition may be opened later, or be out."""
         self.renewing = "comity key renew"
@@ -76,12 +76,18 @@ class BaseCore(ABC):
         """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.outbox: list[Outgoing] = []
         self.unsettled = VersionsToRecheck()
-        self.holdings = RecordSet(engines, self._load, self._load_about, self._load_slot, self._load_launches)
+        self.holdings = RecordSet(
+            engines,
+            self._load_record,
+            self._load_records_by_subject,
+            self._load_slot_records,
+            self._load_ticket_records,
+        )
         self.holdings.holder = identity.member
         for number, record in enumerate(epochs):
             # The genesis is in force at once, because the node needs an epoch to begin with.
-            commits = _stored_commits(store, record.id) if number else ()
-            self.holdings.adopt(record, clock.now() if number else None, commits)
+            commits = _iter_stored_commits(store, record.id) if number else ()
+            self.holdings.adopt_epoch(record, clock.now() if number else None, commits)
         self.coalition = self.holdings.epoch.coalition
         self.coalitions: CoreRegistry[Self] = CoreRegistry(self)
         self.log = NodeLog(self.identity, store, clock)
@@ -102,55 +108,57 @@ class BaseCore(ABC):
         return self.holdings.epoch.body.coalition_name
 
     @property
-    def is_alone(self) -> bool:
+    def is_sole_member(self) -> bool:
         """Whether this organization is the only member of the coalition."""
         return list(self.holdings.epoch.members) == [self.identity.member]
 
     @property
-    def is_set_back(self) -> bool:
+    def is_disk_reverted(self) -> bool:
         """Whether a log of this node shows that its disk was set back. All of its coalitions share the disk."""
-        return self.was_set_back or any(core.log.is_set_back for core in self.coalitions)
+        return self.was_set_back or any(core.log.is_disk_reverted for core in self.coalitions)
 
-    def require_signing(self) -> None:
+    def require_can_sign(self) -> None:
         """Check that the node may sign. Its keys do so before each signature, so tasks ask `is_set_back` first.
 
         Raises:
             Refused: `store_set_back`.
         """
-        if self.is_set_back:
-            raise set_back(self.renewing)
+        if self.is_disk_reverted:
+            raise build_disk_reverted_error(self.renewing)
 
     @property
     def policies(self) -> Sequence[CompiledPolicy]:
         """The policies in force; empty until they have arrived."""
-        governance = self.holdings.governance()
+        governance = self.holdings.get_governance()
         return governance.bundles if governance is not None else ()
 
-    def offer(self, records: Iterable[SignedRecord], members: Iterable[str] | None = None) -> None:
+    def send_records(self, records: Iterable[SignedRecord], members: Iterable[str] | None = None) -> None:
         """Send records to other members at once: to some of them, or to all."""
         named = members if members is not None else self.holdings.epoch.members
         if others := tuple(sorted(set(named) - {self.identity.member})):
-            for portion in in_frames(record.encoded() for record in records):
+            for portion in split_into_frames(record.to_bytes() for record in records):
                 self.outbox.append(OutgoingRecords(encode_frame(OfferFrame(records=portion)), others))
 
-    def _load(self, record_id: bytes) -> SignedRecord | None:
+    def _load_record(self, record_id: bytes) -> SignedRecord | None:
         records = self.store.get([record_id])
         return records[0] if records else None
 
-    def _load_slot(self, slot: VersionSlot) -> list[SignedRecord]:
-        return self.store.about(slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
+    def _load_slot_records(self, slot: VersionSlot) -> list[SignedRecord]:
+        return self.store.find_by_subject(compute_slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
 
-    def _load_launches(self, ticket: MemberTicket) -> list[SignedRecord]:
-        return self.store.about(launch_subject(self.coalition, *ticket), limit=RUNS_PER_TICKET_MAX)
+    def _load_ticket_records(self, ticket: MemberTicket) -> list[SignedRecord]:
+        return self.store.find_by_subject(
+            compute_launch_subject(self.coalition, *ticket), limit=RUNS_PER_TICKET_MAX
+        )
 
-    def _load_about(self, subject: bytes) -> list[SignedRecord]:
-        return about_of_all(self.store, subject, self.holdings.epoch.members)
+    def _load_records_by_subject(self, subject: bytes) -> list[SignedRecord]:
+        return find_subject_records_per_member(self.store, subject, self.holdings.epoch.members)
 
 
 C = TypeVar("C", bound=BaseCore)
 
 
-def certificate_end(core: BaseCore) -> int | None:
+def get_certificate_expiry(core: BaseCore) -> int | None:
     """When the certificate ends that the node uses in a coalition."""
     authority = core.identity.author.authority
     held = core.holdings.get(authority, NodeCertificate)
@@ -184,10 +192,10 @@ class CoreRegistry(Generic[C]):
         return self._cores[0]
 
     @property
-    def are_several(self) -> bool:
+    def has_multiple(self) -> bool:
         return len(self._cores) > 1 or bool(self.out)
 
-    def require_open(self, assets: Iterable[str]) -> None:
+    def require_coalitions_available(self, assets: Iterable[str]) -> None:
         """Check that no coalition which is out has a say on any of some assets, given by their whole ids.
 
         Raises:
@@ -198,81 +206,97 @@ class CoreRegistry(Generic[C]):
         known = {domain for core in self._cores for domain in core.holdings.domains}
         for asset in sorted(set(assets)):
             for coalition in self.out:
-                if coalition.covers(asset) or AssetName.of_id(asset).member in coalition.domains - known:
-                    raise coalition.refusal(asset)
+                if (
+                    coalition.may_govern(asset)
+                    or AssetName.from_id(asset).member in coalition.domains - known
+                ):
+                    raise coalition.build_unavailable_error(asset)
 
-    def beside(self, core: C) -> list[C]:
+    def list_other_cores(self, core: C) -> list[C]:
         return [other for other in self._cores if other.coalition != core.coalition]
 
-    def with_copy(self, core: C) -> list[C]:
+    def list_cores_with_replacement(self, core: C) -> list[C]:
         """All cores, with `core` in the place of the one that it may be a copy of."""
         return [core if other.coalition == core.coalition else other for other in self._cores]
 
-    def present(self) -> list[C]:
+    def list_active_cores(self) -> list[C]:
         """The cores of the coalitions that the organization takes part in, or else all."""
-        if not self.are_several:
+        if not self.has_multiple:
             return self._cores
-        return [core for core in self._cores if self.part_in(core) == "member"] or self._cores
+        return [core for core in self._cores if self.get_membership_status(core) == "member"] or self._cores
 
-    def successor_of(self, core: C) -> C | None:
+    def find_successor(self, core: C) -> C | None:
         """The coalition that was founded to take the place of another."""
-        founded = ((other, other.holdings.chain[0].body.founded_from) for other in self.beside(core))
+        founded = (
+            (other, other.holdings.chain[0].body.founded_from) for other in self.list_other_cores(core)
+        )
         return next(
-            (other for other, old in founded if old is not None and core.holdings.knows_epoch(old)), None
+            (other for other, old in founded if old is not None and core.holdings.has_epoch(old)), None
         )
 
-    def part_in(self, core: C) -> MembershipStatus:
-        if self.successor_of(core) is not None:
+    def get_membership_status(self, core: C) -> MembershipStatus:
+        if self.find_successor(core) is not None:
             return "succeeded"
         return (
             "left" if core.has_left() or core.identity.member not in core.holdings.epoch.members else "member"
         )
 
-    def has_dismissed(self, core: C) -> bool:
+    def has_unconfirmed_dismissal(self, core: C) -> bool:
         """Whether another member has drafted the epoch without this organization, and nobody here has confirmed it."""
         member, epochs = core.identity.member, list(core.holdings.epochs.values())
-        if self.part_in(core) != "left" or core.has_left():
+        if self.get_membership_status(core) != "left" or core.has_left():
             return False
         without = [later for before, later in pairwise(epochs) if member in before.members]
         return bool(without) and without[-1].verified.member != member
 
-    def domains(self) -> set[str]:
+    def collect_writer_domains(self) -> set[str]:
         """The domains in which members of any of the coalitions write assets, or wrote them."""
         known = {domain for core in self._cores for domain in core.holdings.domains}
         return known.union(*(coalition.domains for coalition in self.out))
 
-    def belonging(self, core: C) -> CoalitionMembership:
-        return CoalitionMembership(core.name, core.coalition.hex(), self.part_in(core))
+    def summarize_membership(self, core: C) -> CoalitionMembership:
+        return CoalitionMembership(core.name, core.coalition.hex(), self.get_membership_status(core))
 
-    def holder(self, record: bytes, otherwise: C) -> C:
+    def find_core_with_record(self, record: bytes, otherwise: C) -> C:
         """The core that holds a record."""
-        if not self.are_several or otherwise.store.holds([record]):
+        if not self.has_multiple or otherwise.store.find_existing_ids([record]):
             return otherwise
-        return next((core for core in self.beside(otherwise) if core.store.holds([record])), otherwise)
+        return next(
+            (core for core in self.list_other_cores(otherwise) if core.store.find_existing_ids([record])),
+            otherwise,
+        )
 
-    def versions_in(self, slot: VersionSlot) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
+    def find_versions_in_slot(
+        self, slot: VersionSlot
+    ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
         """The records of one version, each with the core that holds it."""
         held = (
             (core, core.holdings.get(i, MaterializationRecord))
             for core in self._cores
-            for i in sorted(core.holdings.promoted_in(slot))
+            for i in sorted(core.holdings.get_committed_version_ids(slot))
         )
         return [(core, version) for core, version in held if version is not None]
 
-    def twins(
+    def find_counterpart_records(
         self, core: C, version: VerifiedRecord[MaterializationRecord]
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
         """The records of a version of this organization in the other coalitions that it takes part in."""
-        slot = slot_of(version) if self.are_several and version.member == core.identity.member else None
-        versions = self.versions_in(slot) if slot is not None else []
+        slot = (
+            get_version_slot(version)
+            if self.has_multiple and version.member == core.identity.member
+            else None
+        )
+        versions = self.find_versions_in_slot(slot) if slot is not None else []
         return [
-            (other, twin) for other, twin in versions if other is not core and self.part_in(other) == "member"
+            (other, twin)
+            for other, twin in versions
+            if other is not core and self.get_membership_status(other) == "member"
         ]
 
 
-def _stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
+def _iter_stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
     """All commits for an epoch. A member may have signed more of them than one query returns."""
-    page = store.about(epoch, "commit")
+    page = store.find_by_subject(epoch, "commit")
     while page:
         yield from page
-        page = store.about(epoch, "commit", after=page[-1].id)
+        page = store.find_by_subject(epoch, "commit", after=page[-1].id)

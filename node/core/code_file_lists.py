@@ -11,7 +11,7 @@ import msgspec
 from comity.node.client.step_schemas import SourceManifest
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.state_rows import AssetSourceRow, FileListRow
-from comity.protocol.decision_inputs.code_reviews import list_digest
+from comity.protocol.decision_inputs.code_reviews import hash_file_list
 
 FileListsByDigest: TypeAlias = Mapping[str, Mapping[str, str] | None]
 """The lists of a source by their digests. None stands for a list that is in the store."""
@@ -19,45 +19,54 @@ SOURCES_KEPT_MAX: Final = 32
 """Sources that are kept for one asset. Previews name many, so those with statements go last."""
 
 
-def lists_given(given: SourceManifest) -> dict[str, FileListsByDigest]:
+def index_file_lists(given: SourceManifest) -> dict[str, FileListsByDigest]:
     """The lists of each asset of a form whose digests were checked."""
 
     @cache
-    def digest(position: int) -> str:
-        return list_digest({path: bytes.fromhex(text) for path, text in given.lists[position].items()}).hex()
+    def compute_list_digest(position: int) -> str:
+        return hash_file_list(
+            {path: bytes.fromhex(text) for path, text in given.lists[position].items()}
+        ).hex()
 
-    return {name: {digest(at): given.lists[at] for at in places} for name, places in given.assets.items()}
+    return {
+        name: {compute_list_digest(at): given.lists[at] for at in places}
+        for name, places in given.assets.items()
+    }
 
 
-def keep_sources(core: BaseCore, given: SourceManifest, assets: Mapping[str, str]) -> None:
+def store_file_lists(core: BaseCore, given: SourceManifest, assets: Mapping[str, str]) -> None:
     """Keep the lists of sources that are new. `assets` has the whole id for each name of the form that is wanted."""
-    store, digests = core.store, given.digests(assets)
+    store, digests = core.store, given.compute_digests(assets)
     new = [
         name for name, source in digests.items() if store.find(AssetSourceRow, assets[name], source) is None
     ]
     if not new:
         return
-    of_name = lists_given(given.only(new))
-    with store.batch():
+    of_name = index_file_lists(given.select_assets(new))
+    with store.open_batch():
         for digest, files in {d: files for lists in of_name.values() for d, files in lists.items()}.items():
             if store.find(FileListRow, digest) is None:
                 store.save(FileListRow(digest, msgspec.json.encode(files)))
         for name, lists in of_name.items():
-            kept = store.every(AssetSourceRow, assets[name])
+            kept = store.find_all(AssetSourceRow, assets[name])
             if len(kept) >= SOURCES_KEPT_MAX:
-                last = min(kept, key=lambda source: (bool(store.about(source.source, limit=1)), source.at))
-                store.forget(AssetSourceRow, last.asset, last.source)
+                last = min(
+                    kept, key=lambda source: (bool(store.find_by_subject(source.source, limit=1)), source.at)
+                )
+                store.delete(AssetSourceRow, last.asset, last.source)
             named = msgspec.json.encode(list(lists)).decode()
             store.save(AssetSourceRow(assets[name], digests[name], core.clock.now(), named))
 
 
-def lists_kept(core: BaseCore, asset: str, source: bytes) -> FileListsByDigest | None:
+def find_stored_file_lists(core: BaseCore, asset: str, source: bytes) -> FileListsByDigest | None:
     """The lists of a source of an asset; None if this node does not know them."""
     kept = core.store.find(AssetSourceRow, asset, source)
     return dict.fromkeys(msgspec.json.decode(kept.lists, type=list[str])) if kept is not None else None
 
 
-def files_in(core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()) -> dict[str, str]:
+def read_file_digests(
+    core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()
+) -> dict[str, str]:
     """The digests of the files of a source by their paths, without those of some lists."""
     files: dict[str, str] = {}
     for digest in lists.keys() - set(without):

@@ -13,68 +13,78 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from comity.attestation.evaluation.reviews import is_statement
+from comity.attestation.evaluation.reviews import is_unexpired_code_statement
 from comity.node.core.coalitions import BaseCore
 from comity.protocol.bodies.execution import Intent, Observation
-from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW, assets_of
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW, get_asset_pattern
 from comity.protocol.limits import RELIED_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 STATEMENTS_READ_MAX: Final = 20_000
 """Statements that are read to find the newest: those of a year, if CI signs 50 a day."""
 
 
-def file_statement(core: BaseCore, record: AnyRecord) -> None:
+def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
     """Let `statements_for` find a record if it is a statement about code."""
-    if isinstance(record.body, Observation) and is_statement(record, 0):
-        for assets in ("", assets_of(record.body)):
-            core.store.file_under(_subject(assets), record.id)
+    if isinstance(record.body, Observation) and is_unexpired_code_statement(record, 0):
+        for assets in ("", get_asset_pattern(record.body)):
+            core.store.index_under_subject(_build_statement_index_key(assets), record.id)
 
 
-def _subject(assets: str) -> bytes:
+def _build_statement_index_key(assets: str) -> bytes:
     """It is longer than any subject in a header, so that a report does not take it for a change of the store."""
     return b"code" + sha256(f"statements about code {assets}".encode())
 
 
-def has_statements(core: BaseCore) -> bool:
-    return bool(core.store.about(_subject(""), limit=1))
+def has_code_statements(core: BaseCore) -> bool:
+    return bool(core.store.find_by_subject(_build_statement_index_key(""), limit=1))
 
 
-def statements_for(
+def list_code_statements(
     core: BaseCore, assets: str, most: int, member: str | None = None
 ) -> list[VerifiedRecord[Observation]]:
     """The newest statements with exactly this pattern of assets, or with any if it is empty."""
-    statements = core.store.about(_subject(assets), member=member, limit=STATEMENTS_READ_MAX)
+    statements = core.store.find_by_subject(
+        _build_statement_index_key(assets), member=member, limit=STATEMENTS_READ_MAX
+    )
     statements.sort(key=lambda statement: (statement.header.at, statement.id), reverse=True)
     return core.holdings.get_all((record.id for record in statements[:most]), Observation)
 
 
-def offer_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iterable[str]) -> None:
+def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iterable[str]) -> None:
     """Offer those of some records that are statements in force. A member may not have their withdrawal yet."""
     holdings, now = core.holdings, core.clock.now()
     usable = {
         record.id: record.record
         for record in records
-        if is_statement(record, now)
-        and not holdings.adverse_about({record.id})
+        if is_unexpired_code_statement(record, now)
+        and not holdings.list_adverse_records({record.id})
         and not any(map(holdings.sets_aside, (record.id, record.authority or b"")))
     }
-    core.offer(list(usable.values())[:RELIED_MAX], members)
+    core.send_records(list(usable.values())[:RELIED_MAX], members)
 
 
-def offer_lacking(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
+def send_missing_code_statements(
+    core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]
+) -> None:
     """If an own vote needs a review, offer the requester the statements about its code that its ask did not bring."""
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
         brought = {record.id for record in attached}
         for intent in core.holdings.get_all(vote.header.subject, Intent):
             sources = {group.source for group in intent.body.classes if group.source is not None}
-            held = (record for source in sorted(sources) for record in core.holdings.about(source))
-            offer_statements(core, (record for record in held if record.id not in brought), (intent.member,))
+            held = (record for source in sorted(sources) for record in core.holdings.list_by_subject(source))
+            send_code_statements(
+                core, (record for record in held if record.id not in brought), (intent.member,)
+            )
 
 
-def statements_about(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
+def find_statements_for_source(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
     """The statements about a source, also those that have ended, the newest first."""
-    held = [record for record in only(Observation, core.holdings.about(source)) if is_statement(record, 0)]
+    held = [
+        record
+        for record in filter_by_body_type(Observation, core.holdings.list_by_subject(source))
+        if is_unexpired_code_statement(record, 0)
+    ]
     return sorted(held, key=lambda statement: (statement.header.at, statement.id), reverse=True)

@@ -6,41 +6,41 @@ from collections.abc import Iterator, Mapping
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.node.store.queries import Store
-from comity.protocol.bodies.control_changes import ControlClaim, control_subject
+from comity.protocol.bodies.control_changes import ControlClaim, compute_control_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def write_control(
+def write_control_record(
     store: Store, author: SigningIdentity, now: int, claim: ControlClaim, parameters: Mapping[str, Parameter]
 ) -> SignedRecord:
     """Sign a change of control, and append it to the log. It is on disk when this returns."""
     body = Observation(salt=NO_SALT, claim=claim, parameters=dict(parameters))
     # The number tells equal statements of one second apart.
-    record = author.write(
+    record = author.create_record(
         "observation",
         body,
         now,
-        subject=(control_subject(claim),),
+        subject=(compute_control_subject(claim),),
         outcome="observed",
-        number=store.leaf_count(),
+        number=store.count_leaves(),
     )
     store.put([record], own=True, durable=True)
     return record
 
 
-def controls(store: Store, claim: ControlClaim) -> list[Observation]:
+def list_control_records(store: Store, claim: ControlClaim) -> list[Observation]:
     """The changes of control of one claim that this node has signed, the oldest first."""
-    return [body for _, _, body in placed_controls(store, claim)]
+    return [body for _, _, body in iter_control_records(store, claim)]
 
 
-def placed_controls(store: Store, claim: ControlClaim) -> Iterator[tuple[int, int, Observation]]:
+def iter_control_records(store: Store, claim: ControlClaim) -> Iterator[tuple[int, int, Observation]]:
     """As `controls`, each after its place in the store and its time."""
     after = 0
-    while page := store.filed(control_subject(claim), after):
+    while page := store.list_rows_by_subject(compute_control_subject(claim), after):
         for record in page:
-            header, body = record.read_header(), record.read(Observation)
+            header, body = record.read_header(), record.read_body(Observation)
             if header and header.key in store.node_keys and body and body.claim == claim:
                 yield record.place, header.at, body
         after = page[-1].place

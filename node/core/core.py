@@ -18,9 +18,12 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.attestation.state_machines.accuser import accuse
-from comity.attestation.state_machines.acknowledger import acknowledge
-from comity.attestation.state_machines.node_certificates import certificates_in_force, is_rooted
+from comity.attestation.state_machines.accuser import prove_contradictions
+from comity.attestation.state_machines.acknowledger import acknowledge_revocations
+from comity.attestation.state_machines.node_certificates import (
+    is_signed_by_current_key,
+    list_valid_certificates,
+)
 from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX, AdmissionResult, RecordSet
 from comity.attestation.state_machines.requester import (
     Effect,
@@ -51,14 +54,18 @@ from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.share_schemas import Share
 from comity.node.client.step_schemas import RefusalRequest
 from comity.node.clock import Clock
-from comity.node.core.batches import admit_unharmed
+from comity.node.core.batches import admit_records_safely
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.code_statements import file_statement, offer_statements, statements_for
-from comity.node.core.crossings import crossed_into, key_of, rows_kept_from
-from comity.node.core.heads import heads_among
+from comity.node.core.code_statements import index_code_statement, list_code_statements, send_code_statements
+from comity.node.core.crossings import (
+    compute_crossing_key,
+    find_retained_rows_source,
+    iter_cross_coalition_inputs,
+)
+from comity.node.core.heads import iter_new_heads
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.intent_state import decode_state
-from comity.node.core.invalidation import aftermath_to_publish
+from comity.node.core.intent_state import decode_intent_state
+from comity.node.core.invalidation import build_invalidation_records
 from comity.node.core.next_epoch import EpochChooser
 from comity.node.core.outgoing import (
     GovernanceChanged,
@@ -67,22 +74,27 @@ from comity.node.core.outgoing import (
     OutgoingVoteRequest,
     ScheduledWakeup,
     VouchersNeeded,
-    news_of,
+    build_announcement,
 )
 from comity.node.core.partner_listings import PartnerShares
-from comity.node.core.past_intents import UNDER_WAY_MAX, past_intent, past_intents
+from comity.node.core.past_intents import UNDER_WAY_MAX, load_finished_intent, load_undecided_intents
 from comity.node.core.pending_approvals import PendingApprovals
 from comity.node.core.restored_credentials import RestoreState
-from comity.node.core.verified_feed import VerifiedFeed, gc_paused
-from comity.node.core.voucher_state import VoucherState, file_carried, offer_vouchers, read_vouchers
-from comity.node.store.head_names import is_for_all
-from comity.node.store.queries import Store, about_of_all
-from comity.node.store.rows import Head, launch_subject, slot_subject
-from comity.protocol.bodies.contradictions import slot_of
+from comity.node.core.verified_feed import VerifiedFeed, pause_gc
+from comity.node.core.voucher_state import (
+    VoucherState,
+    index_for_voucher_renewal,
+    load_stored_vouchers,
+    send_vouchers,
+)
+from comity.node.store.head_names import is_production_head
+from comity.node.store.queries import Store, find_subject_records_per_member
+from comity.node.store.rows import Head, compute_launch_subject, compute_slot_subject
+from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
     DeclineFrame,
@@ -93,19 +105,19 @@ from comity.protocol.exchange.frames import (
     RecordsFrame,
     VoteFrame,
     VoucherRequestFrame,
-    decode_answer,
+    decode_response,
 )
 from comity.protocol.limits import RELIED_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.kinds import kinds_with
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.kinds import list_kinds_with_trait
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 log = structlog.get_logger("comity.node")
 
 LARGE_INTENT_BYTES: Final = 16_384
 """The body of an intent with some 500 inputs."""
-_FOLLOWED: Final = kinds_with("followed")
+_FOLLOWED: Final = list_kinds_with_trait("followed")
 
 UNUSED_S: Final = 60.0
 """Records of decisions leave the memory if they were not used for so long. They are loaded again when needed."""
@@ -191,15 +203,15 @@ class CoalitionCore(BaseCore):
         self._has_new_certificate = False
         self._standings: Counter[str] | None = None
         self._lets_go_at = 0.0
-        self._wake_for_epoch()
+        self._schedule_next_epoch_start()
         author = self.identity.author
         self._verified = VerifiedFeed(store, self.coalition, author)
-        self._read_governance()
-        read_vouchers(self)
+        self._load_governance_records()
+        load_stored_vouchers(self)
         self.choosing = EpochChooser(self)
         self.restored = RestoreState(self)
         self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
-        load = partial(past_intent, store, self.holdings, author)
+        load = partial(load_finished_intent, store, self.holdings, author)
         self.requester = Requester(author, self.holdings, clock.started, load)
 
     def read_audit_mode(self) -> AuditModePatterns:
@@ -211,36 +223,36 @@ class CoalitionCore(BaseCore):
         self.stopped_shares = {share.asset: share for share in shares if not share.to}
         self.shares_revision = secrets.token_bytes(32)
 
-    def _read_governance(self) -> None:
+    def _load_governance_records(self) -> None:
         """Verify the stored governance records that are new, and take note of those that were verified before."""
-        with gc_paused():
-            self.holdings.expect(self._verified.known())
-            for page in self._verified.rest():
+        with pause_gc():
+            self.holdings.register_stored_headers(self._verified.load_verified_headers())
+            for page in self._verified.iter_unverified_pages():
                 wanted = (record for record in page if record.header.kind != "epoch")
                 self._track_new_records(self.holdings.admit(wanted, examined=True).admitted)
 
-    def _is_verified(self, record: SignedRecord) -> bool:
+    def _is_already_verified(self, record: SignedRecord) -> bool:
         held = self.holdings.peek(record.id)
         # Two copies of a record can have different signatures.
         return record.header.kind == "epoch" or (
             held is not None and held.record.signatures == record.signatures
         )
 
-    def maintain(self) -> None:
+    def run_maintenance(self) -> None:
         """Do the maintenance of the store. It takes time, so call it between requests."""
-        if not any(core.unsettled for core in self.coalitions) and not self.holdings.acknowledged.owes:
-            self._verified.follow(len(self.holdings.state), self._is_verified)
+        if not any(core.unsettled for core in self.coalitions) and not self.holdings.acknowledged.has_pending:
+            self._verified.advance_watermark(len(self.holdings.state), self._is_already_verified)
         if self.clock.monotonic() >= self._lets_go_at:
             self._lets_go_at = self.clock.monotonic() + UNUSED_S
-            self.holdings.let_go_unused()
-        if self.restored.notice_confirmation():
+            self.holdings.evict_unused()
+        if self.restored.poll_confirmation():
             # An approval that is held may count now.
-            self.members_up((self.identity.member,))
-        self.restored.maintain()
-        self.store.maintain()
+            self.on_members_connected((self.identity.member,))
+        self.restored.save_inferred_statuses()
+        self.store.checkpoint_wal()
 
     @property
-    def asked_of_people(self) -> PendingApprovals:
+    def pending_approvals(self) -> PendingApprovals:
         """Partners' intents that may wait for an approval by this organization's people. Read on first use."""
         if self._asked_of_people is None:
             self._asked_of_people = PendingApprovals(self)
@@ -249,21 +261,27 @@ class CoalitionCore(BaseCore):
     def _track_new_records(self, records: Iterable[AnyRecord]) -> None:
         has_shares = any(core.shares for core in self.coalitions)
         for record in records:
-            self.unsettled.add(record, self.holdings.peek)
-            self.carried.note(record)
+            self.unsettled.queue_affected_versions(record, self.holdings.peek)
+            self.carried.count_record(record)
             if has_shares and record.header.kind in ("observation", "verification"):
                 self.reported.update(record.header.subject)
             if record.header.kind == "vote":
-                self._note_vote(record.record)
+                self._update_pending_approvals(record.record)
             self._has_new_certificate |= record.header.kind == "node_certificate"
 
-    def follow_certificate(self) -> None:
+    def switch_to_latest_certificate(self) -> None:
         """Sign under the newest certificate in force for this node's key. So a renewal needs no restart."""
         self._has_new_certificate = False
         identity, holdings = self.identity, self.holdings
-        in_force = (r for r in certificates_in_force(holdings, self.clock.now()) if is_rooted(r, holdings))
+        in_force = (
+            r
+            for r in list_valid_certificates(holdings, self.clock.now())
+            if is_signed_by_current_key(r, holdings)
+        )
         own = (
-            r for r in in_force if (r.body.node, r.body.key) == (identity.node, identity.author.signer.public)
+            r
+            for r in in_force
+            if (r.body.node, r.body.key) == (identity.node, identity.author.signer.public_key)
         )
         newest = max(own, key=lambda record: record.header.number, default=None)
         if newest is None or newest.id == identity.author.authority:
@@ -273,31 +291,31 @@ class CoalitionCore(BaseCore):
         if used is not None and has_begun and used.header.number > newest.header.number:
             # A later certificate replaces an earlier one, even if it ends sooner.
             return
-        self.identity = identity.certified_by(newest.id)
+        self.identity = identity.with_certificate(newest.id)
         for machine in (self.voter, self.requester, self.choosing, self.log):
-            machine.sign_as(self.identity.author)
+            machine.update_certificate(self.identity.author)
 
-    def _note_vote(self, vote: SignedRecord) -> None:
+    def _update_pending_approvals(self, vote: SignedRecord) -> None:
         if self._asked_of_people is not None:
-            self._asked_of_people.note(vote)
+            self._asked_of_people.track_vote(vote)
 
     @property
     def has_work(self) -> bool:
         """Whether a call of another core of this node has left something for `drain`."""
         return bool(self.outbox or self.unsettled)
 
-    def drain(self) -> list[Outgoing]:
+    def drain_outbox(self) -> list[Outgoing]:
         """Publish what the node owes, unless it signs nothing. Then empty the outbox, and return its messages."""
-        self.voter.notice_clock(self.clock.now())
-        self.requester.notice_clock(self.clock.now())
+        self.voter.adjust_for_clock_rollback(self.clock.now())
+        self.requester.adjust_for_clock_rollback(self.clock.now())
         if self._has_new_certificate:
-            self.follow_certificate()
-        if not self.is_set_back:
-            self._publish_owed()
+            self.switch_to_latest_certificate()
+        if not self.is_disk_reverted:
+            self._publish_pending_records()
         outgoing, self.outbox = self.outbox, []
         return outgoing
 
-    def _publish_owed(self) -> None:
+    def _publish_pending_records(self) -> None:
         """Publish the records that the node owes since the last call.
 
         - proofs of new contradictions;
@@ -307,52 +325,56 @@ class CoalitionCore(BaseCore):
         """
         author, now = self.identity.author, self.clock.now()
         owed = (
-            *_proofs_to_publish(self.holdings, author, now),
-            *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(self, partial(self.callbacks.can_roll_back_to, self)),
+            *_sign_contradiction_proofs(self.holdings, author, now),
+            *(() if self._untold else acknowledge_revocations(self.holdings, author, now)),
+            *build_invalidation_records(self, partial(self.callbacks.can_roll_back_to, self)),
         )
         if owed:
             self.publish(owed)
-        self.choosing.go_on(self.voter, self.take_epoch)
-        if self.unsettled and self.holdings.governance() is not None:
-            self.outbox.append(ScheduledWakeup(self.clock.seconds()))
+        self.choosing.advance_ballots(self.voter, self.accept_epoch)
+        if self.unsettled and self.holdings.get_governance() is not None:
+            self.outbox.append(ScheduledWakeup(self.clock.get_precise_time()))
 
     # Peers
 
-    def vote_for_self(self, asked: OutgoingVoteRequest) -> None:
+    def vote_on_own_request(self, asked: OutgoingVoteRequest) -> None:
         """Judge an ask of this node. Its organization votes like any other member, but without the network."""
-        with self.store.batch():
-            answer = self.judge(VoteRequestArrived(asked.ask, asked.attached))
+        with self.store.open_batch():
+            answer = self.evaluate_vote_request(VoteRequestArrived(asked.ask, asked.attached))
             if isinstance(answer, SignedRecord):
-                self.request(VoteArrived(asked.ask.id, answer))
+                self.dispatch_requester_event(VoteArrived(asked.ask.id, answer))
             elif isinstance(answer, DeclineFrame):
-                self.request(VoterAbstained(self.identity.member, asked.ask.id, answer.code, answer.missing))
+                self.dispatch_requester_event(
+                    VoterAbstained(self.identity.member, asked.ask.id, answer.code, answer.missing)
+                )
 
-    def judge(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
+    def evaluate_vote_request(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
         """Judge an ask. The vote and the records that it rests on are stored before the vote is returned."""
-        if self.is_set_back:
+        if self.is_disk_reverted:
             return DeclineFrame(code="store_set_back")
         effects = self.voter.handle(self.clock.now(), event)
         # One commit for the vote and the records that it rests on, before the vote is sent.
-        with self.store.batch():
-            return self._carry_out(effects)
+        with self.store.open_batch():
+            return self._apply_voter_effects(effects)
 
-    def _carry_out(self, effects: tuple[VoterEffect, ...]) -> SignedRecord | DeclineFrame | ProblemFrame:
+    def _apply_voter_effects(
+        self, effects: tuple[VoterEffect, ...]
+    ) -> SignedRecord | DeclineFrame | ProblemFrame:
         answer: SignedRecord | DeclineFrame | ProblemFrame = ProblemFrame(code="no_answer")
         for effect in effects:
             match effect:
                 case StoreRecords(records):
                     self.store.put(records)
-                    held = self._held(records)
+                    held = self._get_verified_records(records)
                     self._track_new_records(held)
-                    self._file_under(held)
+                    self._index_records(held)
                 case StoreVote(intent, t, vote):
-                    kept = self.store.vote_once(intent, t, vote)
+                    kept = self.store.put_vote_once(intent, t, vote)
                     if kept.id != vote.id:
                         # An earlier process has voted on this t. The voter's margin should rule that out, but the
                         # store decides.
                         return DeclineFrame(code="voted_before")
-                    self._note_vote(vote)
+                    self._update_pending_approvals(vote)
                 case SendVote(_, vote):
                     answer = vote
                 case SendDecline():
@@ -361,28 +383,28 @@ class CoalitionCore(BaseCore):
                     )
         return answer
 
-    def receive_answer(self, member: str, ask: bytes, payload: bytes) -> None:
+    def receive_vote_response(self, member: str, ask: bytes, payload: bytes) -> None:
         """Pass a peer's vote to the requester. Any other answer counts as an abstention."""
         try:
-            answer = decode_answer(payload)
+            answer = decode_response(payload)
             vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
         except DecodeError:
-            self.request(VoterAbstained(member, ask, "answer_unreadable"))
+            self.dispatch_requester_event(VoterAbstained(member, ask, "answer_unreadable"))
             return
         if vote is not None and vote.header.kind == "vote":
-            self.request(VoteArrived(ask, vote))
+            self.dispatch_requester_event(VoteArrived(ask, vote))
         elif isinstance(answer, DeclineFrame):
-            self.request(VoterAbstained(member, ask, answer.code, answer.missing))
+            self.dispatch_requester_event(VoterAbstained(member, ask, answer.code, answer.missing))
         else:
-            self.request(VoterAbstained(member, ask, "answer_unreadable"))
+            self.dispatch_requester_event(VoterAbstained(member, ask, "answer_unreadable"))
 
-    def open_page(self, payload: bytes) -> PageFrame:
+    def decode_page_and_accept_epochs(self, payload: bytes) -> PageFrame:
         """Read one page of a peer's governance records and take its epochs.
 
         Raises:
             DecodeError: the payload is not a page, or too many epochs before its own have not begun.
         """
-        page = decode_answer(payload)
+        page = decode_response(payload)
         if not isinstance(page, PageFrame):
             raise DecodeError(
                 "the response is not a page of records, which is what this node requested from its peer"
@@ -391,9 +413,9 @@ class CoalitionCore(BaseCore):
         commits = [record for record in records if record.header.kind == "commit"]
         epochs = [record for record in records if record.header.kind == "epoch"]
         for record in epochs:
-            self.adopt(record, commits)
+            self.receive_epoch_or_draft(record, commits)
         coming = len(self.holdings.chain) - len(self.holdings.epochs)
-        newest = self.holdings.newest.number
+        newest = self.holdings.newest_epoch.number
         if coming >= EPOCHS_COMING_MAX and any(record.header.number > newest for record in epochs):
             # The page comes again, and its epochs are taken when the clock is right.
             raise DecodeError(
@@ -402,27 +424,27 @@ class CoalitionCore(BaseCore):
             )
         return page
 
-    def sentences(self) -> dict[str, str]:
+    def get_rule_explanations(self) -> dict[str, str]:
         """The sentences for people that the policies in force give their rules, by the id of the rule."""
-        governance = self.holdings.governance()
-        return governance.sentences if governance is not None else {}
+        governance = self.holdings.get_governance()
+        return governance.rule_explanations if governance is not None else {}
 
-    def tell_news(self) -> None:
+    def notify_requester_of_new_records(self) -> None:
         """Let the requester look at deferred intents again, if records were admitted since the last time."""
         if self._untold:
             self._untold = False
-            self.request(UpdatesArrived())
+            self.dispatch_requester_event(UpdatesArrived())
 
     # Records
 
-    def adopt(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> None:
+    def receive_epoch_or_draft(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> None:
         """Take the next epoch, or a draft of it. Other epochs are ignored."""
         try:
-            self.take_epoch(record, commits)
+            self.accept_epoch(record, commits)
         except (VerificationError, DecodeError):
-            self.choosing.hear(record)
+            self.choosing.receive_peer_draft(record)
 
-    def take_epoch(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> bool:
+    def accept_epoch(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> bool:
         """Store the next epoch. When it begins, deferred intents are looked at again. Returns whether it was new.
 
         Args:
@@ -431,35 +453,35 @@ class CoalitionCore(BaseCore):
         Raises:
             VerificationError, DecodeError: the record is not the next epoch.
         """
-        if self.holdings.knows_epoch(record.id):
+        if self.holdings.has_epoch(record.id):
             return False
-        state = self.holdings.adopt(record, self.clock.now(), commits)
+        state = self.holdings.adopt_epoch(record, self.clock.now(), commits)
         self.store.put([*state.commits, record], durable=True)
         if record.id in self.holdings.epochs:
-            self._epoch_began()
+            self._handle_epoch_start()
         else:
-            log.info("epoch_waits", epoch=record.header.number, begins=self.holdings.begins_next)
-            self._wake_for_epoch()
+            log.info("epoch_waits", epoch=record.header.number, begins=self.holdings.next_activation_time)
+            self._schedule_next_epoch_start()
         return True
 
-    def _epoch_began(self) -> None:
+    def _handle_epoch_start(self) -> None:
         self.outbox.append(GovernanceChanged())
-        self.request(UpdatesArrived())
+        self.dispatch_requester_event(UpdatesArrived())
 
-    def _wake_for_epoch(self) -> None:
-        begins = self.holdings.begins_next
+    def _schedule_next_epoch_start(self) -> None:
+        begins = self.holdings.next_activation_time
         if begins is not None:
             self.outbox.append(ScheduledWakeup(float(begins)))
 
-    def _begin_epochs(self) -> None:
+    def _activate_due_epochs(self) -> None:
         """Put the epochs in force whose time has come."""
-        if self.holdings.begins_next is None:
+        if self.holdings.next_activation_time is None:
             return
-        if self.holdings.begin(self.clock.now()):
-            self._epoch_began()
-        self._wake_for_epoch()
+        if self.holdings.activate_due_epochs(self.clock.now()):
+            self._handle_epoch_start()
+        self._schedule_next_epoch_start()
 
-    def admit(
+    def admit_records(
         self,
         records: Iterable[SignedRecord],
         *,
@@ -476,9 +498,9 @@ class CoalitionCore(BaseCore):
         """
         offered = list(records)
         for draft in (record for record in offered if record.header.kind == "epoch"):
-            self.adopt(draft)
+            self.receive_epoch_or_draft(draft)
         offered = [record for record in offered if record.header.kind != "epoch"]
-        admission = self._admission(offered, source)
+        admission = self._admit_to_record_set(offered, source)
         kept = [record.record for record in admission.admitted]
         # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
         held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
@@ -486,47 +508,47 @@ class CoalitionCore(BaseCore):
         heads: list[Head] = []
         if arrived:
             durable = durable or any(record.is_adverse() for record in admission.admitted)
-            heads = list(heads_among(self.holdings, self.coalition, arrived.values()))
-            with self.store.batch(durable=durable):
+            heads = list(iter_new_heads(self.holdings, self.coalition, arrived.values()))
+            with self.store.open_batch(durable=durable):
                 self.store.put(kept, own=own)
                 for head in heads:
-                    self.store.raise_head(head)
-                self._file_under(arrived.values())
+                    self.store.advance_head(head)
+                self._index_records(arrived.values())
         self._track_new_records(admission.admitted)
         if kept:
             if any(record.header.kind in _FOLLOWED for record in admission.admitted):
                 self.outbox.append(GovernanceChanged())
             if own:
-                self.outbox.append(news_of(kept, filter(is_for_all, heads)))
+                self.outbox.append(build_announcement(kept, filter(is_production_head, heads)))
             self._untold = True
         if tell:
-            self.tell_news()
+            self.notify_requester_of_new_records()
         return admission
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
-        return admit_unharmed(self.holdings, offered, source)
+    def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
+        return admit_records_safely(self.holdings, offered, source)
 
-    def _held(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
+    def _get_verified_records(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
         return [held for record in records if (held := self.holdings.peek(record.id)) is not None]
 
-    def _file_under(self, records: Iterable[AnyRecord]) -> None:
+    def _index_records(self, records: Iterable[AnyRecord]) -> None:
         """File actuations under their slot and their crossed inputs, and intents under their launch ticket.
 
         A later process finds the records in the store by these keys.
         """
         for record in records:
-            file_statement(self, record)
-            slot = slot_of(record)
-            if slot is not None and is_a(record, MaterializationRecord):
-                self.store.file_under(slot_subject(self.coalition, *slot), record.id)
-                file_carried(self, record)
-                for _, crossed in crossed_into(self, record):
-                    self.store.add_input(key_of(self.coalition, crossed), record.id)
-                if (before := rows_kept_from(self, record)) is not None:
+            index_code_statement(self, record)
+            slot = get_version_slot(record)
+            if slot is not None and has_body_type(record, MaterializationRecord):
+                self.store.index_under_subject(compute_slot_subject(self.coalition, *slot), record.id)
+                index_for_voucher_renewal(self, record)
+                for _, crossed in iter_cross_coalition_inputs(self, record):
+                    self.store.add_input(compute_crossing_key(self.coalition, crossed), record.id)
+                if (before := find_retained_rows_source(self, record)) is not None:
                     self.store.add_input(before, record.id)
             ticket = self.holdings.launches.add(record)
             if ticket is not None:
-                self.store.file_under(launch_subject(self.coalition, *ticket), record.id)
+                self.store.index_under_subject(compute_launch_subject(self.coalition, *ticket), record.id)
 
     def publish(
         self,
@@ -542,23 +564,23 @@ class CoalitionCore(BaseCore):
             members: the members that the records are offered to; None: all members.
             own: whether this organization has written them.
         """
-        admission = self.admit(list(records), own=own, durable=durable)
-        self.offer((verified.record for verified in admission.admitted), members)
+        admission = self.admit_records(list(records), own=own, durable=durable)
+        self.send_records((verified.record for verified in admission.admitted), members)
         return admission
 
     # Intents
 
-    def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
         """Ask for an intent of this node, from now on. `how` are fields of `IntentFiled`."""
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
             # Reading thousands of inputs from the store takes seconds. Members vote on an ask for half a minute, so the
             # inputs are read before the ask gets its time.
-            lineage_of(decode_body(intent, Intent).inputs(), self.holdings.get)
-        self.request(IntentFiled(intent, offered, **how))
+            collect_lineage(decode_body(intent, Intent).collect_input_ids(), self.holdings.get)
+        self.dispatch_requester_event(IntentFiled(intent, offered, **how))
         if how.get("collects"):
             self.outbox.append(VouchersNeeded())
 
-    def _store_for_requester(self, records: Iterable[SignedRecord]) -> bool:
+    def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:
         """Store the records of the requester: this node's own records in its logs, the votes of others beside them.
 
         Returns whether all records may be used. An ask may not be used if the store already has another ask for the
@@ -570,8 +592,8 @@ class CoalitionCore(BaseCore):
         for record in records:
             mine = record.header.key == self.identity.author.signer.key_id
             ask = self.holdings.peek(record.id) if record.header.kind == "ask" else None
-            if mine and is_a(ask, VoteRequest):
-                kept = self.store.ask_once(ask.body.intent, ask.body.t, record)
+            if mine and has_body_type(ask, VoteRequest):
+                kept = self.store.put_vote_request_once(ask.body.intent, ask.body.t, record)
                 usable = usable and kept.id == record.id
             else:
                 (own if mine else others).append(record)
@@ -579,87 +601,94 @@ class CoalitionCore(BaseCore):
             self.store.put(others)
         if own:
             self.store.put(own, own=True)
-            self._file_under(self._held(own))
+            self._index_records(self._get_verified_records(own))
         return usable
 
-    def _offer_decision(self, intent: bytes) -> None:
+    def _send_decision(self, intent: bytes) -> None:
         """Offer a refusal to all members, and a permit to those whose people approved the intent or declined to."""
-        tracked = self.requester.tracked(intent)
+        tracked = self.requester.get_tracked_intent(intent)
         decision = (tracked.permit or tracked.refusal) if tracked is not None else None
         if decision is None:
             return
         others = set(self.holdings.epoch.members)
         if decision.header.kind == "permit":
-            others &= {note.header.member for note in about_of_all(self.store, intent, others, "observation")}
-        self.offer([decision.record], others)
+            others &= {
+                note.header.member
+                for note in find_subject_records_per_member(self.store, intent, others, "observation")
+            }
+        self.send_records([decision.record], others)
 
-    def _store_standing(self, intent: bytes, standing: str) -> None:
+    def _store_intent_status(self, intent: bytes, standing: str) -> None:
         """Store the standing of an intent, so that it is known when the intent is no longer in memory."""
-        row, tracked = self.store.intent(intent), self.requester.peek(intent)
+        row, tracked = self.store.get_intent(intent), self.requester.peek(intent)
         if row is None or row.status == standing:
             return
         if self._standings is not None:
             self._standings.update({row.status: -1, standing: 1})
         row = replace(row, status=standing, updated=self.clock.now())
-        if tracked is not None and tracked.declined and not tracked.is_under_way():
-            row = replace(row, state=replace(decode_state(row.state), declined=tracked.declined).encoded())
+        if tracked is not None and tracked.declined and not tracked.is_active():
+            row = replace(
+                row, state=replace(decode_intent_state(row.state), declined=tracked.declined).encode()
+            )
         self.store.save_intent(row)
 
-    def standings(self) -> dict[str, int]:
+    def count_intents_by_status(self) -> dict[str, int]:
         """The number of this node's intents by standing. The store counts the finished ones once, on the first call."""
         if self._standings is None:
-            self._standings = Counter(self.store.standings())
+            self._standings = Counter(self.store.count_intents_by_status())
         over = {name: count for name, count in self._standings.items() if name not in UNDECIDED and count > 0}
-        counts = Counter(tracked.standing for tracked in self.requester.under_way()) + Counter(over)
+        counts = Counter(tracked.standing for tracked in self.requester.list_active_intents()) + Counter(over)
         return dict(sorted(counts.items()))
 
-    def resume(self) -> int:
+    def resume_intents(self) -> int:
         """Resume this node's undecided intents from earlier processes. Returns their number.
 
         `waited` contains the intents that waited for something at that time, whatever happens to them later.
         """
-        waited = self.store.intents(status=WAITING, limit=UNDER_WAY_MAX)
+        waited = self.store.list_intents(status=WAITING, limit=UNDER_WAY_MAX)
         self.waited = frozenset(row.intent for row in waited)
         count = 0
-        for past in past_intents(self.store, self.holdings, self.identity.author):
-            offered, asked = tuple(record.record for record in past.offered), past.asked
+        for past in load_undecided_intents(self.store, self.holdings, self.identity.author):
+            offered, asked = tuple(record.record for record in past.offered), past.vote_requests
             last = max(asked, default=0)
-            self.request(IntentFiled(past.intent.record, offered, last, len(asked), past.state.together))
+            self.dispatch_requester_event(
+                IntentFiled(past.intent.record, offered, last, len(asked), past.state.together)
+            )
             count += 1
         return count
 
-    def ask_again(self, intent: bytes) -> None:
-        self.require_signing()
-        self.request(RevoteRequested(intent))
+    def retry_vote_request(self, intent: bytes) -> None:
+        self.require_can_sign()
+        self.dispatch_requester_event(RevoteRequested(intent))
 
-    def tick(self) -> None:
-        self._begin_epochs()
-        self.request(TimePassed())
+    def process_timers(self) -> None:
+        self._activate_due_epochs()
+        self.dispatch_requester_event(TimePassed())
 
-    def members_up(self, members: tuple[str, ...]) -> None:
-        offer_statements(self, statements_for(self, "", RELIED_MAX, self.identity.member), members)
-        offer_vouchers(self, members)
-        self.request(UpdatesArrived(members))
+    def on_members_connected(self, members: tuple[str, ...]) -> None:
+        send_code_statements(self, list_code_statements(self, "", RELIED_MAX, self.identity.member), members)
+        send_vouchers(self, members)
+        self.dispatch_requester_event(UpdatesArrived(members))
 
-    def request(self, event: Event) -> None:
+    def dispatch_requester_event(self, event: Event) -> None:
         """Run the requester, and carry out its effects. Messages go into the outbox."""
         # A resumed intent is only held, and so can say why it waits.
-        if self.is_set_back and not (isinstance(event, IntentFiled) and event.asks):
+        if self.is_disk_reverted and not (isinstance(event, IntentFiled) and event.asks):
             return
-        effects = self.requester.handle(self.clock.seconds(), event)
+        effects = self.requester.handle(self.clock.get_precise_time(), event)
         if any(isinstance(effect, StoreOwnRecords | StatusChanged) for effect in effects):
             # One commit for all effects, and no message leaves the outbox before it.
-            with self.store.batch():
-                self._do(effects)
+            with self.store.open_batch():
+                self._apply_requester_effects(effects)
         else:
-            self._do(effects)
+            self._apply_requester_effects(effects)
 
-    def _do(self, effects: tuple[Effect, ...]) -> None:
+    def _apply_requester_effects(self, effects: tuple[Effect, ...]) -> None:
         usable = True
         for effect in effects:
             match effect:
                 case StoreOwnRecords(records):
-                    usable = self._store_for_requester(records)
+                    usable = self._store_requester_records(records)
                 case SendVoteRequest(ask, attached, members):
                     if usable:
                         self.outbox.append(OutgoingVoteRequest(ask, attached, members))
@@ -668,20 +697,20 @@ class CoalitionCore(BaseCore):
                         # follows later.
                         log.warning("asked_before", ask=ask.id.hex())
                 case StatusChanged(intent, standing):
-                    self._store_standing(intent, standing)
-                    self._offer_decision(intent)
+                    self._store_intent_status(intent, standing)
+                    self._send_decision(intent)
                     self.outbox.append(IntentChanged(intent))
                 case WakeAt(at):
                     self.outbox.append(ScheduledWakeup(at))
 
 
-def _proofs_to_publish(holdings: RecordSet, author: SigningIdentity, now: int) -> list[SignedRecord]:
+def _sign_contradiction_proofs(holdings: RecordSet, author: SigningIdentity, now: int) -> list[SignedRecord]:
     """Write proofs of the contradictions that were found since the last call, and log them.
 
     Contradictions of this node's own organization are logged without a proof.
     """
     proofs: list[SignedRecord] = []
-    for contradiction in accuse(holdings, author, now):
+    for contradiction in prove_contradictions(holdings, author, now):
         one, other = contradiction.one.id.hex(), contradiction.other.id.hex()
         if contradiction.proof is None:
             log.error("contradicts_itself", accused=contradiction.one.member, one=one, other=other)

@@ -13,16 +13,26 @@ from typing import Final
 import structlog
 
 from comity.attestation.logs.notes import cosign
-from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, signed_checkpoint
-from comity.attestation.logs.witness import continues, parse_request, two_histories, with_two_histories
-from comity.attestation.state_machines.node_certificates import certificates_in_force
+from comity.attestation.logs.origins import (
+    SignedCheckpoint,
+    build_cosigner_verifier,
+    is_origin_in_coalition,
+    verify_checkpoint,
+)
+from comity.attestation.logs.witness import (
+    build_fork_proof,
+    can_cosign,
+    parse_add_checkpoint_request,
+    verify_fork_proof,
+)
+from comity.attestation.state_machines.node_certificates import list_valid_certificates
 from comity.node.core.core import CoalitionCore
 from comity.node.store.state_rows import CosignedCheckpointRow
 from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.frames import CosignatureFrame, CosignFrame
 from comity.protocol.limits import NOTES_MAX
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
@@ -31,98 +41,121 @@ LOGS_MAX: Final = NOTES_MAX
 """Logs of one node that a witness keeps. It cosigns no further one: a log that it forgot could get another history."""
 
 
-def certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
+def list_node_certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
-    records = sorted(core.holdings.every(NodeCertificate), key=lambda r: (r.header.at, r.header.number))
+    records = sorted(
+        core.holdings.list_by_type(NodeCertificate), key=lambda r: (r.header.at, r.header.number)
+    )
     return [record.body for record in records if node in (None, record.body.node)]
 
 
-def in_force(core: CoalitionCore, node: str) -> list[NodeCertificate]:
+def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCertificate]:
     """The certificates of a node whose keys may sign and cosign now."""
-    held = certificates_in_force(core.holdings, core.clock.now())
+    held = list_valid_certificates(core.holdings, core.clock.now())
     return [record.body for record in held if record.body.node == node]
 
 
-def proofs_of_two_histories(
+def list_log_fork_proofs(
     core: CoalitionCore,
 ) -> list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]]:
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
-    proofs = core.holdings.every(MisbehaviorProof)
-    known = certificates(core) if proofs else []
+    proofs = core.holdings.list_by_type(MisbehaviorProof)
+    known = list_node_certificates(core) if proofs else []
     valid: list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]] = []
     for proof in proofs:
-        shown = with_two_histories(proof.body, known)
-        if shown is not None and is_in(shown.checkpoint.origin, core.coalition):
+        shown = verify_fork_proof(proof.body, known)
+        if shown is not None and is_origin_in_coalition(shown.checkpoint.origin, core.coalition):
             valid.append((proof, shown))
     return valid
 
 
-def cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
+def list_cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
     """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
     ranked: list[tuple[int, bytes]] = []
-    for node in {certificate.node for certificate in certificates(core)}:
-        rows = sorted(core.store.every(CosignedCheckpointRow, node), key=lambda row: -row.at)
+    for node in {certificate.node for certificate in list_node_certificates(core)}:
+        rows = sorted(core.store.find_all(CosignedCheckpointRow, node), key=lambda row: -row.at)
         # The newest of each node comes first, so that a node with many logs crowds out no other.
-        ranked += enumerate(row.note for row in rows if is_in(row.origin, core.coalition))
+        ranked += enumerate(row.note for row in rows if is_origin_in_coalition(row.origin, core.coalition))
     return tuple(note for _, note in sorted(ranked)[:NOTES_MAX])
 
 
-def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
+def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
     """Cosign a checkpoint of a peer if it continues the last one, and tell the peer which ones this node holds.
 
     Raises:
         DecodeError: the request is malformed.
     """
     # Most notes equal those of this node, and need no verification.
-    known, notes = certificates(core), sorted(set(frame.seen).difference(cosigned_notes(core)))
-    others = filter(None, (signed_checkpoint(note, known) for note in notes))
-    _accuse(core, (two_histories(held, new) for new in others if (held := _last_cosigned(core, new, known))))
-    core.log.compare(notes, certificates(core, core.identity.node))
-    line = _cosign(core, frame, peer, known) if frame.request else b""
+    known, notes = list_node_certificates(core), sorted(set(frame.seen).difference(list_cosigned_notes(core)))
+    others = filter(None, (verify_checkpoint(note, known) for note in notes))
+    _publish_log_fork_proofs(
+        core,
+        (
+            build_fork_proof(held, new)
+            for new in others
+            if (held := _find_last_cosigned_checkpoint(core, new, known))
+        ),
+    )
+    core.log.check_notes_against_store(notes, list_node_certificates(core, core.identity.node))
+    line = _cosign_checkpoint(core, frame, peer, known) if frame.request else b""
     return CosignatureFrame(
-        line, tuple(row.note for row in core.store.every(CosignedCheckpointRow, peer, last=LOGS_MAX))
+        line, tuple(row.note for row in core.store.find_all(CosignedCheckpointRow, peer, last=LOGS_MAX))
     )
 
 
-def _last_cosigned(
+def _find_last_cosigned_checkpoint(
     core: CoalitionCore, new: SignedCheckpoint, known: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
-    nodes = {other.node for other in known if member_of(other.node) == member_of(new.certificate.node)}
+    nodes = {
+        other.node for other in known if get_member_id(other.node) == get_member_id(new.certificate.node)
+    }
     rows = [
         row for node in nodes if (row := core.store.find(CosignedCheckpointRow, node, new.checkpoint.origin))
     ]
-    return signed_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
+    return verify_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
 
 
-def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[NodeCertificate]) -> bytes:
-    request = parse_request(frame.request)
-    new = signed_checkpoint(request.note, in_force(core, peer))
-    if new is None or core.is_set_back:
+def _cosign_checkpoint(
+    core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[NodeCertificate]
+) -> bytes:
+    request = parse_add_checkpoint_request(frame.request)
+    new = verify_checkpoint(request.note, list_valid_node_certificates(core, peer))
+    if new is None or core.is_disk_reverted:
         return b""
-    held, now, signer = _last_cosigned(core, new, known), core.clock.now(), core.identity.author.signer
-    if held is None and len(core.store.every(CosignedCheckpointRow, peer)) >= LOGS_MAX:
+    held, now, signer = (
+        _find_last_cosigned_checkpoint(core, new, known),
+        core.clock.now(),
+        core.identity.author.signer,
+    )
+    if held is None and len(core.store.find_all(CosignedCheckpointRow, peer)) >= LOGS_MAX:
         return b""
-    if not continues(held.checkpoint if held is not None else None, request, new.checkpoint):
-        _accuse(core, [two_histories(held, new, request.proof, frame.old_root)] if held else [])
+    if not can_cosign(held.checkpoint if held is not None else None, request, new.checkpoint):
+        _publish_log_fork_proofs(
+            core, [build_fork_proof(held, new, request.proof, frame.old_root)] if held else []
+        )
         return b""
     if held is None or held.checkpoint != new.checkpoint:
         # A witness that forgot a checkpoint in a power cut could cosign another history.
-        row = CosignedCheckpointRow(peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.encoded())
-        with core.store.batch(durable=True):
+        row = CosignedCheckpointRow(
+            peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.to_bytes()
+        )
+        with core.store.open_batch(durable=True):
             core.store.save(row)
-    return str(cosign(new.note, cosigner(core.identity.node, signer.public).name, signer, now)).encode()
+    return str(
+        cosign(new.note, build_cosigner_verifier(core.identity.node, signer.public_key).name, signer, now)
+    ).encode()
 
 
-def _accuse(core: CoalitionCore, misbehaviours: Iterable[MisbehaviorProof | None]) -> None:
+def _publish_log_fork_proofs(core: CoalitionCore, misbehaviours: Iterable[MisbehaviorProof | None]) -> None:
     """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
     proofs = list(filter(None, misbehaviours))
-    proved = {signed.certificate.key for _, signed in (proofs_of_two_histories(core) if proofs else ())}
+    proved = {signed.certificate.key for _, signed in (list_log_fork_proofs(core) if proofs else ())}
     for proof in proofs:
-        shown = with_two_histories(proof, certificates(core))
+        shown = verify_fork_proof(proof, list_node_certificates(core))
         if shown is None or shown.certificate.key in proved:
             continue
         proved.add(shown.certificate.key)
         log.warning("two_histories", peer=shown.certificate.node, log=shown.checkpoint.origin)
-        if is_in(shown.checkpoint.origin, core.coalition) and not core.is_set_back:
-            core.publish([core.identity.author.write("misbehaviour", proof, core.clock.now())])
+        if is_origin_in_coalition(shown.checkpoint.origin, core.coalition) and not core.is_disk_reverted:
+            core.publish([core.identity.author.create_record("misbehaviour", proof, core.clock.now())])

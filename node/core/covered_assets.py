@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client.problems import RequestRefusedError
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 
 EVERY_ASSET: Final = "*/**"
 OUT: Final = "governance_missing"
@@ -35,13 +35,13 @@ class CoalitionCoverage(msgspec.Struct, frozen=True):
     assets: frozenset[str] | None = None
     problem: str = ""
 
-    def covers(self, asset: str) -> bool:
+    def may_govern(self, asset: str) -> bool:
         """Whether the coalition may decide on a step that makes or reads an asset. If in doubt, it may."""
         if self.assets is None or asset in self.assets:
             return True
-        return any(pattern_matches(pattern, asset) for pattern in self.patterns)
+        return any(matches_pattern(pattern, asset) for pattern in self.patterns)
 
-    def refusal(self, subject: str = "") -> RequestRefusedError:
+    def build_unavailable_error(self, subject: str = "") -> RequestRefusedError:
         """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
         decides = "may govern" if self.assets is None else "governs"
         role = f", which {decides} {subject}," if subject else ""

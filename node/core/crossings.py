@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.node.core.coalitions import BaseCore, C
-from comity.node.core.intent_state import IntentState, decode_state
+from comity.node.core.intent_state import IntentState, decode_intent_state
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
@@ -18,30 +18,32 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def state_of(core: BaseCore, intent: bytes) -> IntentState:
-    row = core.store.intent(intent)
-    return decode_state(row.state) if row is not None else IntentState()
+def load_intent_state(core: BaseCore, intent: bytes) -> IntentState:
+    row = core.store.get_intent(intent)
+    return decode_intent_state(row.state) if row is not None else IntentState()
 
 
-def together(core: C, intent: bytes) -> list[tuple[C, bytes]]:
+def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
     """All intents of the step of an intent, each with the core of its coalition, beginning with the first."""
-    if not core.coalitions.are_several:
+    if not core.coalitions.has_multiple:
         # There can be no link, which saves each request a read of the store.
         return [(core, intent)]
-    core = core.coalitions.holder(intent, core)
-    ids = map(bytes.fromhex, state_of(core, intent).together_with)
-    return [(core.coalitions.holder(linked, core), linked) for linked in ids] or [(core, intent)]
+    core = core.coalitions.find_core_with_record(intent, core)
+    ids = map(bytes.fromhex, load_intent_state(core, intent).together_with)
+    return [(core.coalitions.find_core_with_record(linked, core), linked) for linked in ids] or [
+        (core, intent)
+    ]
 
 
-def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
+def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
     """The versions behind each origin that an intent of this node names."""
     asked = core.holdings.get(intent, Intent)
     if asked is None or not any(group.crossings for group in asked.body.classes):
         return {}
-    return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
+    return {bytes.fromhex(origin): slots for origin, slots in load_intent_state(core, intent).crossed.items()}
 
 
-def _origins_of(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> set[bytes]:
+def _get_crossing_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> set[bytes]:
     """The origins of the crossings into a version of this organization."""
     is_own = version.member == core.identity.member
     intent = core.holdings.get(version.body.intent, Intent) if is_own else None
@@ -49,36 +51,36 @@ def _origins_of(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) 
     return {crossing.origin for group in groups for crossing in group.crossings}
 
 
-def crossed_into(
+def iter_cross_coalition_inputs(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[bytes, VersionSlot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
-    origins = _origins_of(core, version)
+    origins = _get_crossing_origins(core, version)
     if origins:
-        for origin, slots in crossed_by(core, version.body.intent).items():
+        for origin, slots in get_crossing_slots(core, version.body.intent).items():
             yield from ((origin, slot) for slot in slots if origin in origins)
 
 
-def lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
+def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
     """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
 
     It is empty if there are several, or if the intent is gone.
     """
     if version.member == core.identity.member and core.holdings.get(version.body.intent) is None:
         return b""
-    origins = _origins_of(core, version)
-    if not origins or crossed_by(core, version.body.intent):
+    origins = _get_crossing_origins(core, version)
+    if not origins or get_crossing_slots(core, version.body.intent):
         return None
     return origins.pop() if len(origins) == 1 else b""
 
 
-def rows_kept_from(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
+def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
     """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
     may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(OLDER_ROWS)
     state = version.header.governance if may_keep else None
     return version.body.previous if state and any(rule.code in LISTS for rule in state.restrictions) else None
 
 
-def key_of(coalition: bytes, slot: VersionSlot) -> bytes:
+def compute_crossing_key(coalition: bytes, slot: VersionSlot) -> bytes:
     """Stands for a version of another coalition among the inputs in the store of `coalition`."""
     return sha256(encode([coalition, sha256(encode(list(slot)))]))

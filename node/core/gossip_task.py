@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 import trio
 
-from comity.gossip.gossip import Gossip, GossipMessage, interval_s
+from comity.gossip.gossip import Gossip, GossipMessage, compute_publish_interval_s
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import Announcement
 from comity.node.core.service import CoalitionService
@@ -23,7 +23,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.identifiers import member_of, sha256
+from comity.protocol.serialization.identifiers import get_member_id, sha256
 
 OTHERS_MAX: Final = 3
 """Nodes that are asked instead of an author that is not connected."""
@@ -50,9 +50,9 @@ class GossipTask:
         self._pending = AnnouncementQueue(service.core.coalition)
         self._more = trio.Event()
         self._waiting: dict[str, deque[bytes]] = {}
-        service.on_news = self.tell
+        service.on_news = self.queue_announcement
 
-    def tell(self, news: Announcement) -> None:
+    def queue_announcement(self, news: Announcement) -> None:
         """Announce news with the next notice."""
         self._pending.add(news)
         self._more.set()
@@ -60,7 +60,7 @@ class GossipTask:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._publish_notices)
-            heard = self._gossip.heard()
+            heard = self._gossip.subscribe_to_messages()
             task_status.started()
             async with heard:
                 async for message in heard:
@@ -76,13 +76,15 @@ class GossipTask:
             waiting.append(message.payload)
             return
         self._waiting[message.author] = deque([message.payload], NOTICES_WAITING_MAX)
-        nursery.start_soon(self._process_notices_of, message.author)
+        nursery.start_soon(self._process_author_notices, message.author)
 
-    async def _process_notices_of(self, author: str) -> None:
+    async def _process_author_notices(self, author: str) -> None:
         waiting = self._waiting[author]
         try:
             while waiting:
-                await self._service.unharmed(author, partial(self._look, author, waiting.popleft()))
+                await self._service.run_and_log_errors(
+                    author, partial(self._pull_announced_records, author, waiting.popleft())
+                )
         finally:
             del self._waiting[author]
 
@@ -92,46 +94,50 @@ class GossipTask:
             await self._more.wait()
             self._more = trio.Event()
             while self._pending:
-                self._gossip.publish(self._pending.take())
-                await trio.sleep(interval_s(1 + len(self._service.connected_nodes())))
+                self._gossip.publish(self._pending.pop_notice())
+                await trio.sleep(compute_publish_interval_s(1 + len(self._service.get_connected_nodes())))
 
-    async def _look(self, author: str, payload: bytes) -> None:
+    async def _pull_announced_records(self, author: str, payload: bytes) -> None:
         """Pull the records that a notice names and this node lacks, from the author or from a few other nodes."""
         core = self._service.core
         try:
-            wanted = await self._service.call(partial(lacking, core, member_of(author), payload))
+            wanted = await self._service.call(
+                partial(find_missing_records, core, get_member_id(author), payload)
+            )
         except DecodeError as exc:
             log.debug("notice_unreadable", peer=author, detail=str(exc))
             return
         with trio.move_on_after(PULL_S):
             if wanted.records:
-                await self._fetch(author, wanted.records)
+                await self._fetch_records(author, wanted.records)
             for asset, partition in wanted.heads:
                 about = f"{asset} {partition}".encode()
-                for name in self._sources(author, about):
-                    await self._service.fetch_head_from(asset, partition, [name])
+                for name in self._choose_source_nodes(author, about):
+                    await self._service.fetch_head_from_nodes(asset, partition, [name])
                     # If a node answers with nothing or with an older version, the next node is asked.
-                    left = await self._service.call(partial(lacking, core, member_of(author), payload))
+                    left = await self._service.call(
+                        partial(find_missing_records, core, get_member_id(author), payload)
+                    )
                     if (asset, partition) not in left.heads:
                         break
 
-    async def _fetch(self, author: str, records: tuple[bytes, ...]) -> None:
+    async def _fetch_records(self, author: str, records: tuple[bytes, ...]) -> None:
         """Ask for records. If the author is not connected, other nodes are asked in up to `TURNS` rounds."""
         about = b"".join(records)
-        for turn in range(1 if author in self._service.connected_nodes() else TURNS):
+        for turn in range(1 if author in self._service.get_connected_nodes() else TURNS):
             if turn:
                 await trio.sleep(AGAIN_S)
-            if await self._service.fetch(records, self._sources(author, about, turn)):
+            if await self._service.fetch_records(records, self._choose_source_nodes(author, about, turn)):
                 return
 
-    def _sources(self, author: str, about: bytes, turn: int = 0) -> list[str]:
-        connected = self._service.connected_nodes()
+    def _choose_source_nodes(self, author: str, about: bytes, turn: int = 0) -> list[str]:
+        connected = self._service.get_connected_nodes()
         if author in connected:
             return [author]
-        return fallback_sources(self._service.core.identity.node, about, connected, turn)
+        return choose_fallback_nodes(self._service.core.identity.node, about, connected, turn)
 
 
-def fallback_sources(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
+def choose_fallback_nodes(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
     """The nodes to ask for announced records if the author of the notice is not connected.
 
     The choice depends on the asking node and on the records. If all nodes asked the same few nodes, these few could
@@ -169,7 +175,7 @@ class AnnouncementQueue:
             while len(pending) > PENDING_MAX:
                 del pending[next(iter(pending))]  # type: ignore[arg-type]
 
-    def take(self) -> bytes:
+    def pop_notice(self) -> bytes:
         """The next notice, with the news that has waited longest, up to the size of a notice."""
         records = tuple(self._records)[:NOTICE_RECORDS_MAX]
         heads = tuple(self._heads.values())[:NOTICE_HEADS_MAX]
@@ -190,7 +196,7 @@ class PendingPulls:
     heads: tuple[tuple[str, str], ...] = ()
 
 
-def lacking(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
+def find_missing_records(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
     """The records and heads in a member's notice that this node lacks and can use.
 
     A head is useful if this node knows an older head of the slot, or no head of the asset at all.
@@ -202,16 +208,16 @@ def lacking(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
     if notice.coalition != core.coalition or member not in core.holdings.epoch.members:
         return PendingPulls()
     records = tuple(r for r in notice.records if core.holdings.peek(r) is None)
-    return PendingPulls(records, tuple(_heads_wanted(core, member, notice.heads)))
+    return PendingPulls(records, tuple(_iter_heads_to_pull(core, member, notice.heads)))
 
 
-def _heads_wanted(
+def _iter_heads_to_pull(
     core: CoalitionCore, member: str, heads: Iterable[PartitionHead]
 ) -> Iterable[tuple[str, str]]:
     for head in heads:
-        if core.holdings.epoch.writer_of(head.asset) != member:
+        if core.holdings.epoch.find_asset_writer(head.asset) != member:
             continue
-        known = core.store.heads(head.asset, head.partition, coalition=core.coalition)
+        known = core.store.list_heads(head.asset, head.partition, coalition=core.coalition)
         older = bool(known) and known[0].generation < head.generation
-        if older or not core.store.heads(head.asset, coalition=core.coalition, limit=1):
+        if older or not core.store.list_heads(head.asset, coalition=core.coalition, limit=1):
             yield head.asset, head.partition

@@ -13,7 +13,7 @@ from comity.protocol.bodies.governance import PublicKey
 class _GuardedKey:
     def __init__(self, key: Signer, check: Callable[[], None]) -> None:
         self._key, self._check = key, check
-        self.public: PublicKey = key.public
+        self.public_key: PublicKey = key.public_key
         self.key_id: bytes = key.key_id
 
     def sign(self, message: bytes) -> bytes:
@@ -38,10 +38,10 @@ class NodeIdentity:
     automation: bytes | None = None
     earlier: tuple[Signer, ...] = ()
 
-    def certified_by(self, certificate: bytes) -> NodeIdentity:
+    def with_certificate(self, certificate: bytes) -> NodeIdentity:
         return replace(self, author=replace(self.author, authority=certificate))
 
-    def guarded(self, check: Callable[[], None]) -> NodeIdentity:
+    def with_signing_check(self, check: Callable[[], None]) -> NodeIdentity:
         """The same identity, whose keys call `check` before each signature."""
         own, *earlier = (_GuardedKey(key, check) for key in (self.author.signer, *self.earlier))
         return replace(self, author=replace(self.author, signer=own), earlier=tuple(earlier))

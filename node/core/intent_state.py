@@ -44,7 +44,7 @@ class IntentState:
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
 
-    def encoded(self) -> bytes:
+    def encode(self) -> bytes:
         """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""
         if self == IntentState(self.ticket):
             return self.ticket
@@ -58,7 +58,7 @@ class IntentState:
         return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(fields)
 
 
-def decode_state(state: bytes) -> IntentState:
+def decode_intent_state(state: bytes) -> IntentState:
     """The state in the bytes of a row."""
     ticket, rest = state[:DIGEST_BYTES], state[DIGEST_BYTES:]
     if not rest:

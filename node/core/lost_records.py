@@ -17,7 +17,7 @@ from comity.protocol.exchange.frames import HistoryCursor
 from comity.protocol.limits import MEMBERS_MAX, RELIED_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.kinds import KINDS
 
 LOST_RECORDS_MAX: Final = 64
@@ -33,30 +33,32 @@ _DECISIONS: Final = ("permit", "refusal")
 _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execution")
 
 
-def lost_since(core: CoalitionCore) -> int:
+def determine_loss_start_time(core: CoalitionCore) -> int:
     """The time since which this store may lack records of its node. Call this before the node writes any."""
     store, coalition = core.store, core.coalition
     known = store.find(RecordLossRow, coalition)
     if known is None or known.incarnation != store.incarnation:
         # An earlier release did not note the incarnation, and may have written records since the store was copied.
-        before = (store.copied, b"") if known is None and store.copied else None
-        own = partial(store.of_kind, coalition=coalition, member=core.identity.member, before=before, limit=1)
+        before = (store.copied_at, b"") if known is None and store.copied_at else None
+        own = partial(
+            store.find_by_kind, coalition=coalition, member=core.identity.member, before=before, limit=1
+        )
         newest = (*own("ask"), *own("vote"))
         # A store without own records is that of a new node, or it replaces a lost store and counts as a copy.
         founded = next(iter(core.holdings.epochs.values())).body.started
-        begun = founded if store.copied else core.clock.now()
+        begun = founded if store.copied_at else core.clock.now()
         at = max((record.header.at for record in newest), default=begun)
         known = RecordLossRow(coalition, store.incarnation, max(0, at - MARGIN_S))
         store.save(known)
     return known.since
 
 
-def lost_to_ask_for(core: CoalitionCore, peer: str) -> HistoryCursor | None:
+def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor | None:
     """The next records to ask a peer for; None if it has sent all that it holds, or runs a release that sends none."""
     # After a disk was set back, the records belong in the log of the next key.
-    if not core.node_versions.get(peer) or core.is_set_back:
+    if not core.node_versions.get(peer) or core.is_disk_reverted:
         return None
-    own, since = core.store.incarnation, lost_since(core)
+    own, since = core.store.incarnation, determine_loss_start_time(core)
     regained = core.store.find(RecoveryProgressRow, core.coalition, peer)
     if regained is None or regained.incarnation != own:
         return HistoryCursor(since=since, at=core.clock.now() + MARGIN_S)
@@ -65,15 +67,17 @@ def lost_to_ask_for(core: CoalitionCore, peer: str) -> HistoryCursor | None:
     return HistoryCursor(since=since, at=regained.at, before=regained.record or None)
 
 
-def lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
+def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
     """The intents that the store lacks, and that own votes among some records name. Rows of a report need them."""
     headers = (record.header for record in map(decode_record, records))
     votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))
     named = {intent for vote in votes for intent in vote.subject[:1]}
-    return tuple(sorted(named - core.store.holds(named)))[:LOST_RECORDS_MAX]
+    return tuple(sorted(named - core.store.find_existing_ids(named)))[:LOST_RECORDS_MAX]
 
 
-def note_regained(core: CoalitionCore, peer: str, lost: HistoryCursor, records: Iterable[bytes]) -> None:
+def save_recovery_progress(
+    core: CoalitionCore, peer: str, lost: HistoryCursor, records: Iterable[bytes]
+) -> None:
     """Note how far a peer has sent the records that were asked for."""
     headers = [(record.header, record.id) for record in map(decode_record, records)]
     own = [(header.at, i) for header, i in headers if header.member == core.identity.member]
@@ -83,13 +87,13 @@ def note_regained(core: CoalitionCore, peer: str, lost: HistoryCursor, records: 
     core.store.save(RecoveryProgressRow(core.coalition, peer, core.store.incarnation, at, last))
 
 
-def lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
+def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
     """The records that a peer asks for, and the votes of other members that carry the decisions among them."""
-    member = member_of(peer)
+    member = get_member_id(peer)
     records = [
         record
         for kind in _KINDS
-        for record in core.store.of_kind(
+        for record in core.store.find_by_kind(
             kind,
             coalition=core.coalition,
             member=member,

@@ -43,19 +43,19 @@ class EpochChooser:
     def drafts(self) -> tuple[EpochDraft, ...]:
         return self._machine.drafts
 
-    def sign_as(self, author: SigningIdentity) -> None:
+    def update_certificate(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
-        self._machine.sign_as(author)
+        self._machine.update_certificate(author)
 
-    def silent_until(self) -> int | None:
+    def get_ballot_resume_time(self) -> int | None:
         """As `EpochDrafts.silent_until`."""
-        return self._machine.silent_until(self._core.clock.now())
+        return self._machine.get_voting_resume_time(self._core.clock.now())
 
-    def newcomers(self, draft: bytes) -> tuple[SignedRecord, ...]:
+    def get_invitee_records(self, draft: bytes) -> tuple[SignedRecord, ...]:
         """The records that newcomers have signed, and that verify when the draft is the epoch in force."""
         return self._newcomers.get(draft, ())
 
-    def take(
+    def add_draft(
         self, record: SignedRecord, newcomers: Iterable[SignedRecord] = (), *, offer: bool = False
     ) -> bool:
         """Take a draft, or more signatures for it. Returns whether anything was new.
@@ -67,50 +67,54 @@ class EpochChooser:
         Raises:
             VerificationError, DecodeError: as `EpochDrafts.take`.
         """
-        is_new = self._machine.take(record)
-        known = {signed.id: signed for signed in (*self.newcomers(record.id), *newcomers)}
+        is_new = self._machine.add_draft(record)
+        known = {signed.id: signed for signed in (*self.get_invitee_records(record.id), *newcomers)}
         if known:
             self._newcomers[record.id] = tuple(known.values())
         if is_new:
             self._core.outbox.append(GovernanceChanged())
         if offer:
-            self._core.offer([record])
+            self._core.send_records([record])
         return is_new
 
-    def hear(self, record: SignedRecord) -> None:
+    def receive_peer_draft(self, record: SignedRecord) -> None:
         """Take an epoch record of a peer as a draft. One that could not follow the newest epoch is ignored."""
         try:
-            self.take(record)
+            self.add_draft(record)
         except (VerificationError, DecodeError) as exc:
             log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
 
-    def go_on(self, voter: Voter, take_epoch: Callable[[SignedRecord], object]) -> None:
+    def advance_ballots(self, voter: Voter, take_epoch: Callable[[SignedRecord], object]) -> None:
         """Say what is due in the ballots, and take the epoch that was chosen."""
         core, now = self._core, self._core.clock.now()
         while True:
-            chosen = self._machine.chosen()
+            chosen = self._machine.find_chosen_epoch()
             if chosen is not None:
                 # If too many epochs wait for their time, this one is taken when the first of them has begun.
                 with suppress(VerificationError):
                     take_epoch(chosen)
-            self._publish_newcomers()
-            due = self._machine.due(now)
-            if due is None or not self._remembers(voter) or not core.publish([due], durable=True).admitted:
+            self._publish_invitee_records()
+            due = self._machine.sign_next_ballot_vote(now)
+            if (
+                due is None
+                or not self._has_complete_ballot_history(voter)
+                or not core.publish([due], durable=True).admitted
+            ):
                 break
-        wakes_at = self._machine.wakes_at(now)
+        wakes_at = self._machine.get_next_ballot_time(now)
         if wakes_at is not None and wakes_at != self._wakes_at:
             self._wakes_at = wakes_at
             core.outbox.append(ScheduledWakeup(wakes_at))
 
-    def _publish_newcomers(self) -> None:
+    def _publish_invitee_records(self) -> None:
         """Publish the newcomers' records if their epoch is known, also if another member has brought it."""
-        drafts = [draft for draft in self._newcomers if self._core.holdings.knows_epoch(draft)]
+        drafts = [draft for draft in self._newcomers if self._core.holdings.has_epoch(draft)]
         admitted = [record for draft in drafts for record in self._newcomers[draft]]
         if admitted:
             self._newcomers.clear()
             self._core.publish(admitted, own=False)
 
-    def _remembers(self, voter: Voter) -> bool:
+    def _has_complete_ballot_history(self, voter: Voter) -> bool:
         """Whether this node knows all that it has said in the ballots on the next epoch.
 
         A store that was restored from a backup may lack the newest of it. The other members have it. So the node waits
@@ -120,13 +124,15 @@ class EpochChooser:
         others could never dismiss such a member.
         """
         core = self._core
-        epoch, copied = core.holdings.epoch, core.store.copied
+        epoch, copied = core.holdings.epoch, core.store.copied_at
         if not copied or epoch.body.started > copied + ASK_AHEAD_S:
             return True
         learned = core.store.find(BallotRecoveryRow, core.coalition)
         if learned is not None and learned.copied >= copied:
             return True
-        unread = sum(not voter.has_read({name}) for name in epoch.members if name != core.identity.member)
+        unread = sum(
+            not voter.is_synced_with({name}) for name in epoch.members if name != core.identity.member
+        )
         if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
             return False
         core.store.save(BallotRecoveryRow(core.coalition, copied))

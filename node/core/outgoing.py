@@ -20,9 +20,9 @@ class OutgoingVoteRequest:
     attached: tuple[SignedRecord, ...]
     members: tuple[str, ...]
 
-    def frame(self) -> bytes:
-        records = tuple(record.encoded() for record in self.attached)
-        return encode_frame(VoteRequestFrame(ask=self.ask.encoded(), records=records))
+    def to_frame(self) -> bytes:
+        records = tuple(record.to_bytes() for record in self.attached)
+        return encode_frame(VoteRequestFrame(ask=self.ask.to_bytes(), records=records))
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +41,9 @@ class Announcement:
     heads: tuple[PartitionHead, ...]
 
 
-def news_of(records: Iterable[SignedRecord], heads: Iterable[Head]) -> Announcement:
+def build_announcement(records: Iterable[SignedRecord], heads: Iterable[Head]) -> Announcement:
     """The news about records that this organization has just written, and about the heads that they raised."""
-    governance = tuple(r.id for r in records if r.kind.log_of(r.header.outcome) == "governance")
+    governance = tuple(r.id for r in records if r.kind.select_log(r.header.outcome) == "governance")
     raised = (PartitionHead(head.asset, head.generation, head.actuation, head.partition) for head in heads)
     return Announcement(governance, tuple(raised))
 

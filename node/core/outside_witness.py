@@ -24,7 +24,7 @@ from comity.attestation.logs.notes import (
     NUMBER,
     SIGNS,
     Verifier,
-    checkpoint_of,
+    parse_checkpoint,
     parse_note,
     parse_verifier,
 )
@@ -32,7 +32,7 @@ from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import WitnessReply
 from comity.node.core.witnessing import ANSWER_S
-from comity.node.os_utils.outgoing_http import HttpRoute, hang_up, route_to
+from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
@@ -59,22 +59,22 @@ class OutsideWitness:
         self._is_first = True
         self.name = self._key.name
 
-    async def ask(
+    async def request_cosignature(
         self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
     ) -> WitnessReply | str:  # noqa: ARG002
         reply, deadline = WitnessReply(), trio.current_time() + TIMEOUT_S
         if request is not None:
-            answer = await self._call(self._url, "add-checkpoint", request.encoded(), deadline)
+            answer = await self._call_endpoint(self._url, "add-checkpoint", request.to_bytes(), deadline)
             if isinstance(answer, str):
                 return answer
-            reply = self._reply(origin, request, *answer)
+            reply = self._parse_reply(origin, request, *answer)
         # A size proves nothing. Only the node's own signature shows that its store lacks records.
         wanted = [origin] if request is None or reply.problem == _REFUSED else []
         if self._is_first:
             wanted += [log.origin for log in self._core.log.logs[-2:-1]]
         for log_origin in wanted:
             path = f"{sha256(log_origin.encode()).hex()}/checkpoint"
-            answer = await self._call(self._monitor, path, None, deadline)
+            answer = await self._call_endpoint(self._monitor, path, None, deadline)
             if isinstance(answer, str):
                 return answer if request is None else reply
             if answer[0] == HTTPStatus.OK:
@@ -82,16 +82,18 @@ class OutsideWitness:
         self._is_first = False
         return reply
 
-    def _reply(self, origin: str, request: AddCheckpointRequest, status: int, body: bytes) -> WitnessReply:
+    def _parse_reply(
+        self, origin: str, request: AddCheckpointRequest, status: int, body: bytes
+    ) -> WitnessReply:
         if status == HTTPStatus.OK:
             return WitnessReply([self._key], body)
         if status in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
             # Some witnesses answer 409 without a size if they hold another root.
             size = int(body) if status == HTTPStatus.CONFLICT and _SIZE.fullmatch(body) else request.old
-            is_behind = request.old != size <= checkpoint_of(parse_note(request.note)).size
+            is_behind = request.old != size <= parse_checkpoint(parse_note(request.note)).size
             return WitnessReply(size=size, problem="" if is_behind else _REFUSED)
         if status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
-            key = Verifier(origin, SIGNS, self._core.identity.author.signer.public)
+            key = Verifier(origin, SIGNS, self._core.identity.author.signer.public_key)
             return WitnessReply(
                 problem=(
                     f"the witness does not recognize this log (status {status}). Check its URL, and ask its"
@@ -100,26 +102,26 @@ class OutsideWitness:
             )
         return WitnessReply(problem=f"the witness returned status {status}. Check its URL")
 
-    async def _call(
+    async def _call_endpoint(
         self, prefix: str, path: str, body: bytes | None, until: float
     ) -> tuple[int, bytes] | str:
         """The status and the body of an answer, or the reason why the witness gives none now."""
         url, opened = urlsplit(prefix), list[socket.socket | None]()
         try:
-            route = route_to(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
+            route = build_http_route(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
         except ConfigError as exc:
             return str(exc)
         try:
             with trio.move_on_at(until):
                 return await trio.to_thread.run_sync(
-                    _send, route, body, opened, abandon_on_cancel=True, limiter=self._threads
+                    _send_http_request, route, body, opened, abandon_on_cancel=True, limiter=self._threads
                 )
             return f"the request timed out{route}"
         finally:
-            hang_up(route.connection.sock, *opened)
+            shut_down_sockets(route.connection.sock, *opened)
 
 
-def _send(
+def _send_http_request(
     route: HttpRoute, body: bytes | None, opened: list[socket.socket | None]
 ) -> tuple[int, bytes] | str:
     """Runs in a thread. `opened` gets the socket, because a connection forgets it while the last answer is read."""

@@ -17,12 +17,18 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.logs.notes import Checkpoint, SignedNote, Verifier, cosign, parse_note, sign_note
-from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, origin_of, signed_checkpoint
-from comity.attestation.logs.tree import consistency_proof
+from comity.attestation.logs.origins import (
+    SignedCheckpoint,
+    build_cosigner_verifier,
+    build_log_origin,
+    is_origin_in_coalition,
+    verify_checkpoint,
+)
+from comity.attestation.logs.tree import build_consistency_proof
 from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import DAY_S, HOUR_S, Clock
-from comity.node.core.control_records import controls, write_control
+from comity.node.core.control_records import list_control_records, write_control_record
 from comity.node.core.identity import NodeIdentity
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
@@ -70,7 +76,7 @@ class NodeLog:
     def __init__(self, identity: NodeIdentity, store: Store, clock: Clock) -> None:
         self._identity, self._store, self._clock = identity, store, clock
         self._author, self._coalition = identity.author, identity.author.coalition or b""
-        self.logs = store.every(LogRow, self._coalition)
+        self.logs = store.find_all(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
         """Returns all witnesses, each with its problem or an empty text. `WitnessTask` sets it."""
@@ -87,27 +93,27 @@ class NodeLog:
 
     @property
     def size(self) -> int:
-        return self._store.leaf_count() - self.logs[-1].first if self.logs else 0
+        return self._store.count_leaves() - self.logs[-1].first if self.logs else 0
 
     @property
-    def is_set_back(self) -> bool:
+    def is_disk_reverted(self) -> bool:
         """Whether this node has signed a checkpoint that its store does not lead to. It then signs nothing more."""
         return bool(self.origin and self.logs[-1].ahead)
 
-    def sign_as(self, author: SigningIdentity) -> None:
+    def update_certificate(self, author: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
-    def newest(self) -> CheckpointRow | None:
-        return next(iter(self._store.every(CheckpointRow, self.origin, last=1)), None)
+    def get_latest_checkpoint(self) -> CheckpointRow | None:
+        return next(iter(self._store.find_all(CheckpointRow, self.origin, last=1)), None)
 
-    def witnessed(self) -> list[WitnessCosignatureRow]:
+    def list_cosignatures(self) -> list[WitnessCosignatureRow]:
         """The newest cosignature of each witness."""
-        return self._store.every(WitnessCosignatureRow, self.origin)
+        return self._store.find_all(WitnessCosignatureRow, self.origin)
 
     # The beginning
 
-    def begin(
+    def start_or_verify(
         self,
         certificates: Sequence[NodeCertificate],
         *,
@@ -124,92 +130,109 @@ class NodeLog:
             StoreError: the store has lost the row of a log. A new beginning would be a false record.
         """
         if self.origin:
-            self.compare([kept.note] if (kept := self.newest()) is not None else [], certificates)
+            self.check_notes_against_store(
+                [kept.note] if (kept := self.get_latest_checkpoint()) is not None else [], certificates
+            )
             return
         store, now, author = self._store, self._clock.now(), self._author
-        if len(controls(store, "log_begins")) > len(self.logs):
+        if len(list_control_records(store, "log_begins")) > len(self.logs):
             raise StoreError(
                 "The store was modified and is missing a log that this node started. Restore the node from"
                 " a backup."
             )
-        origin = origin_of(author.member, self._coalition, author.signer.public, now if is_lost else 0)
+        origin = build_log_origin(
+            author.member, self._coalition, author.signer.public_key, now if is_lost else 0
+        )
         facts: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
-        before, first = (self.logs[-1], store.leaf_count()) if self.logs else (None, 0)
-        with store.batch(durable=True):
+        before, first = (self.logs[-1], store.count_leaves()) if self.logs else (None, 0)
+        with store.open_batch(durable=True):
             if before is not None:
-                root = LogTree(store, before.first).hash_of(0, self.size)
+                root = LogTree(store, before.first).compute_root(0, self.size)
                 facts |= {"cause": "key", "previous": before.origin, "size": self.size, "root": root.hex()}
-            elif store.leaf_count():
+            elif store.count_leaves():
                 # The epochs are enough: a node whose steps all ran in audit mode has signed no decision.
-                facts |= {"cause": "upgrade", "pruned": store.pruned_before(), "copied": store.copied}
+                facts |= {"cause": "upgrade", "pruned": store.read_prune_cutoff(), "copied": store.copied_at}
             if restored is not None:
                 facts |= {"backup": restored[0], "restored": restored[1]}
             store.save(LogRow(self._coalition, first, origin, author.signer.key_id, b""))
-            write_control(store, author, now, "log_begins", facts)
-            self.logs = store.every(LogRow, self._coalition)
-            self.compare([before.ahead] if before is not None else [], certificates)
+            write_control_record(store, author, now, "log_begins", facts)
+            self.logs = store.find_all(LogRow, self._coalition)
+            self.check_notes_against_store([before.ahead] if before is not None else [], certificates)
             # The first root over the records of an earlier release takes seconds, which no decision should wait for.
-            self._tree().hash_of(0, self.size)
+            self._get_merkle_tree().compute_root(0, self.size)
 
-    def _tree(self) -> LogTree:
+    def _get_merkle_tree(self) -> LogTree:
         return LogTree(self._store, self.logs[-1].first)
 
     # Checkpoints
 
-    def sign(self, *, at_once: bool = False) -> bool:
+    def sign_checkpoint(self, *, at_once: bool = False) -> bool:
         """Sign a checkpoint if the log has grown, and a minute has passed. Returns whether there is a new one.
 
         The checkpoint is on disk with all of its leaves when this returns. Otherwise a power cut would fork the log.
         """
-        if not self.origin or self.is_set_back:
+        if not self.origin or self.is_disk_reverted:
             return False
-        before, size, moment, now = self.newest(), self.size, self._clock.monotonic(), self._clock.now()
+        before, size, moment, now = (
+            self.get_latest_checkpoint(),
+            self.size,
+            self._clock.monotonic(),
+            self._clock.now(),
+        )
         if before is not None and before.size >= size:
             self._whole_at = now
             return False
         if not at_once and self._signed_at is not None and moment < self._signed_at + SIGN_EVERY_S:
             return False
-        with self._store.batch(durable=True):
-            signer, root = self._author.signer, self._tree().hash_of(0, size)
+        with self._store.open_batch(durable=True):
+            signer, root = self._author.signer, self._get_merkle_tree().compute_root(0, size)
             self._signed_at = moment
             if not root:
                 log.error("log_damaged", log=self.origin)
                 return False
             note = sign_note(str(Checkpoint(self.origin, size, root)), self.origin, signer)
-            dated = cosign(note, cosigner(self._identity.node, signer.public).name, signer, now)
-            self._thin_checkpoints()
-            self._store.save(CheckpointRow(self.origin, size, now, 0, note.with_lines(dated).encoded()))
+            dated = cosign(
+                note, build_cosigner_verifier(self._identity.node, signer.public_key).name, signer, now
+            )
+            self._prune_last_checkpoint()
+            self._store.save(CheckpointRow(self.origin, size, now, 0, note.with_signatures(dated).to_bytes()))
         self._whole_at = now
         return True
 
-    def _thin_checkpoints(self) -> None:
+    def _prune_last_checkpoint(self) -> None:
         """Before a new checkpoint, drop the last if it is close to the one before, unless only it is witnessed."""
-        if len(kept := self._store.every(CheckpointRow, self.origin, last=2)) <= 1:
+        if len(kept := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
             return
         earlier, last = kept
         spacing = HOUR_S if last.size - earlier.size >= KEPT_FOR_RECORDS else DAY_S
         if abs(last.at - earlier.at) < spacing and (earlier.witnesses or not last.witnesses):
-            self._store.forget(CheckpointRow, last.origin, last.size)
+            self._store.delete(CheckpointRow, last.origin, last.size)
 
     # Witnesses
 
-    def is_due(self, witness: str) -> bool:
+    def needs_cosignature(self, witness: str) -> bool:
         """Whether a witness has not cosigned the newest checkpoint."""
-        newest, known = self.newest(), self._store.find(WitnessCosignatureRow, self.origin, witness)
+        newest, known = (
+            self.get_latest_checkpoint(),
+            self._store.find(WitnessCosignatureRow, self.origin, witness),
+        )
         return newest is not None and (known is None or known.size != newest.size)
 
-    def request_for(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
+    def build_cosign_request(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
         """The request to cosign the newest checkpoint, and the root at its old size. None if the store lacks a part."""
-        newest, known = self.newest(), self._store.find(WitnessCosignatureRow, self.origin, witness)
-        if newest is None or (note := _parsed_note(newest.note)) is None:
+        newest, known = (
+            self.get_latest_checkpoint(),
+            self._store.find(WitnessCosignatureRow, self.origin, witness),
+        )
+        if newest is None or (note := _try_parse_note(newest.note)) is None:
             return None
         old = self._sizes.get(witness, known.size if known is not None else 0)
-        old, hash_of = old if 0 <= old <= newest.size else 0, self._tree().hash_of
-        proof = tuple(consistency_proof(old, newest.size, hash_of))
-        request = AddCheckpointRequest(old, proof, SignedNote(note.text, note.lines[:1]).encoded())
+        old, hash_of = old if 0 <= old <= newest.size else 0, self._get_merkle_tree().compute_root
+        proof = tuple(build_consistency_proof(old, newest.size, hash_of))
+        request = AddCheckpointRequest(old, proof, SignedNote(note.text, note.lines[:1]).to_bytes())
         return (request, hash_of(0, old)) if all(proof) else None
 
-    def take(
+    def process_witness_reply(
         self,
         witness: str,
         request: AddCheckpointRequest | None,
@@ -217,9 +240,9 @@ class NodeLog:
         certificates: Sequence[NodeCertificate],
     ) -> bool:
         """Take the reply of a witness. Returns whether to ask again, because it knows another size."""
-        held = (signed.checkpoint for signed in self.compare(reply.held, certificates))
+        held = (signed.checkpoint for signed in self.check_notes_against_store(reply.held, certificates))
         size = next((other.size for other in held if other.origin == self.origin), reply.size)
-        sent = signed_checkpoint(request.note, certificates) if request is not None else None
+        sent = verify_checkpoint(request.note, certificates) if request is not None else None
         if request is None or sent is None:
             self.problems.pop(witness, None)
             return False
@@ -240,10 +263,10 @@ class NodeLog:
 
     def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: WitnessReply) -> str:
         """Store a cosignature. Returns why it does not count, if it does not."""
-        whole, size = _parsed_note(sent.note.encoded() + reply.lines), sent.checkpoint.size
+        whole, size = _try_parse_note(sent.note.to_bytes() + reply.lines), sent.checkpoint.size
         # An empty line in the answer would make more of the note its text.
         note = SignedNote(sent.note.text, whole.lines if whole is not None else ())
-        valid = [(key, *dated) for key in reply.keys if (dated := note.cosignature(key))]
+        valid = [(key, *dated) for key in reply.keys if (dated := note.find_valid_cosignature(key))]
         if not valid:
             return "the response does not contain a valid cosignature from the witness's key"
         key, at, line = valid[0]
@@ -254,69 +277,72 @@ class NodeLog:
         if size < self.size and self._clock.now() >= self._whole_at + 2 * SIGN_EVERY_S:
             # A new time on an old checkpoint would make the records after it look late. The next checkpoint has them.
             return ""
-        with self._store.batch():
-            cosigned = sent.note.with_lines(line).encoded()
+        with self._store.open_batch():
+            cosigned = sent.note.with_signatures(line).to_bytes()
             self._store.save(WitnessCosignatureRow(self.origin, witness, str(key), size, at, cosigned))
             kept = self._store.find(CheckpointRow, self.origin, size)
-            if kept is not None and (whole := _parsed_note(kept.note)) is not None:
-                whole = whole.with_lines(line)
-                self._store.save(replace(kept, witnesses=len(whole.lines) - 2, note=whole.encoded()))
+            if kept is not None and (whole := _try_parse_note(kept.note)) is not None:
+                whole = whole.with_signatures(line)
+                self._store.save(replace(kept, witnesses=len(whole.lines) - 2, note=whole.to_bytes()))
         return ""
 
-    def compare(
+    def check_notes_against_store(
         self, notes: Iterable[bytes], certificates: Sequence[NodeCertificate]
     ) -> list[SignedCheckpoint]:
         """Compare notes with the store. Returns those that a key of this node has signed in this coalition.
 
         A note that the store does not lead to stops the node. If it is of an earlier log, the loss is put on record.
         """
-        signed = filter(None, (signed_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
-        own = [note for note in signed if is_in(note.checkpoint.origin, self._coalition)]
-        keys, present = [certificate.key for certificate in certificates], self._author.signer.public
+        signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
+        own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]
+        keys, present = [certificate.key for certificate in certificates], self._author.signer.public_key
         for signed_note in own:
-            if not self.origin or self.is_set_back or self._leads_to(signed_note.checkpoint):
+            if not self.origin or self.is_disk_reverted or self._is_consistent_with(signed_note.checkpoint):
                 continue
             origin, key = signed_note.checkpoint.origin, signed_note.certificate.key
             is_earlier_log = origin < self.origin if key == present else present in keys[keys.index(key) :]
             if is_earlier_log:
                 # The node signs nothing while the log of another coalition is set back.
                 with suppress(RequestRefusedError):
-                    self._note_loss(signed_note.checkpoint)
+                    self._report_lost_records(signed_note.checkpoint)
                 continue
             log.error(
-                "store_set_back", log=origin, signed=signed_note.checkpoint.size, held=self._span(origin)[1]
+                "store_set_back",
+                log=origin,
+                signed=signed_note.checkpoint.size,
+                held=self._get_leaf_range(origin)[1],
             )
-            self.logs[-1] = replace(self.logs[-1], ahead=signed_note.note.encoded())
-            with self._store.batch(durable=True):
+            self.logs[-1] = replace(self.logs[-1], ahead=signed_note.note.to_bytes())
+            with self._store.open_batch(durable=True):
                 self._store.save(self.logs[-1])
         return own
 
-    def _span(self, origin: str) -> tuple[int, int]:
+    def _get_leaf_range(self, origin: str) -> tuple[int, int]:
         """The position of a log's first leaf, and the number of its leaves in the store."""
-        ends = [*(row.first for row in self.logs[1:]), self._store.leaf_count()]
+        ends = [*(row.first for row in self.logs[1:]), self._store.count_leaves()]
         for row, end in zip(self.logs, ends, strict=True):
             if row.origin == origin:
                 return row.first, end - row.first
         return 0, 0
 
-    def _leads_to(self, checkpoint: Checkpoint) -> bool:
-        first, held = self._span(checkpoint.origin)
+    def _is_consistent_with(self, checkpoint: Checkpoint) -> bool:
+        first, held = self._get_leaf_range(checkpoint.origin)
         return (
             checkpoint.size <= held
-            and LogTree(self._store, first).hash_of(0, checkpoint.size) == checkpoint.root
+            and LogTree(self._store, first).compute_root(0, checkpoint.size) == checkpoint.root
         )
 
-    def _note_loss(self, checkpoint: Checkpoint) -> None:
+    def _report_lost_records(self, checkpoint: Checkpoint) -> None:
         origin, size = checkpoint.origin, checkpoint.size
-        noted = (control.parameters for control in controls(self._store, "records_lost"))
+        noted = (control.parameters for control in list_control_records(self._store, "records_lost"))
         if not any(other.get("log") == origin and int(other.get("signed", 0)) >= size for other in noted):
             log.warning("records_lost", log=origin, signed=size)
             loss: dict[str, Parameter] = {"log": origin, "signed": size, "root": checkpoint.root.hex()}
-            loss["held"] = self._span(origin)[1]
-            write_control(self._store, self._author, self._clock.now(), "records_lost", loss)
+            loss["held"] = self._get_leaf_range(origin)[1]
+            write_control_record(self._store, self._author, self._clock.now(), "records_lost", loss)
 
 
-def _parsed_note(data: bytes) -> SignedNote | None:
+def _try_parse_note(data: bytes) -> SignedNote | None:
     try:
         return parse_note(data)
     except DecodeError:

@@ -27,7 +27,7 @@ class PartnerShares:
     """Whether the file was once unreadable, in which case a missing listing may have been lost."""
 
 
-def index_terms(coalitions: Iterable[PartnerShares]) -> dict[str, ShareTerms]:
+def index_share_terms(coalitions: Iterable[PartnerShares]) -> dict[str, ShareTerms]:
     """Return the terms by asset. If an asset is listed more than once, an active share wins."""
     listings = (listing for shares in coalitions for listing in shares.by_node.values())
     listed = (terms for listing in listings for terms in listing.terms)

@@ -9,25 +9,25 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.state_machines.releases import (
-    back_to_copy,
-    copy_record_id,
-    has_results,
-    words_on_waiting,
+    find_copy_record_id,
+    iter_pending_approval_evidence,
+    list_versions_since_last_copy,
+    uses_per_version_approval,
 )
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.attestation.state_machines.vote_request_records import has_approval_set_aside
 from comity.attestation.state_machines.voter import VoteRequestArrived
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
-from comity.node.core.challenges import challenge_for
-from comity.node.core.code_statements import offer_lacking
+from comity.node.core.challenges import issue_challenge
+from comity.node.core.code_statements import send_missing_code_statements
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import answer_cosign
-from comity.node.core.heads import standing
-from comity.node.core.lost_records import lost_records
-from comity.node.core.share_listing import shares_page
-from comity.node.core.voucher_state import offer_vouchers_lacking
-from comity.node.store.head_names import filed_as
+from comity.node.core.cosigning import handle_cosign_request
+from comity.node.core.heads import resolve_effective_head
+from comity.node.core.lost_records import collect_lost_records
+from comity.node.core.share_listing import build_shares_page
+from comity.node.core.voucher_state import send_missing_vouchers
+from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.execution_modes import APART
@@ -63,7 +63,7 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.identifiers import PRODUCTION, member_of
+from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
 AT_ONCE_MAX: Final = 256
 """Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""
@@ -71,7 +71,7 @@ _COUNT_BYTES: Final = 4
 """Bytes of the number of epochs that a former member has read."""
 
 
-def answer_peer(
+def handle_peer_request(
     core: CoalitionCore,
     payload: bytes,
     peer: str = "",
@@ -98,8 +98,8 @@ def answer_peer(
         if only_epochs:
             if not isinstance(request, FeedFrame):
                 return encode_frame(ProblemFrame(code="member_left"))
-            return encode_frame(_epochs(core, request))
-        answer = _answer(core, request, peer, admitted=admitted)
+            return encode_frame(_build_epochs_page(core, request))
+        answer = _dispatch_request(core, request, peer, admitted=admitted)
     except DecodeError as exc:
         answer = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
     except RequestRefusedError as exc:
@@ -107,33 +107,33 @@ def answer_peer(
     return answer if isinstance(answer, RequestWithRecords | SiteQueryFrame) else encode_frame(answer)
 
 
-def _answer(  # noqa: PLR0912  # one case for each request
+def _dispatch_request(  # noqa: PLR0912  # one case for each request
     core: CoalitionCore, request: PeerRequest, peer: str, *, admitted: bool
 ) -> PeerResponse | RequestWithRecords | SiteQueryFrame:
     match request:
         case VoteRequestFrame():
-            return _vote(core, request, peer, admitted=admitted)
+            return _handle_vote_request(core, request, peer, admitted=admitted)
         case FetchFrame():
             # Epochs travel in pages, where their order is known.
             records = (record for record in core.store.get(request.ids) if record.header.kind != "epoch")
-            return _records_frame(core, records)
+            return _build_records_frame(core, records)
         case FeedFrame():
             return (
-                _page(core, request)
+                _build_governance_page(core, request)
                 if request.lost is None
-                else _lost_records_frame(core, peer, request.lost)
+                else _build_lost_records_frame(core, peer, request.lost)
             )
         case SiteQueryFrame():
             return request if admitted else RequestWithRecords(request.records, None)
         case HeadFrame():
-            head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
-            return _records_frame(core, head)
+            head = collect_head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
+            return _build_records_frame(core, head)
         case OfferFrame():
             return RequestWithRecords(request.records, encode_frame(RecordsFrame()))
         case VoteHistoryRequestFrame():
-            return _votes_cast(core, request.votes)
+            return _build_votes_frame(core, request.votes)
         case ChallengeRequestFrame():
-            return challenge_for(core, request)
+            return issue_challenge(core, request)
         case KeysRequestFrame():
             return (
                 core.callbacks.handle_key_request(core, request)
@@ -141,45 +141,49 @@ def _answer(  # noqa: PLR0912  # one case for each request
                 else RequestWithRecords(request.records, None)
             )
         case VoucherRequestFrame():
-            return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
+            return (
+                _handle_voucher_request(core, request)
+                if admitted
+                else RequestWithRecords(request.records, None)
+            )
         case SharesRequestFrame():
-            return shares_page(core, member_of(peer), request)
+            return build_shares_page(core, get_member_id(peer), request)
         case CosignFrame():
-            return answer_cosign(core, request, peer)
+            return handle_cosign_request(core, request, peer)
         case StatementRequestFrame():
-            statement = statement_for_peer(core, request.intent)
+            statement = get_agent_sql_for_peer(core, request.intent)
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
 
 
-def _lost_records_frame(core: CoalitionCore, peer: str, lost: HistoryCursor) -> RecordsFrame:
-    return _records_frame(core, lost_records(core, peer, lost))
+def _build_lost_records_frame(core: CoalitionCore, peer: str, lost: HistoryCursor) -> RecordsFrame:
+    return _build_records_frame(core, collect_lost_records(core, peer, lost))
 
 
-def _vote(
+def _handle_vote_request(
     core: CoalitionCore, request: VoteRequestFrame, peer: str, *, admitted: bool
 ) -> PeerResponse | RequestWithRecords:
     ask = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
     if not admitted and (len(attached) > AT_ONCE_MAX or are_slow_to_admit(attached)):
         return RequestWithRecords(request.records, None)
-    if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
+    if core.restored.read() and _depends_on_suspended_approval(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
-    answer = core.judge(VoteRequestArrived(ask, attached, peer))
+    answer = core.evaluate_vote_request(VoteRequestArrived(ask, attached, peer))
     if not isinstance(answer, SignedRecord):
         return answer
-    offer_lacking(core, answer, attached)
-    offer_vouchers_lacking(core, answer, attached)
-    return VoteFrame(vote=answer.encoded())
+    send_missing_code_statements(core, answer, attached)
+    send_missing_vouchers(core, answer, attached)
+    return VoteFrame(vote=answer.to_bytes())
 
 
-def _voucher_word(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
+def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
     """Answer for a voucher, but decline until the node has caught up: it may lack an adverse record."""
-    if not core.voter.votes(core.clock.now()):
+    if not core.voter.is_ready_to_vote(core.clock.now()):
         return DeclineFrame(code="starting")
     return core.callbacks.handle_voucher_request(core, request)
 
 
-def _rests_on_approval_set_aside(
+def _depends_on_suspended_approval(
     core: CoalitionCore, ask: SignedRecord, attached: Iterable[SignedRecord]
 ) -> bool:
     """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
@@ -189,13 +193,13 @@ def _rests_on_approval_set_aside(
     return has_approval_set_aside(at_hand, core.holdings)
 
 
-def _page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
+def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     store = core.store
     same = request.incarnation == store.incarnation
     after = request.after if same else 0
-    page = store.feed(core.coalition, after, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
+    page = store.read_feed_page(core.coalition, after, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
     if same and after > page.end:
-        page = store.feed(core.coalition, 0, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
+        page = store.read_feed_page(core.coalition, 0, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
     more = page.next < page.end
     epochs = [record for record in page.records if record.header.kind == "epoch"]
     # An epoch travels with the commits that chose it, because they may be on another page.
@@ -205,13 +209,13 @@ def _page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     return PageFrame(
         incarnation=store.incarnation,
         position=page.next,
-        records=tuple(r.encoded() for r in page.records if r.header.kind != "epoch"),
-        epochs=tuple(record.encoded() for record in chain),
+        records=tuple(r.to_bytes() for r in page.records if r.header.kind != "epoch"),
+        epochs=tuple(record.to_bytes() for record in chain),
         more=more,
     )
 
 
-def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
+def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     """The next epochs of the chain, each after the commits that chose it, and no other record.
 
     The position stays at the beginning, so the peer misses nothing if it becomes a member again. The number of epochs
@@ -223,7 +227,7 @@ def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     page: list[bytes] = []
     following, size = first, 0
     for state in states[first:]:
-        records = [record.encoded() for record in (*state.commits, state.verified.record)]
+        records = [record.to_bytes() for record in (*state.commits, state.verified.record)]
         size += sum(map(len, records))
         if page and size > PAGE_BYTES_MAX:
             break
@@ -235,14 +239,14 @@ def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more)
 
 
-def _records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
+def _build_records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
     """The first records of this coalition that fit into one frame."""
     chosen: list[bytes] = []
     size = 0
     for record in records:
         if record.header.coalition != core.coalition:
             continue
-        data = record.encoded()
+        data = record.to_bytes()
         size += len(data) + 8
         if size > FRAME_RECORDS_BYTES_MAX:
             break
@@ -250,7 +254,7 @@ def _records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> Reco
     return RecordsFrame(records=tuple(chosen))
 
 
-def head_records(
+def collect_head_records(
     core: CoalitionCore, asset: str, partition: str, realm: str = PRODUCTION
 ) -> list[SignedRecord]:
     """The newest promoted actuation of a slot, its certificate, and the authorities over the keys in it.
@@ -258,41 +262,50 @@ def head_records(
     If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
     version is included, too. Under `each_version`, so are the versions back to the one that each member got last.
     """
-    names = {asset} if realm in APART else {asset, filed_as(asset, realm)}
+    names = {asset} if realm in APART else {asset, build_head_name(asset, realm)}
     wanted: set[bytes] = set()
-    for head in (h for name in names for h in core.store.heads(name, partition, coalition=core.coalition)):
-        stands = standing(core.holdings, head)
+    for head in (
+        h for name in names for h in core.store.list_heads(name, partition, coalition=core.coalition)
+    ):
+        stands = resolve_effective_head(core.holdings, head)
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
-    records = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
-    has_waiting = any(has_results(holder.holdings) for holder in core.coalitions)
+    records = {r.id: r for i in sorted(wanted) for r in collect_verification_records(core.holdings, i)}
+    has_waiting = any(uses_per_version_approval(holder.holdings) for holder in core.coalitions)
     for version in core.holdings.get_all(wanted if has_waiting else (), MaterializationRecord):
-        records |= {record.id: record.record for record in words_on_waiting(core.holdings, version)}
+        records |= {
+            record.id: record.record for record in iter_pending_approval_evidence(core.holdings, version)
+        }
         for member in core.holdings.epoch.members:
-            versions = back_to_copy(core.holdings, version, member)
-            if versions and (copy := core.holdings.get(copy_record_id(core.holdings, versions[-1], member))):
+            versions = list_versions_since_last_copy(core.holdings, version, member)
+            if versions and (
+                copy := core.holdings.get(find_copy_record_id(core.holdings, versions[-1], member))
+            ):
                 records |= {record.id: record.record for record in (*versions, copy)}
-                records |= {r.id: r for r in certificate_records(core.holdings, versions[-1].id)}
+                records |= {r.id: r for r in collect_verification_records(core.holdings, versions[-1].id)}
     return [records[i] for i in sorted(records)]
 
 
-def statement_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement | None:
+def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement | None:
     """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
-    tracked, requests = core.requester.tracked(intent), core.coalitions.agent_requests
+    tracked, requests = core.requester.get_tracked_intent(intent), core.coalitions.agent_requests
     if tracked is None or requests is None:
         return None
     body = tracked.intent.body
     request = requests.get(body.run.run)
     is_asked = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
-    is_approved = any(record.header.outcome == "approved" for record in core.holdings.about(intent))
-    known = {version.body.asset for version in core.holdings.get_all(body.inputs(), MaterializationRecord)}
+    is_approved = any(record.header.outcome == "approved" for record in core.holdings.list_by_subject(intent))
+    known = {
+        version.body.asset
+        for version in core.holdings.get_all(body.collect_input_ids(), MaterializationRecord)
+    }
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement
 
 
-def _votes_cast(core: CoalitionCore, wanted: HistoryCursor) -> VoteHistoryFrame:
+def _build_votes_frame(core: CoalitionCore, wanted: HistoryCursor) -> VoteHistoryFrame:
     """The answer to a peer: the intents of some of this organization's votes."""
-    votes = core.store.of_kind(
+    votes = core.store.find_by_kind(
         "vote",
         coalition=core.coalition,
         member=core.identity.member,

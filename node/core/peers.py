@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from comity.attestation.state_machines.node_certificates import (
-    certificates_in_force,
-    ended_certificates,
-    former_certificates,
+    list_expired_certificates,
+    list_former_member_certificates,
+    list_valid_certificates,
 )
 from comity.gossip.addresses import parse_address
 from comity.gossip.transport import (
@@ -28,18 +28,18 @@ from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def ended_peers(core: CoalitionCore) -> dict[PeerName, int]:
+def get_expired_peers(core: CoalitionCore) -> dict[PeerName, int]:
     """The other members' nodes that are peers although their certificate has ended, each with its end."""
-    ended = ended_certificates(core.holdings, core.clock.now())
+    ended = list_expired_certificates(core.holdings, core.clock.now())
     return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
 
 
-def former_peers(core: CoalitionCore) -> frozenset[PeerName]:
+def get_former_member_nodes(core: CoalitionCore) -> frozenset[PeerName]:
     """The nodes of organizations that have left the coalition and may not know it yet."""
-    return frozenset(r.body.node for r in former_certificates(core.holdings, core.clock.now()))
+    return frozenset(r.body.node for r in list_former_member_certificates(core.holdings, core.clock.now()))
 
 
-def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
+def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
     """The other members' nodes, by their newest certificates, with the addresses that are known for them.
 
     Nodes whose certificates have ended are among them (`Service.ended`), so that they can bring a new one.
@@ -52,9 +52,9 @@ def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> li
     """
     now = core.clock.now()
     certificates = [
-        *certificates_in_force(core.holdings, now),
-        *ended_certificates(core.holdings, now),
-        *former_certificates(core.holdings, now),
+        *list_valid_certificates(core.holdings, now),
+        *list_expired_certificates(core.holdings, now),
+        *list_former_member_certificates(core.holdings, now),
     ]
     own = {r.body.transport_key for r in certificates if r.member == core.identity.member}
     nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
@@ -80,13 +80,13 @@ def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> li
         body = record.body
         if body.transport_key not in own:
             in_force = record.member in members and now < body.not_after
-            usable = tuple(filter(_is_usable, addresses.get(body.node, ())))[:ADDRESSES_MAX]
+            usable = tuple(filter(_is_usable_address, addresses.get(body.node, ())))[:ADDRESSES_MAX]
             peer = Peer(body.node, body.transport_key, usable, in_force)
             peers.setdefault(body.transport_key, peer)
     return sorted(list(peers.values())[:PEERS_MAX], key=lambda peer: peer.name)
 
 
-def _is_usable(address: str) -> bool:
+def _is_usable_address(address: str) -> bool:
     """Whether the transport takes an address. Records and cards allow more, such as an IPv6 scope."""
     try:
         return parse_address(address)[2] != 0
@@ -122,17 +122,19 @@ class PeerTracker:
         self._seen: dict[PeerName, PeerConnection] = {}
         self._transport: Transport | None = None
 
-    def seen(self) -> Mapping[PeerName, PeerConnection]:
+    def get_connections(self) -> Mapping[PeerName, PeerConnection]:
         """Every node that was connected at some time since this process began, or whose connection has a fault.
 
         This node itself is among them only if another node uses its key.
         """
-        self._seen = {name: self._with_route(name, connection) for name, connection in self._seen.items()}
+        self._seen = {
+            name: self._add_route_details(name, connection) for name, connection in self._seen.items()
+        }
         peers = dict(self._seen)
         if self._transport is not None:
-            for name, fault in self._transport.faults().items():
+            for name, fault in self._transport.get_peer_faults().items():
                 peers[name] = replace(peers.get(name, PeerConnection(connected=False, since=0)), fault=fault)
-            if self._transport.has_twin():
+            if self._transport.has_duplicate_key():
                 peers[self._own] = PeerConnection(
                     connected=True, since=0, fault=PeerFault(ConnectionFault.TWICE)
                 )
@@ -144,24 +146,24 @@ class PeerTracker:
         while True:
             async with transport.subscribe() as events:
                 # There was no event for nodes that disconnected before this subscription.
-                for name in self._seen.keys() - transport.connected():
-                    self._note(name, up=False)
+                for name in self._seen.keys() - transport.get_connected_peers():
+                    self._update_connection_state(name, up=False)
                 async for event in events:
-                    self._note(event.peer, up=event.up)
+                    self._update_connection_state(event.peer, up=event.up)
 
-    def _note(self, name: PeerName, *, up: bool) -> None:
+    def _update_connection_state(self, name: PeerName, *, up: bool) -> None:
         known = self._seen.get(name)
         if known is None or known.connected != up:
             changed = replace(known or PeerConnection(up, 0), connected=up, since=self._clock.now())
-            self._seen[name] = self._with_route(name, changed)
+            self._seen[name] = self._add_route_details(name, changed)
 
-    def _with_route(self, name: PeerName, seen: PeerConnection) -> PeerConnection:
+    def _add_route_details(self, name: PeerName, seen: PeerConnection) -> PeerConnection:
         transport = self._transport
-        if transport is None or name not in transport.connected():
+        if transport is None or name not in transport.get_connected_peers():
             return seen
         return replace(
             seen,
-            relay=transport.relayed().get(name, ""),
-            dialled=name in transport.dialled(),
-            is_relay_unwilling=name in transport.unwilling_relays(),
+            relay=transport.get_relayed_peers().get(name, ""),
+            dialled=name in transport.get_dialed_peers(),
+            is_relay_unwilling=name in transport.get_peers_without_file_relay(),
         )

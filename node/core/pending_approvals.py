@@ -26,11 +26,11 @@ _WANTED: Final = (b"approval", b"code_review")
 """Bytes that are in every vote that needs an approval or a review, and in few other votes."""
 
 
-def of_last_week(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:
+def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:
     """A member's records of a kind, the newest first: at least all of the last week, for which an intent is open."""
     before: tuple[int, bytes] | None = None
     while True:
-        page = core.store.of_kind(kind, coalition=core.coalition, member=member, before=before)
+        page = core.store.find_by_kind(kind, coalition=core.coalition, member=member, before=before)
         yield from page
         if len(page) < QUERY_ROWS_MAX or page[-1].header.at < core.clock.now() - ASK_AGE_S_MAX:
             return
@@ -44,11 +44,11 @@ class PendingApprovals:
         self._member = core.identity.member
         self._holdings = core.holdings
         self._of: defaultdict[str, dict[bytes, None]] = defaultdict(dict)
-        votes = list(islice(of_last_week(core, "vote", self._member), VOTES_READ_MAX))
+        votes = list(islice(iter_recent_records(core, "vote", self._member), VOTES_READ_MAX))
         for vote in reversed(votes):
-            self.note(vote)
+            self.track_vote(vote)
 
-    def note(self, vote: SignedRecord) -> None:
+    def track_vote(self, vote: SignedRecord) -> None:
         """Note the intents in a vote that needs an approval. Votes by other members are ignored."""
         if vote.header.member != self._member or not any(
             need in (vote.body_bytes or b"") for need in _WANTED
@@ -64,11 +64,11 @@ class PendingApprovals:
             while len(kept) > OF_MEMBER_MAX:
                 del kept[next(iter(kept))]
 
-    def forget(self, intent: AnyRecord) -> None:
+    def remove_intent(self, intent: AnyRecord) -> None:
         """Remove an intent that no longer waits for an approval."""
         self._of[intent.member].pop(intent.id, None)
 
-    def own(self) -> list[VerifiedRecord[Intent]]:
+    def list_own_intents(self) -> list[VerifiedRecord[Intent]]:
         """This organization's own intents. A permit may have left some of their outputs out."""
         return self._holdings.get_all(self._of[self._member], Intent)
 

@@ -16,16 +16,16 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.evaluation.adverse import takes_back
-from comity.attestation.evaluation.reporting_rights import credentials_above
-from comity.attestation.evaluation.reviews import is_statement
+from comity.attestation.evaluation.adverse import is_effective_revocation
+from comity.attestation.evaluation.reporting_rights import collect_author_credentials
+from comity.attestation.evaluation.reviews import is_unexpired_code_statement
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.state_rows import RestoredCredentialRow
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""
@@ -57,36 +57,38 @@ class RestoreEntry(msgspec.Struct, frozen=True):
     confirmed: int = 0
     set_back: tuple[str, ...] = ()
 
-    def predates(self, record: SignedRecord) -> bool:
+    def is_before_record(self, record: SignedRecord) -> bool:
         """Whether a credential or a version was signed after the restore."""
         header = record.header
         return (header.at, header.number) > (self.at, self.number) or header.key.hex() == self.key
 
-    def doubts(self, credential: VerifiedRecord[Credential]) -> bool:
+    def needs_confirmation(self, credential: VerifiedRecord[Credential]) -> bool:
         """Whether a credential is that of a person or an agent, and from before the restore."""
-        return credential.body.subject_kind != "automation" and not self.predates(credential.record)
+        return credential.body.subject_kind != "automation" and not self.is_before_record(credential.record)
 
 
-def unconfirmed(restores: Sequence[RestoreEntry]) -> RestoreEntry | None:
+def find_unconfirmed_restore(restores: Sequence[RestoreEntry]) -> RestoreEntry | None:
     """The last restore, unless the operator has confirmed it. It stands for the earlier ones."""
     return restores[-1] if restores and not restores[-1].confirmed else None
 
 
-def taken_back_in(coalitions: Iterable[RecordSet], member: str) -> RevocationsByKey:
+def index_revocations_by_key(coalitions: Iterable[RecordSet], member: str) -> RevocationsByKey:
     """The revocations and suspensions of an organization's credentials."""
     by_key: RevocationsByKey = {}
     for holdings in coalitions:
-        own = {record.id: record for record in holdings.every(Credential) if record.member == member}
-        for record in holdings.adverse_about(own):
-            if not (is_a(record, Revocation) or is_a(record, Suspension)):
+        own = {record.id: record for record in holdings.list_by_type(Credential) if record.member == member}
+        for record in holdings.list_adverse_records(own):
+            if not (has_body_type(record, Revocation) or has_body_type(record, Suspension)):
                 continue
             for target in (own[i] for i in record.header.subject if i in own):
-                if takes_back(record, target, credentials_above([target], holdings.get), None):
+                if is_effective_revocation(
+                    record, target, collect_author_credentials([target], holdings.get), None
+                ):
                     by_key.setdefault(target.body.key, []).append((record, target))
     return by_key
 
 
-def carried_over(
+def infer_revocation_status(
     restores: Sequence[RestoreEntry],
     taken: RevocationsByKey,
     holdings: RecordSet,
@@ -98,19 +100,19 @@ def carried_over(
     A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
     """
     state: RevocationStatus = ""
-    for link in _with_earlier_keys(holdings, credential):
+    for link in _iter_credential_and_predecessors(holdings, credential):
         for record, target in taken.get(link.body.key, ()):
             if isinstance(record.body, Suspension) and now >= record.body.until:
                 continue
             if target.id == credential.id:
                 return ""
-            if _applies(restores, record, target, link, is_earlier=link is not credential):
+            if _applies_to_credential(restores, record, target, link, is_earlier=link is not credential):
                 is_revoked = state == "revoked" or isinstance(record.body, Revocation)
                 state = "revoked" if is_revoked else "suspended"
     return state
 
 
-def _with_earlier_keys(
+def _iter_credential_and_predecessors(
     holdings: RecordSet, credential: VerifiedRecord[Credential]
 ) -> Iterator[VerifiedRecord[Credential]]:
     """A credential, and those for automation that it continues under a new key. A restore signs these again."""
@@ -122,7 +124,7 @@ def _with_earlier_keys(
         yield (credential := before)
 
 
-def _applies(
+def _applies_to_credential(
     restores: Sequence[RestoreEntry],
     record: _RevocationOrSuspension,
     target: VerifiedRecord[Credential],
@@ -136,7 +138,7 @@ def _applies(
     was replaced. Other reasons count only between a backup and its restore, for `target` and its counterparts.
     """
     at, issued = record.header.at, link.header.at
-    if restores[-1].predates(link.record) or issued > at:
+    if restores[-1].is_before_record(link.record) or issued > at:
         return False
     if record.body.reason in _OF_THE_KEY:
         return not is_earlier
@@ -166,41 +168,45 @@ class RestoreState:
         self._counts_noted: list[int] = []
         self._taken: RevocationsByKey = {}
         self._has_waited = False
-        core.holdings.sets_aside = self._sets_aside
+        core.holdings.sets_aside = self._is_suspended_by_restore
 
-    def unconfirmed(self) -> RestoreEntry | None:
-        restore = unconfirmed(self.read())
+    def find_unconfirmed_restore(self) -> RestoreEntry | None:
+        restore = find_unconfirmed_restore(self.read())
         self._has_waited |= restore is not None
         return restore
 
-    def notice_confirmation(self) -> bool:
+    def poll_confirmation(self) -> bool:
         """Whether the operator has confirmed a restore that something has waited for. True once for each."""
-        is_confirmed = self._has_waited and self.unconfirmed() is None
+        is_confirmed = self._has_waited and self.find_unconfirmed_restore() is None
         self._has_waited &= not is_confirmed
         return is_confirmed
 
-    def maintain(self) -> None:
+    def save_inferred_statuses(self) -> None:
         """Note the states that other coalitions give credentials."""
         core = self._core
         if (
             self.read()
             and not core.coalitions.out
-            and self._counts_noted != (counts := self._record_counts())
+            and self._counts_noted != (counts := self._count_credential_records())
         ):
-            with core.store.batch():
-                for credential in core.holdings.every(Credential):
-                    if state := self.state_of(credential):
+            with core.store.open_batch():
+                for credential in core.holdings.list_by_type(Credential):
+                    if state := self.get_inferred_status(credential):
                         core.store.save(RestoredCredentialRow(credential.id, state))
                     else:
-                        core.store.forget(RestoredCredentialRow, credential.id)
+                        core.store.delete(RestoredCredentialRow, credential.id)
             self._counts_noted = counts
 
-    def waiting_link(self, credential: bytes) -> VerifiedRecord[Credential] | None:
+    def find_unconfirmed_credential(self, credential: bytes) -> VerifiedRecord[Credential] | None:
         """The first link of a credential's chain that waits for the operator; None if there is none."""
-        restore = self.unconfirmed()
-        return next(filter(restore.doubts, self._chain(credential)), None) if restore is not None else None
+        restore = self.find_unconfirmed_restore()
+        return (
+            next(filter(restore.needs_confirmation, self._get_own_credential_chain(credential)), None)
+            if restore is not None
+            else None
+        )
 
-    def state_of(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
+    def get_inferred_status(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
         """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
         core, restores = self._core, self.read()
         if not restores or credential.member != core.identity.member:
@@ -210,18 +216,18 @@ class RestoreState:
             and (noted := core.store.find(RestoredCredentialRow, credential.id)) is not None
         ):
             return "revoked" if noted.state == "revoked" else "suspended"
-        if (counts := self._record_counts()) != self._counts:
+        if (counts := self._count_credential_records()) != self._counts:
             holdings = (other.holdings for other in core.coalitions)
-            self._counts, self._taken = counts, taken_back_in(holdings, core.identity.member)
-        return carried_over(restores, self._taken, core.holdings, credential, core.clock.now())
+            self._counts, self._taken = counts, index_revocations_by_key(holdings, core.identity.member)
+        return infer_revocation_status(restores, self._taken, core.holdings, credential, core.clock.now())
 
-    def _record_counts(self) -> list[int]:
+    def _count_credential_records(self) -> list[int]:
         return [core.holdings.state.count(kind) for core in self._core.coalitions for kind in _COUNTED]
 
-    def _sets_aside(self, credential: bytes) -> bool:
+    def _is_suspended_by_restore(self, credential: bytes) -> bool:
         return bool(self.read()) and (
-            self.waiting_link(credential) is not None
-            or any(map(self.state_of, self._chain(credential)))
+            self.find_unconfirmed_credential(credential) is not None
+            or any(map(self.get_inferred_status, self._get_own_credential_chain(credential)))
             or self._may_be_withdrawn(credential)
         )
 
@@ -232,9 +238,12 @@ class RestoreState:
         """
         holdings = self._core.holdings
         record = holdings.get(record_id)
-        if record is None or not is_statement(record, 0):
+        if record is None or not is_unexpired_code_statement(record, 0):
             return False
-        if any(link.body.subject_kind == "agent" for link in self._chain(record.authority or b"")):
+        if any(
+            link.body.subject_kind == "agent"
+            for link in self._get_own_credential_chain(record.authority or b"")
+        ):
             return False
         epochs = holdings.epochs.values()
         return any(
@@ -243,6 +252,10 @@ class RestoreState:
             for restore in self.read()
         )
 
-    def _chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:
+    def _get_own_credential_chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:
         core = self._core
-        return [link for link in chain_of(credential, core.holdings) if link.member == core.identity.member]
+        return [
+            link
+            for link in get_credential_chain(credential, core.holdings)
+            if link.member == core.identity.member
+        ]

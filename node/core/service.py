@@ -17,12 +17,22 @@ from weakref import WeakValueDictionary
 import structlog
 import trio
 
-from comity.attestation.state_machines.vote_request_records import votes_wait_s
+from comity.attestation.state_machines.vote_request_records import compute_vote_timeout_s
 from comity.gossip.transport import PeerName, RequestError, RequestFailureReason, Transport
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
-from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
-from comity.node.core.lost_records import lost_intents, lost_since, lost_to_ask_for, note_regained
+from comity.node.core.feed_cursors import (
+    admit_next_batch,
+    advance_feed_cursor,
+    build_feed_request,
+    finish_pull_round,
+)
+from comity.node.core.lost_records import (
+    build_lost_records_request,
+    determine_loss_start_time,
+    find_lost_intents,
+    save_recovery_progress,
+)
 from comity.node.core.outgoing import (
     Announcement,
     GovernanceChanged,
@@ -33,7 +43,7 @@ from comity.node.core.outgoing import (
     ScheduledWakeup,
     VouchersNeeded,
 )
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.worker_thread import LANE
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.errors import DecodeError, StoreError
@@ -45,12 +55,12 @@ from comity.protocol.exchange.frames import (
     RecordsFrame,
     SiteQueryFrame,
     SiteResponseFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX
-from comity.protocol.serialization.identifiers import PRODUCTION, member_of
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -123,9 +133,9 @@ class CoalitionService:
         lane = LANE.set(self)
         try:
             only = {"only_feed": peer in self.ended, "only_epochs": peer in self.former}
-            answer = await self.call(lambda: answer_peer(self.core, payload, peer, **only))
+            answer = await self.call(lambda: handle_peer_request(self.core, payload, peer, **only))
             if isinstance(answer, RequestWithRecords):
-                answer = await self._answer_after(answer, payload, peer)
+                answer = await self._admit_then_respond(answer, payload, peer)
         finally:
             LANE.reset(lane)
             turn.release()
@@ -133,7 +143,9 @@ class CoalitionService:
             return answer
         # A site needs time for its answer. The asker's other requests, such as for votes, go on meanwhile.
         return encode_frame(
-            await self.replying(member_of(peer), answer) if self.replying else SiteResponseFrame("working")
+            await self.replying(get_member_id(peer), answer)
+            if self.replying
+            else SiteResponseFrame("working")
         )
 
     # What programs beside the node call
@@ -144,21 +156,21 @@ class CoalitionService:
         The records that it has signed are on the disk before its result, its error or a message leaves the thread.
         """
 
-        def run() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
+        def run_and_drain() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
             try:
-                result, own = function(*args, **kwargs), _drain_and_vote_if_alone(self.core)
+                result, own = function(*args, **kwargs), _drain_and_vote_if_sole_member(self.core)
                 # Each core may leave work for those after it.
                 others = (other for other in (*self.beside, self) if self.beside and other.core.has_work)
                 return result, [
                     (self, own),
-                    *((other, _drain_and_vote_if_alone(other.core)) for other in others),
+                    *((other, _drain_and_vote_if_sole_member(other.core)) for other in others),
                 ]
             finally:
-                for service in self.all():
+                for service in self.list_all_services():
                     service.core.store.sync()
 
         try:
-            result, outgoing = await self._runner.run(run)
+            result, outgoing = await self._runner.run(run_and_drain)
         except StoreError as exc:
             # The caller gets the error, and the node stops, because it could not store its next steps.
             if not self._failed.is_set():
@@ -167,31 +179,33 @@ class CoalitionService:
             self._failed.set()
             raise
         for service, messages in outgoing:
-            service._carry(messages)  # noqa: SLF001  # an object of this class
+            service._dispatch_outgoing(messages)  # noqa: SLF001  # an object of this class
         return result
 
-    def all(self) -> list[CoalitionService]:
+    def list_all_services(self) -> list[CoalitionService]:
         """The services of all coalitions of this node."""
         return [self, *self.beside]
 
-    def of(self, core: CoalitionCore) -> CoalitionService:
-        return next(service for service in self.all() if service.core is core)
+    def get_service_for_core(self, core: CoalitionCore) -> CoalitionService:
+        return next(service for service in self.list_all_services() if service.core is core)
 
-    def reachable(self) -> frozenset[str]:
+    def get_reachable_members(self) -> frozenset[str]:
         """The members that could vote now in any coalition of this node, its own among them."""
-        return frozenset({self.core.identity.member}).union(*(other.connected() for other in self.all()))
+        return frozenset({self.core.identity.member}).union(
+            *(other.get_connected_members() for other in self.list_all_services())
+        )
 
-    async def wait_for(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
+    async def wait_for_intent(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
         """Wait until `done` is true, at most `wait_s` and `WAIT_S_MAX`. `done` runs in the worker's thread."""
         with trio.move_on_after(min(max(wait_s, 0.0), WAIT_S_MAX)):
             while True:
-                event = self.changed(intent)
+                event = self.get_intent_change_event(intent)
                 if await self.call(done):
                     return True
                 await event.wait()
         return False
 
-    def changed(self, intent: bytes) -> trio.Event:
+    def get_intent_change_event(self, intent: bytes) -> trio.Event:
         """An event that is set when the intent's standing changes next."""
         return self._changed.setdefault(intent, trio.Event())
 
@@ -201,52 +215,58 @@ class CoalitionService:
         Args:
             realm: the realm of the work that reads the asset. A preview sees its own version beside production's.
         """
-        writer = await self.call(lambda: self.core.holdings.epoch.writer_of(asset))
+        writer = await self.call(lambda: self.core.holdings.epoch.find_asset_writer(asset))
         if writer is not None and writer != self.core.identity.member:
-            await self.fetch_head_from(asset, partition, self.connected_nodes_of(writer), realm)
+            await self.fetch_head_from_nodes(
+                asset, partition, self.list_connected_member_nodes(writer), realm
+            )
 
-    async def fetch_head_from(
+    async def fetch_head_from_nodes(
         self, asset: str, partition: str, nodes: Iterable[PeerName], realm: str = PRODUCTION
     ) -> None:
         """Ask nodes for a slot's newest promoted actuation, one after the other, until one of them answers."""
         preview = None if realm == PRODUCTION or realm in APART else realm
         frame = HeadFrame(asset=asset, partition=partition, realm=preview)
-        await self._take_from(nodes, encode_frame(frame))
+        await self._fetch_from_first_responder(nodes, encode_frame(frame))
 
-    async def fetch(self, ids: tuple[bytes, ...], nodes: Iterable[PeerName]) -> bool:
+    async def fetch_records(self, ids: tuple[bytes, ...], nodes: Iterable[PeerName]) -> bool:
         """Ask nodes for records by their ids, one after the other, until all are held. Returns whether they are."""
         for node in nodes:
-            name = await self._take_from([node], encode_frame(FetchFrame(ids=ids)))
+            name = await self._fetch_from_first_responder([node], encode_frame(FetchFrame(ids=ids)))
             if name is not None:
-                await self._fetch_authorities(name)
+                await self._fetch_missing_authorities(name)
             if await self.call(lambda: all(self.core.holdings.peek(i) is not None for i in ids)):
                 return True
         return False
 
-    async def answer_of(self, member: str, payload: bytes) -> bytes:
+    async def request_from_member(self, member: str, payload: bytes) -> bytes:
         """The answer of the first node of a member that gives one; empty if none does."""
-        for name in self.connected_nodes_of(member):
-            if (data := await self.ask_peer(name, payload, PULL_TIMEOUT_S)) is not None:
+        for name in self.list_connected_member_nodes(member):
+            if (data := await self.send_peer_request(name, payload, PULL_TIMEOUT_S)) is not None:
                 return data
         return b""
 
-    async def _take_from(self, nodes: Iterable[PeerName], payload: bytes) -> PeerName | None:
+    async def _fetch_from_first_responder(self, nodes: Iterable[PeerName], payload: bytes) -> PeerName | None:
         """Admit the records of the first node that answers. Returns the name of that node; None if no node answers."""
         for name in nodes:
-            data = await self.ask_peer(name, payload, PULL_TIMEOUT_S)
+            data = await self.send_peer_request(name, payload, PULL_TIMEOUT_S)
             if data is not None:
-                await self._take_records(name, data)
+                await self._admit_response_records(name, data)
                 return name
         return None
 
-    async def bring(self, missing: Callable[[], tuple[bytes, ...]], within_s: float) -> tuple[bytes, ...]:
+    async def fetch_missing_records(
+        self, missing: Callable[[], tuple[bytes, ...]], within_s: float
+    ) -> tuple[bytes, ...]:
         """Fetch records from the connected nodes, until all are held, no node has more of them, or the time is over.
 
         Returns the ids that are still `missing`. That function runs in the worker's thread, after every answer.
         """
 
-        async def ask(name: PeerName, answered: trio.Event) -> None:
-            await self._take_from([name], encode_frame(FetchFrame(ids=wanted[:FETCH_IDS_MAX])))
+        async def fetch_from_node(name: PeerName, answered: trio.Event) -> None:
+            await self._fetch_from_first_responder(
+                [name], encode_frame(FetchFrame(ids=wanted[:FETCH_IDS_MAX]))
+            )
             answered.set()
 
         wanted = await self.call(missing)
@@ -255,9 +275,9 @@ class CoalitionService:
             while wanted and wanted != before:
                 before = wanted
                 async with trio.open_nursery() as nursery:
-                    for name in sorted(self.connected_nodes()):
+                    for name in sorted(self.get_connected_nodes()):
                         answered = trio.Event()
-                        nursery.start_soon(ask, name, answered)
+                        nursery.start_soon(fetch_from_node, name, answered)
                         with trio.move_on_after(PATIENCE_S):
                             await answered.wait()
                         wanted = await self.call(missing)
@@ -269,33 +289,33 @@ class CoalitionService:
                 wanted = await self.call(missing)
         return wanted
 
-    def governance_changed(self) -> trio.Event:
+    def get_governance_change_event(self) -> trio.Event:
         """An event that is set when an epoch, a certificate, an address, a policy or a revocation arrives next."""
         return self._governance
 
-    def vouchers_wanted(self) -> trio.Event:
+    def get_vouchers_needed_event(self) -> trio.Event:
         """An event that is set when the next intent waits for vouchers."""
         return self._vouchers
 
-    def connected(self) -> frozenset[str]:
+    def get_connected_members(self) -> frozenset[str]:
         """The members with at least one connected node."""
-        return frozenset(member_of(name) for name in self.connected_nodes())
+        return frozenset(get_member_id(name) for name in self.get_connected_nodes())
 
-    def connected_nodes(self) -> frozenset[PeerName]:
+    def get_connected_nodes(self) -> frozenset[PeerName]:
         """The connected nodes whose certificate is in force."""
-        return self._nodes_to_pull_from() - self.ended.keys()
+        return self._get_nodes_to_pull_from() - self.ended.keys()
 
-    def _nodes_to_pull_from(self) -> frozenset[PeerName]:
+    def _get_nodes_to_pull_from(self) -> frozenset[PeerName]:
         """The nodes that governance records are pulled from: all that are connected, and of a member."""
         if self._transport is None:
             return frozenset()
-        return self._transport.connected() - self.former
+        return self._transport.get_connected_peers() - self.former
 
-    async def set_ended(self, ended: Mapping[PeerName, int]) -> None:
+    async def set_expired_peers(self, ended: Mapping[PeerName, int]) -> None:
         """Set the peers whose certificate has ended. A peer that has a new one is asked again for what waits."""
-        back = self._nodes_to_pull_from() & (self.ended.keys() - ended.keys())
+        back = self._get_nodes_to_pull_from() & (self.ended.keys() - ended.keys())
         for name in sorted(ended.keys() - self.ended.keys()):
-            log.warning("peer_certificate_ended", peer=name, ended=date_of(ended[name]))
+            log.warning("peer_certificate_ended", peer=name, ended=format_utc_timestamp(ended[name]))
         self.ended = ended
         for name in sorted(back):
             await self._report_member_up(name)
@@ -313,10 +333,10 @@ class CoalitionService:
         self._transport = transport
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            for task in (self._wake, self._watch_peers, self._maintain):
-                self._start(task)
+            for task in (self._run_timer_loop, self._watch_peers, self._run_maintenance_loop):
+                self._start_task(task)
             try:
-                await self.call(lost_since, self.core)
+                await self.call(determine_loss_start_time, self.core)
                 task_status.started()
                 await self._failed.wait()
             finally:
@@ -325,7 +345,7 @@ class CoalitionService:
             if self._failure is not None:
                 raise self._failure
 
-    def _carry(self, outgoing: Sequence[Outgoing]) -> None:
+    def _dispatch_outgoing(self, outgoing: Sequence[Outgoing]) -> None:
         for message in outgoing:
             match message:
                 case ScheduledWakeup(at):
@@ -346,59 +366,61 @@ class CoalitionService:
                     if self.on_news is not None:
                         self.on_news(message)
                 case OutgoingVoteRequest():
-                    self._start(self._send_ask, message)
+                    self._start_task(self._send_vote_request, message)
                 case OutgoingRecords():
                     # Nobody reads the answers.
                     for member in message.members:
-                        self._start(self.answer_of, member, message.frame)
+                        self._start_task(self.request_from_member, member, message.frame)
 
-    def _start(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
+    def _start_task(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
         """Start a task whose calls are in the lane of this coalition."""
         if self._nursery is not None:
             lane = LANE.set(self)
             self._nursery.start_soon(function, *args)
             LANE.reset(lane)
 
-    def connected_nodes_of(self, member: str) -> list[PeerName]:
+    def list_connected_member_nodes(self, member: str) -> list[PeerName]:
         """The nodes of a member that are connected, in the order of their names."""
-        return sorted(name for name in self.connected_nodes() if member_of(name) == member)
+        return sorted(name for name in self.get_connected_nodes() if get_member_id(name) == member)
 
-    async def idle(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no ask waits for an answer."""
         if self._asking:
             await self._idle.wait()
 
-    async def _send_ask(self, asked: OutgoingVoteRequest) -> None:
+    async def _send_vote_request(self, asked: OutgoingVoteRequest) -> None:
         self._asking += 1
-        frame = asked.frame()
+        frame = asked.to_frame()
         try:
             async with trio.open_nursery() as nursery:
                 # Other members are asked first, so that they judge at the same time as this node.
-                within_s = votes_wait_s(asked.attached)
+                within_s = compute_vote_timeout_s(asked.attached)
                 for member in asked.members:
                     if member != self.core.identity.member:
-                        nursery.start_soon(self._ask_member, member, asked.ask.id, frame, within_s)
+                        nursery.start_soon(self._request_member_vote, member, asked.ask.id, frame, within_s)
                 if self.core.identity.member in asked.members:
-                    nursery.start_soon(self._ask_self, asked)
+                    nursery.start_soon(self._request_own_vote, asked)
         finally:
             self._asking -= 1
             if not self._asking:
                 self._idle.set()
                 self._idle = trio.Event()
 
-    async def _ask_self(self, asked: OutgoingVoteRequest) -> None:
-        await self.unharmed(self.core.identity.node, lambda: self.call(self.core.vote_for_self, asked))
+    async def _request_own_vote(self, asked: OutgoingVoteRequest) -> None:
+        await self.run_and_log_errors(
+            self.core.identity.node, lambda: self.call(self.core.vote_on_own_request, asked)
+        )
 
-    async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
-        for name in self.connected_nodes_of(member):
-            data = await self.ask_peer(name, frame, within_s)
+    async def _request_member_vote(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
+        for name in self.list_connected_member_nodes(member):
+            data = await self.send_peer_request(name, frame, within_s)
             if data is not None:
-                receive = partial(self.core.receive_answer, member, ask, data)
-                await self.unharmed(name, partial(self.call, receive))
+                receive = partial(self.core.receive_vote_response, member, ask, data)
+                await self.run_and_log_errors(name, partial(self.call, receive))
                 return
-        await self.unharmed(member, lambda: self.call(self.core.tick))
+        await self.run_and_log_errors(member, lambda: self.call(self.core.process_timers))
 
-    async def unharmed(self, whose: str, work: Callable[[], Awaitable[object]]) -> None:
+    async def run_and_log_errors(self, whose: str, work: Callable[[], Awaitable[object]]) -> None:
         """Process data from another member. If that raises an unexpected exception, log it and go on.
 
         Every parser and every judge handles bad input itself. This method is for defects that are still unknown.
@@ -417,7 +439,7 @@ class CoalitionService:
         except Exception:
             log.exception("peer_unbearable", peer=whose)
 
-    async def ask_peer(self, name: PeerName, payload: bytes, timeout_s: float) -> bytes | None:
+    async def send_peer_request(self, name: PeerName, payload: bytes, timeout_s: float) -> bytes | None:
         """The answer of a node; None if it gives none."""
         if self._transport is None:
             return None
@@ -427,28 +449,28 @@ class CoalitionService:
             log.debug("peer_silent", peer=name, reason=str(exc.reason))
             return None
 
-    async def ask_for_files(self, name: PeerName, payload: bytes, silent_s: float) -> bytes:
+    async def send_file_request(self, name: PeerName, payload: bytes, silent_s: float) -> bytes:
         """The answer of a node on the stream for files. Raises: RequestError: it gives none."""
         if self._transport is None:
             raise RequestError(RequestFailureReason.UNREACHABLE, name)
         return await self._transport.request_files(name, payload, timeout_s=silent_s)
 
-    async def _answer_after(
+    async def _admit_then_respond(
         self, brought: RequestWithRecords, payload: bytes, peer: PeerName
     ) -> bytes | SiteQueryFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
-            await self.admit(peer, brought.records)
+            await self.admit_in_batches(peer, brought.records)
         except DecodeError as exc:
             return encode_frame(ProblemFrame(code="frame_wrong", detail=str(exc)[:200]))
         if brought.answer is not None:
             return brought.answer
-        answer = await self.call(lambda: answer_peer(self.core, payload, peer, admitted=True))
+        answer = await self.call(lambda: handle_peer_request(self.core, payload, peer, admitted=True))
         return (
             encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, RequestWithRecords) else answer
         )
 
-    async def admit(self, name: PeerName, records: Sequence[bytes]) -> None:
+    async def admit_in_batches(self, name: PeerName, records: Sequence[bytes]) -> None:
         """Admit records a few at a time, so that an ask that arrives meanwhile does not wait for all of them.
 
         Raises:
@@ -459,20 +481,20 @@ class CoalitionService:
         position = 0
         try:
             while position < len(records):
-                position = await self.call(admit_few, self.core, records, position, name)
+                position = await self.call(admit_next_batch, self.core, records, position, name)
         finally:
-            await self.call(self.core.tell_news)
+            await self.call(self.core.notify_requester_of_new_records)
 
-    async def _take_records(self, name: PeerName, data: bytes) -> None:
-        async def taken() -> None:
+    async def _admit_response_records(self, name: PeerName, data: bytes) -> None:
+        async def decode_and_admit() -> None:
             try:
-                answer = await self.call(decode_answer, data)
+                answer = await self.call(decode_response, data)
                 if isinstance(answer, RecordsFrame):
-                    await self.admit(name, answer.records)
+                    await self.admit_in_batches(name, answer.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
 
-        await self.unharmed(name, taken)
+        await self.run_and_log_errors(name, decode_and_admit)
 
     # Anti-entropy
 
@@ -485,99 +507,99 @@ class CoalitionService:
                     log.info("peer_up" if event.up else "peer_down", peer=event.peer)
                     if event.up:
                         gone[event.peer] = trio.Event()
-                        self._start(self._follow, event.peer, gone[event.peer])
+                        self._start_task(self._sync_with_peer, event.peer, gone[event.peer])
                     elif event.peer in gone:
                         gone.pop(event.peer).set()
             for departure in gone.values():
                 departure.set()
 
-    async def _follow(self, name: PeerName, gone: trio.Event) -> None:
+    async def _sync_with_peer(self, name: PeerName, gone: trio.Event) -> None:
         """Pull from a node at once and then every few seconds. A slow node delays only its own records."""
         if self.greeting is not None:
             await self.greeting(name)
         if name not in self.former:
-            await self._pull(name)
+            await self._run_pull_round(name)
             if name not in self.ended:
                 await self._report_member_up(name)
         while not gone.is_set():
             following = trio.current_time() + PULL_EVERY_S
-            if name in self.connected_nodes():
-                await self.unharmed(name, partial(self._regain, name, following))
+            if name in self.get_connected_nodes():
+                await self.run_and_log_errors(name, partial(self._recover_lost_records, name, following))
             with trio.move_on_at(following):
                 await gone.wait()
-            if name in self._nodes_to_pull_from():
-                await self._pull(name)
+            if name in self._get_nodes_to_pull_from():
+                await self._run_pull_round(name)
 
     async def _report_member_up(self, name: PeerName) -> None:
         """Look at deferred intents again, because a node of a member has become reachable."""
-        up = partial(self.core.members_up, (member_of(name),))
-        await self.unharmed(name, partial(self.call, up))
+        up = partial(self.core.on_members_connected, (get_member_id(name),))
+        await self.run_and_log_errors(name, partial(self.call, up))
 
-    async def _pull(self, name: PeerName) -> None:
+    async def _run_pull_round(self, name: PeerName) -> None:
         """One round of anti-entropy with one peer."""
-        await self.unharmed(name, lambda: self._pull_pages(name))
+        await self.run_and_log_errors(name, lambda: self._pull_pages(name))
 
     async def _pull_pages(self, name: PeerName) -> None:
         """Pull the governance records of a peer page by page, to the end or up to `PAGES_PER_ROUND_MAX` pages."""
         for _ in range(PAGES_PER_ROUND_MAX):
-            payload = await self.call(feed_request, self.core, name)
-            data = await self.ask_peer(name, payload, PULL_TIMEOUT_S)
+            payload = await self.call(build_feed_request, self.core, name)
+            data = await self.send_peer_request(name, payload, PULL_TIMEOUT_S)
             if data is None:
                 return
             try:
-                page = await self.call(self.core.open_page, data)
-                await self.admit(name, page.records)
-                if not await self.call(close_page, self.core, name, page):
-                    await self._fetch_authorities(name)
-                    await self.call(end_round, self.core, member_of(name), page)
-                    self.read_to_end[member_of(name)] = self.core.clock.now()
+                page = await self.call(self.core.decode_page_and_accept_epochs, data)
+                await self.admit_in_batches(name, page.records)
+                if not await self.call(advance_feed_cursor, self.core, name, page):
+                    await self._fetch_missing_authorities(name)
+                    await self.call(finish_pull_round, self.core, get_member_id(name), page)
+                    self.read_to_end[get_member_id(name)] = self.core.clock.now()
                     return
             except DecodeError as exc:
                 log.warning("page_unreadable", peer=name, detail=str(exc))
                 return
-        await self._fetch_authorities(name)
+        await self._fetch_missing_authorities(name)
 
-    async def _regain(self, name: PeerName, until: float) -> None:
+    async def _recover_lost_records(self, name: PeerName, until: float) -> None:
         """Fetch records of this organization that the store has lost, in the time between two pulls."""
         while trio.current_time() < until:
-            lost = await self.call(lost_to_ask_for, self.core, name)
+            lost = await self.call(build_lost_records_request, self.core, name)
             if lost is None:
                 return
-            data = await self.ask_peer(name, encode_frame(FeedFrame(lost=lost)), PULL_TIMEOUT_S)
+            data = await self.send_peer_request(name, encode_frame(FeedFrame(lost=lost)), PULL_TIMEOUT_S)
             try:
-                answer = await self.call(decode_answer, data) if data is not None else None
+                answer = await self.call(decode_response, data) if data is not None else None
                 if not isinstance(answer, RecordsFrame):
                     return
-                await self.admit(name, answer.records)
-                if intents := await self.call(lost_intents, self.core, answer.records):
-                    await self._take_from([name], encode_frame(FetchFrame(ids=intents)))
-                await self.call(note_regained, self.core, name, lost, answer.records)
+                await self.admit_in_batches(name, answer.records)
+                if intents := await self.call(find_lost_intents, self.core, answer.records):
+                    await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=intents)))
+                await self.call(save_recovery_progress, self.core, name, lost, answer.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
                 return
 
-    async def _fetch_authorities(self, name: PeerName) -> None:
+    async def _fetch_missing_authorities(self, name: PeerName) -> None:
         """Ask a peer for the authorities that parked records wait for."""
-        wanted = await self.call(lambda: self.core.holdings.authorities_wanted()[:64])
+        wanted = await self.call(lambda: self.core.holdings.list_missing_authorities()[:64])
         if wanted:
-            await self._take_from([name], encode_frame(FetchFrame(ids=wanted)))
+            await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=wanted)))
 
-    async def _maintain(self) -> None:
+    async def _run_maintenance_loop(self) -> None:
         """Let the store do its maintenance between writes. Otherwise one of the writes would have to wait for it."""
         while True:
             await trio.sleep(MAINTAIN_EVERY_S)
-            await self.call(self.core.maintain)
+            await self.call(self.core.run_maintenance)
 
-    async def _wake(self) -> None:
+    async def _run_timer_loop(self) -> None:
         """Call `tick` at the times that the core asks for, and never earlier: an early tick would change nothing."""
         while True:
             self._woken = trio.Event()
-            now = self.core.clock.seconds()
+            now = self.core.clock.get_precise_time()
             delay = (self._wakes[0] if self._wakes else math.inf) - now
             if delay <= 0:
                 while self._wakes and self._wakes[0] <= now:
                     heapq.heappop(self._wakes)
-                await self.unharmed("this node", lambda: self.call(self.core.tick))
+                await self.run_and_log_errors("this node", lambda: self.call(self.core.process_timers))
                 continue
             # The wall clock and the clock of the deadlines differ. If time is left after this wait, the loop waits
             # again.
@@ -585,11 +607,11 @@ class CoalitionService:
                 await self._woken.wait()
 
 
-def _drain_and_vote_if_alone(core: CoalitionCore) -> list[Outgoing]:
+def _drain_and_vote_if_sole_member(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
-    messages = core.drain()
+    messages = core.drain_outbox()
     asks = [message for message in messages if isinstance(message, OutgoingVoteRequest)]
-    if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_alone:
+    if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_sole_member:
         return messages
-    core.vote_for_self(asks[0])
-    return [*(message for message in messages if message is not asks[0]), *core.drain()]
+    core.vote_on_own_request(asks[0])
+    return [*(message for message in messages if message is not asks[0]), *core.drain_outbox()]

@@ -8,7 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from comity.attestation.state_machines.releases import back_to_copy, copy_record_id, has_results
+from comity.attestation.state_machines.releases import (
+    find_copy_record_id,
+    list_versions_since_last_copy,
+    uses_per_version_approval,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -23,22 +27,24 @@ from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
 from comity.protocol.serialization.encoding import encode
 
 
-def shares_page(core: CoalitionCore, member: str, request: SharesRequestFrame) -> SharesFrame | ProblemFrame:
+def build_shares_page(
+    core: CoalitionCore, member: str, request: SharesRequestFrame
+) -> SharesFrame | ProblemFrame:
     after = request.after
     start = (after.asset, after.partition) if after is not None else ("", "")
     if request.wants_terms:
-        if core.shares and core.restored.unconfirmed() is not None:
+        if core.shares and core.restored.find_unconfirmed_restore() is not None:
             # The backup may list a recipient that was removed since, so partners keep the terms that they have.
             return ProblemFrame("no_answer")
         if request.revision == core.shares_revision:
             return SharesFrame(revision=core.shares_revision)
         return _build_terms_page(core, member, start[0])
-    return SharesFrame(tuple(islice(_slots_after(core, member, start), SHARED_SLOTS_MAX)))
+    return SharesFrame(tuple(islice(_iter_shared_partitions(core, member, start), SHARED_SLOTS_MAX)))
 
 
 def _build_terms_page(core: CoalitionCore, member: str, after: str) -> SharesFrame:
     page, size = list[ShareTerms](), 0
-    for terms in _list_terms(core, member, after):
+    for terms in _iter_share_terms(core, member, after):
         if len(page) == SHARED_SLOTS_MAX or size > PARTITIONING_BYTES_MAX:
             return SharesFrame(terms=tuple(page), revision=core.shares_revision, has_more=True)
         page.append(terms)
@@ -46,7 +52,7 @@ def _build_terms_page(core: CoalitionCore, member: str, after: str) -> SharesFra
     return SharesFrame(terms=tuple(page), revision=core.shares_revision)
 
 
-def _list_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareTerms]:
+def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareTerms]:
     """List the terms for one member. A member that is not a recipient learns only that an asset is restricted."""
     shares = {**core.stopped_shares, **core.shares}
     for asset in sorted(asset for asset in shares if asset > after):
@@ -64,20 +70,24 @@ def _list_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareT
             yield ShareTerms(asset, is_restricted=True)
 
 
-def _slots_after(core: CoalitionCore, member: str, start: tuple[str, str]) -> Iterator[SharedPartition]:
-    may_wait = any(has_results(holder.holdings) for holder in core.coalitions)
+def _iter_shared_partitions(
+    core: CoalitionCore, member: str, start: tuple[str, str]
+) -> Iterator[SharedPartition]:
+    may_wait = any(uses_per_version_approval(holder.holdings) for holder in core.coalitions)
     shared = (asset for asset, share in core.shares.items() if member in share.to)
     for asset in sorted(asset for asset in shared if asset >= start[0]):
-        heads = sorted(core.store.heads(asset, coalition=core.coalition), key=lambda head: head.partition)
+        heads = sorted(
+            core.store.list_heads(asset, coalition=core.coalition), key=lambda head: head.partition
+        )
         if not heads and asset != start[0]:
             yield SharedPartition(asset)
         for head in (head for head in heads if (asset, head.partition) > start):
-            last_copy = _last_copy(core, head, member) if may_wait else None
+            last_copy = _find_last_copy_record(core, head, member) if may_wait else None
             yield SharedPartition(asset, head.partition, last_copy or head.actuation)
 
 
-def _last_copy(core: CoalitionCore, head: Head, member: str) -> bytes | None:
+def _find_last_copy_record(core: CoalitionCore, head: Head, member: str) -> bytes | None:
     """The record by which a member may read a version that has waited. It can be newer than the head."""
     newest = core.holdings.get(head.actuation, MaterializationRecord)
-    versions = back_to_copy(core.holdings, newest, member) if newest is not None else []
-    return copy_record_id(core.holdings, versions[-1], member) if versions else None
+    versions = list_versions_since_last_copy(core.holdings, newest, member) if newest is not None else []
+    return find_copy_record_id(core.holdings, versions[-1], member) if versions else None

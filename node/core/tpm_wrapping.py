@@ -18,7 +18,7 @@ _SHA256: Final = b"\0\x0b"
 _IDENTITY: Final = b"IDENTITY\0"
 
 
-def wrapped(certificate: bytes, key: bytes, secret: bytes) -> bytes:
+def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
     """Wrap a secret for the TPM of an endorsement certificate and the `TPMT_PUBLIC` of its attestation key.
 
     Returns:
@@ -35,7 +35,7 @@ def wrapped(certificate: bytes, key: bytes, secret: bytes) -> bytes:
             " SHA-256 (this is the hash that the TPM uses to identify the key)"
         )
     try:
-        seed, sealed = _seed(certificate)
+        seed, sealed = _generate_seed(certificate)
     except ValueError as error:
         raise DecodeError(
             "the endorsement certificate has no usable RSA-2048 or P-256 key (this is the manufacturer's"
@@ -43,24 +43,24 @@ def wrapped(certificate: bytes, key: bytes, secret: bytes) -> bytes:
         ) from error
     name = _SHA256 + sha256(key)
     # CFB is built from single blocks, because `cryptography` moves that mode between its versions.
-    blocks = Cipher(algorithms.AES(_derived(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
-    plain, hidden = _sized(secret), b""
+    blocks = Cipher(algorithms.AES(_derive_key(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
+    plain, hidden = _prefix_with_length(secret), b""
     for at in range(0, len(plain), 16):
         stream = blocks.update(hidden[-16:] or bytes(16))
         hidden += bytes(a ^ b for a, b in zip(plain[at : at + 16], stream, strict=False))
-    proof = hmac.digest(_derived(seed, b"INTEGRITY\0", 32), hidden + name, "sha256")
-    return _sized(_sized(proof) + hidden) + _sized(sealed)
+    proof = hmac.digest(_derive_key(seed, b"INTEGRITY\0", 32), hidden + name, "sha256")
+    return _prefix_with_length(_prefix_with_length(proof) + hidden) + _prefix_with_length(sealed)
 
 
-def _seed(certificate: bytes) -> tuple[bytes, bytes]:
+def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
     """Return a new seed, and the bytes from which the endorsement key recovers it."""
     from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
     from cryptography.hazmat.primitives.hashes import SHA256
 
-    from comity.attestation.evidence.certificates import certificates_in
+    from comity.attestation.evidence.certificates import parse_certificates
     from comity.attestation.evidence.signatures import EcKey, RsaKey
 
-    key = next((parsed.key for parsed in certificates_in(certificate)), None)
+    key = next((parsed.key for parsed in parse_certificates(certificate)), None)
     if (
         isinstance(key, RsaKey)
         and key.modulus.bit_length() == _RSA_BITS
@@ -74,14 +74,16 @@ def _seed(certificate: bytes) -> tuple[bytes, bytes]:
         shared = own.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(own.curve, key.point))
         point = own.public_key().public_numbers()
         x, y = point.x.to_bytes(32), point.y.to_bytes(32)
-        return sha256(b"\0\0\0\1" + shared + _IDENTITY + x + key.point[1:33]), _sized(x) + _sized(y)
+        return sha256(b"\0\0\0\1" + shared + _IDENTITY + x + key.point[1:33]), _prefix_with_length(
+            x
+        ) + _prefix_with_length(y)
     raise ValueError(key)
 
 
-def _derived(seed: bytes, purpose: bytes, size: int) -> bytes:
+def _derive_key(seed: bytes, purpose: bytes, size: int) -> bytes:
     """KDFa of the TPM 2.0 Library, for at most one block of SHA-256."""
     return hmac.digest(seed, b"\0\0\0\1" + purpose + (8 * size).to_bytes(4), "sha256")[:size]
 
 
-def _sized(data: bytes) -> bytes:
+def _prefix_with_length(data: bytes) -> bytes:
     return len(data).to_bytes(2) + data

@@ -21,7 +21,7 @@ from typing import Final
 
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.node.store.queries import Store
-from comity.node.store.rows import signature_bytes
+from comity.node.store.rows import encode_signatures
 from comity.node.store.state_rows import VerifiedProgressRow
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -32,7 +32,7 @@ _SECRET: Final = b"comity verified feed v2"
 
 
 @contextmanager
-def gc_paused() -> Generator[None, None, None]:
+def pause_gc() -> Generator[None, None, None]:
     """Read many records that stay in memory. The garbage collector would go through them again and again."""
     was_enabled = gc.isenabled()
     gc.disable()
@@ -53,10 +53,10 @@ class VerifiedFeed:
         self._digest = hmac.new(secret, coalition, "sha256")
         self.count = 0
 
-    def known(self) -> list[tuple[bytes, bytes]]:
+    def load_verified_headers(self) -> list[tuple[bytes, bytes]]:
         """Ids and headers of the records before the mark. Empty if the store has changed, so all are verified again."""
         mark = self._store.find(VerifiedProgressRow, self._coalition)
-        rows = self._store.headers(self._coalition, mark.records) if mark is not None else []
+        rows = self._store.read_feed_headers(self._coalition, mark.records) if mark is not None else []
         digest = self._digest.copy()
         for row in rows:
             digest.update(b"".join(row))
@@ -65,32 +65,32 @@ class VerifiedFeed:
         self._digest, self.count = digest, len(rows)
         return [(record_id, header) for record_id, header, _ in rows]
 
-    def rest(self) -> Generator[tuple[SignedRecord, ...]]:
+    def iter_unverified_pages(self) -> Generator[tuple[SignedRecord, ...]]:
         """The records after the mark, page by page."""
         position = self.count
-        while page := self._page(position):
+        while page := self._read_page(position):
             yield page
             position += len(page)
 
-    def follow(self, held: int, is_verified: Callable[[SignedRecord], bool]) -> None:
+    def advance_watermark(self, held: int, is_verified: Callable[[SignedRecord], bool]) -> None:
         """If `MARK_EVERY` of the `held` records are new, move the mark one page, up to the first unverified record."""
         if held - self.count < MARK_EVERY:
             return
         before = self.count
-        for record in takewhile(is_verified, self._page(self.count)):
-            self._digest.update(_bytes_of(record))
+        for record in takewhile(is_verified, self._read_page(self.count)):
+            self._digest.update(_build_digest_input(record))
             self.count += 1
         if self.count > before:
             self._store.save(VerifiedProgressRow(self._coalition, self.count, self._digest.digest()))
 
-    def _page(self, position: int) -> tuple[SignedRecord, ...]:
+    def _read_page(self, position: int) -> tuple[SignedRecord, ...]:
         """The records after a position. Positions have no gaps, so the position is the number of records before it."""
-        page = self._store.feed(
+        page = self._store.read_feed_page(
             self._coalition, position, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX
         )
         return page.records
 
 
-def _bytes_of(record: SignedRecord) -> bytes:
+def _build_digest_input(record: SignedRecord) -> bytes:
     """The bytes that stand for a record, as `Store.headers` returns them. The header commits to the body."""
-    return b"".join((record.id, record.header_bytes, signature_bytes(record)))
+    return b"".join((record.id, record.header_bytes, encode_signatures(record)))

@@ -34,7 +34,7 @@ class VersionsToRecheck:
     def __bool__(self) -> bool:
         return bool(self._wrong or self._made or self._authors or self._used)
 
-    def add(self, record: AnyRecord, find: Callable[[bytes], AnyRecord | None]) -> None:
+    def queue_affected_versions(self, record: AnyRecord, find: Callable[[bytes], AnyRecord | None]) -> None:
         """Note the versions whose state may change because of a new record."""
         if is_report(record):
             self._wrong.update(dict.fromkeys(record.header.subject))
@@ -48,11 +48,11 @@ class VersionsToRecheck:
         elif isinstance(record.body, MaterializationRecord) and record.header.outcome == "promoted":
             self._wrong[record.id] = self._made[record.id] = None
 
-    def add_made(self, version: bytes) -> None:
+    def queue_input_check(self, version: bytes) -> None:
         """Note that the inputs of a version have to be looked at."""
         self._made[version] = None
 
-    def add_used(self, version: bytes, *, wrong: int) -> None:
+    def queue_descendant_check(self, version: bytes, *, wrong: int) -> None:
         """Note that the descendants of a version have to be looked at, unless that was done for the same reason.
 
         The reason is the version's `Soundness`. One version may have very many descendants, and
@@ -64,32 +64,32 @@ class VersionsToRecheck:
         if len(self._reasons) > TOLD_MAX:
             self._reasons.popitem(last=False)
 
-    def _take_used(self, store: Store) -> None:
+    def _expand_queued_descendants(self, store: Store) -> None:
         """Note a few descendants of the versions that wait for a look, one version after the other."""
         for _ in range(min(LOOKS_PER_TURN_MAX, len(self._used))):
             if len(self._made) >= LOOKS_PER_TURN_MAX:
                 return
             version, after = self._used.popitem(last=False)
-            descendants = store.made_from(version, after, LOOKS_PER_TURN_MAX)
+            descendants = store.list_derived_versions(version, after, LOOKS_PER_TURN_MAX)
             self._made.update((record.id, None) for record in descendants)
             if len(descendants) == LOOKS_PER_TURN_MAX:
                 self._used[version] = descendants[-1].place
 
-    def take(
+    def pop_batch(
         self, holdings: RecordSet, store: Store
     ) -> tuple[list[VerifiedRecord[MaterializationRecord]], list[VerifiedRecord[MaterializationRecord]]]:
         """A few versions with new adverse records, and a few versions whose inputs are to be looked at."""
         while self._authors:
             member, _ = self._authors.popitem(last=False)
             for kind in ("observation", "verification"):
-                for record in holdings.state.of_kind(kind):
+                for record in holdings.state.list_by_kind(kind):
                     if record.member == member:
                         self._wrong.update(dict.fromkeys(record.header.subject))
-        self._take_used(store)
-        return _take_few(self._wrong, holdings), _take_few(self._made, holdings)
+        self._expand_queued_descendants(store)
+        return _pop_versions(self._wrong, holdings), _pop_versions(self._made, holdings)
 
 
-def _take_few(
+def _pop_versions(
     waiting: OrderedDict[bytes, None], holdings: RecordSet
 ) -> list[VerifiedRecord[MaterializationRecord]]:
     chosen = [waiting.popitem(last=False)[0] for _ in range(min(LOOKS_PER_TURN_MAX, len(waiting)))]

@@ -10,15 +10,24 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from comity.attestation.evaluation.recognition import VoucherKey, classes_behind, keys_in
-from comity.attestation.state_machines.releases import has_left_for, lets_cross
-from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
+from comity.attestation.evaluation.recognition import (
+    VoucherKey,
+    collect_voucher_keys,
+    list_groups_with_ancestors,
+)
+from comity.attestation.state_machines.releases import allows_transfer, was_exported_to
+from comity.attestation.state_machines.voucher_lookup import find_covering_vouchers, iter_valid_vouchers
 from comity.node.core.coalitions import BaseCore, C
-from comity.node.core.crossings import crossed_by
+from comity.node.core.crossings import get_crossing_slots
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.bodies.governance import Recognition
-from comity.protocol.bodies.outcome import Cause, union
-from comity.protocol.decision_inputs.vouchers import VOUCHER, VoucherCandidate, origin_of, stands_for
+from comity.protocol.bodies.outcome import Cause, merge_reasons
+from comity.protocol.decision_inputs.vouchers import (
+    VOUCHER,
+    VoucherCandidate,
+    compute_origin_digest,
+    is_placeholder_owner,
+)
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -40,11 +49,11 @@ class VoucherState:
         self.arrived: Counter[str] = Counter()
         self._lacks: OrderedDict[bytes, Cause] = OrderedDict()
 
-    def note(self, record: AnyRecord) -> None:
+    def count_record(self, record: AnyRecord) -> None:
         if record.is_adverse() or record.header.kind in ("transition", "voucher"):
             self.arrived["adverse" if record.is_adverse() else record.header.kind] += 1
 
-    def lacks(self, entry: bytes, cause: Cause | None) -> None:
+    def set_missing_reason(self, entry: bytes, cause: Cause | None) -> None:
         """Remember why a crossing has no voucher, or forget it."""
         self._lacks.pop(entry, None)
         if cause is not None:
@@ -52,62 +61,74 @@ class VoucherState:
         if len(self._lacks) > LACKS_KEPT_MAX:
             self._lacks.popitem(last=False)
 
-    def causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
+    def get_intent_causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
         """Why this node has not got the vouchers that an intent needs of it."""
-        inputs = core.holdings.get_all(intent.body.inputs(), MaterializationRecord)
-        return self.causes_for(core, inputs, keys_in(intent, intent.body.classes))
+        inputs = core.holdings.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+        return self.get_missing_voucher_causes(
+            core, inputs, collect_voucher_keys(intent, intent.body.classes)
+        )
 
-    def causes_for(
+    def get_missing_voucher_causes(
         self,
         core: BaseCore,
         versions: Iterable[VerifiedRecord[MaterializationRecord]],
         keys: Iterable[VoucherKey] = (),
     ) -> tuple[Cause, ...]:
         """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
-        reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, recognitions_in(core)
+        reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, get_active_recognitions(core)
         own = {(v.body.intent, v.body.asset) for v in versions if v.member == core.identity.member}
         for made_by, asset in own if recognised else ():
             if (intent := core.holdings.get(made_by, Intent)) is not None:
                 lost = (
-                    None if crossed_by(core, made_by) else Cause("crossing_lost", parameters={"asset": asset})
+                    None
+                    if get_crossing_slots(core, made_by)
+                    else Cause("crossing_lost", parameters={"asset": asset})
                 )
-                for key in keys_in(intent, classes_behind(intent.body, asset)):
+                for key in collect_voucher_keys(intent, list_groups_with_ancestors(intent.body, asset)):
                     reasons[key] = self._lacks.get(key[2], lost)
         known = {key: cause for key, cause in reasons.items() if cause is not None and key[1] in recognised}
-        held = vouchers_for(core.holdings, known, core.clock.now())
-        return union(tuple(cause for key, cause in known.items() if key not in held))
+        held = find_covering_vouchers(core.holdings, known, core.clock.now())
+        return merge_reasons(tuple(cause for key, cause in known.items() if key not in held))
 
 
-def recognitions_in(core: BaseCore) -> dict[bytes, Recognition]:
-    governance = core.holdings.governance()
-    return governance.recognitions(core.clock.now()) if governance is not None else {}
+def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
+    governance = core.holdings.get_governance()
+    return governance.get_active_recognitions(core.clock.now()) if governance is not None else {}
 
 
-def carried_from(core: C) -> list[C]:
+def list_recognized_source_cores(core: C) -> list[C]:
     """The node's other coalitions that a coalition recognises, if the organization takes part in both."""
-    recognised, cores = recognitions_in(core), core.coalitions
-    beside = cores.beside(core) if recognised and cores.part_in(core) == "member" else ()
-    return [other for other in beside if other.coalition in recognised and cores.part_in(other) == "member"]
+    recognised, cores = get_active_recognitions(core), core.coalitions
+    beside = (
+        cores.list_other_cores(core) if recognised and cores.get_membership_status(core) == "member" else ()
+    )
+    return [
+        other
+        for other in beside
+        if other.coalition in recognised and cores.get_membership_status(other) == "member"
+    ]
 
 
-def crossings_from(
+def iter_inputs_to_vouch(
     core: BaseCore, lower: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
 ) -> Iterator[VoucherCandidate]:
     """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
-    behind = crossed_by(core, intent.id)
+    behind = get_crossing_slots(core, intent.id)
     for group in groups:
         for crossing in group.crossings:
             if crossing.vouched is not None and crossing.vouched.coalition == lower.coalition:
                 versions = sorted(
-                    i for slot in behind.get(crossing.origin, ()) for i in lower.holdings.promoted_in(slot)
+                    i
+                    for slot in behind.get(crossing.origin, ())
+                    for i in lower.holdings.get_committed_version_ids(slot)
                 )
-                if origin_of(core.coalition, versions) == crossing.origin:
+                if compute_origin_digest(core.coalition, versions) == crossing.origin:
                     yield VoucherCandidate(
                         tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose
                     )
 
 
-def owners_withdrawn(
+def find_owners_without_consent(
     core: BaseCore, newest: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> list[str]:
     """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
@@ -116,9 +137,13 @@ def owners_withdrawn(
     while ahead:
         version = ahead.pop()
         state = version.header.governance
-        if state is None or version.member != newest.member or not any(map(stands_for, state.owners)):
+        if (
+            state is None
+            or version.member != newest.member
+            or not any(map(is_placeholder_owner, state.owners))
+        ):
             continue
-        if version is newest or not has_left_for(holdings, version, recipient):
+        if version is newest or not was_exported_to(holdings, version, recipient):
             steps[version.body.intent, version.body.asset] = state.vouched
             ahead += holdings.get_all(set(version.body.inputs) - seen, MaterializationRecord)
             seen.update(version.body.inputs)
@@ -127,53 +152,60 @@ def owners_withdrawn(
         # Without a voucher, owners that are members here never had to agree.
         exempt = [newest.member] if is_vouched else holdings.epoch.members
         for intent in holdings.get_all([made_by], Intent):
-            for group in classes_behind(intent.body, asset):
+            for group in list_groups_with_ancestors(intent.body, asset):
                 owners = {o for c in group.crossings if c.vouched for o in c.vouched.state.owners}
-                withdrawn.update(o for o in owners.difference(exempt) if not _agrees(core, o, intent, group))
+                withdrawn.update(
+                    o for o in owners.difference(exempt) if not _has_owner_consent(core, o, intent, group)
+                )
     return sorted(withdrawn)
 
 
-def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup) -> bool:
+def _has_owner_consent(
+    core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup
+) -> bool:
     """Whether an owner agrees now to the crossings into a class. Only vouchers can say that of a stand-in."""
-    now, keys = core.clock.now(), keys_in(intent, [group])
-    if stands_for(owner):
-        return stands_for(owner, core.coalition) or keys == vouchers_for(core.holdings, keys, now).keys()
-    return lets_enter(core, owner, group.asset, intent.body.purpose)
+    now, keys = core.clock.now(), collect_voucher_keys(intent, [group])
+    if is_placeholder_owner(owner):
+        return (
+            is_placeholder_owner(owner, core.coalition)
+            or keys == find_covering_vouchers(core.holdings, keys, now).keys()
+        )
+    return allows_transfer_into(core, owner, group.asset, intent.body.purpose)
 
 
-def lets_enter(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
+def allows_transfer_into(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
     """Whether an owner agrees now, in any coalition of the node, that its data cross into an asset of this one."""
     wanted = (owner, core.coalition, asset, purpose, core.clock.now())
-    return any(lets_cross(other.holdings, *wanted) for other in core.coalitions)
+    return any(allows_transfer(other.holdings, *wanted) for other in core.coalitions)
 
 
-def file_carried(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
+def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Let the node find an own version again if vouchers have to be renewed for it."""
     is_own = version.member == core.identity.member
     intent = core.holdings.get(version.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
-    if intent is not None and keys_in(intent, groups):
-        core.store.file_under(CARRIED, version.id)
+    if intent is not None and collect_voucher_keys(intent, groups):
+        core.store.index_under_subject(CARRIED, version.id)
 
 
-def read_vouchers(core: BaseCore) -> None:
+def load_stored_vouchers(core: BaseCore) -> None:
     """Hold the stored vouchers that may still count. Their headers may be later than their statements."""
     for member in core.holdings.epoch.members:
         core.holdings.admit(
-            core.store.of_kind("voucher", member=member, since=core.clock.now() - 2 * VOUCHER_S)
+            core.store.find_by_kind("voucher", member=member, since=core.clock.now() - 2 * VOUCHER_S)
         )
 
 
-def offer_vouchers(core: BaseCore, members: Iterable[str], brought: Iterable[SignedRecord] = ()) -> None:
+def send_vouchers(core: BaseCore, members: Iterable[str], brought: Iterable[SignedRecord] = ()) -> None:
     """Offer the own vouchers in force. They are not in the governance log, so no peer pulls them."""
     known = {record.id for record in brought}
-    own = standing_vouchers(core.holdings, core.identity.member, core.clock.now())
-    core.offer((voucher.record.record for voucher in own if voucher.record.id not in known), members)
+    own = iter_valid_vouchers(core.holdings, core.identity.member, core.clock.now())
+    core.send_records((voucher.record.record for voucher in own if voucher.record.id not in known), members)
 
 
-def offer_vouchers_lacking(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
+def send_missing_vouchers(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
     """If an own vote needs a voucher, offer the requester those that its ask did not bring."""
     if VOUCHER.encode() in (vote.body_bytes or b""):
-        offer_vouchers(
+        send_vouchers(
             core, (intent.member for intent in core.holdings.get_all(vote.header.subject, Intent)), attached
         )

@@ -14,11 +14,15 @@ from typing import Final, Protocol
 
 import trio
 
-from comity.attestation.logs.origins import cosigner
+from comity.attestation.logs.origins import build_cosigner_verifier
 from comity.attestation.logs.witness import AddCheckpointRequest
-from comity.attestation.state_machines.node_certificates import certificates_in_force
+from comity.attestation.state_machines.node_certificates import list_valid_certificates
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import certificates, cosigned_notes, in_force
+from comity.node.core.cosigning import (
+    list_cosigned_notes,
+    list_node_certificates,
+    list_valid_node_certificates,
+)
 from comity.node.core.own_log import SIGN_EVERY_S, WitnessReply
 from comity.node.core.service import CoalitionService
 from comity.protocol.errors import DecodeError
@@ -26,7 +30,7 @@ from comity.protocol.exchange.frames import (
     CosignatureFrame,
     CosignFrame,
     ProblemFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 
@@ -51,7 +55,7 @@ class Witness(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def ask(
+    async def request_cosignature(
         self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
     ) -> WitnessReply | str:
         """Its reply, or why it gives none. Without a request, it only says what it holds of the log."""
@@ -69,27 +73,36 @@ class _PeerWitness:
     def name(self) -> str:
         return self.node.removeprefix("spiffe://")
 
-    async def ask(
+    async def request_cosignature(
         self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
     ) -> WitnessReply | str:  # noqa: ARG002
         service = self.service
         frame = CosignFrame(
-            request.encoded() if request else b"", old_root, await service.call(cosigned_notes, service.core)
+            request.to_bytes() if request else b"",
+            old_root,
+            await service.call(list_cosigned_notes, service.core),
         )
-        data = await service.ask_peer(self.node, encode_frame(frame), ANSWER_S)
-        return await service.call(peer_reply, service.core, self.node, data) if data is not None else SILENT
+        data = await service.send_peer_request(self.node, encode_frame(frame), ANSWER_S)
+        return (
+            await service.call(parse_peer_witness_reply, service.core, self.node, data)
+            if data is not None
+            else SILENT
+        )
 
 
-def peer_reply(core: CoalitionCore, node: str, data: bytes) -> WitnessReply:
+def parse_peer_witness_reply(core: CoalitionCore, node: str, data: bytes) -> WitnessReply:
     """Read the answer of a member's node."""
     try:
-        answer = decode_answer(data)
+        answer = decode_response(data)
     except DecodeError:
         return WitnessReply(problem="the witness's response cannot be parsed")
     if not isinstance(answer, CosignatureFrame):
         code = answer.code if isinstance(answer, ProblemFrame) else ""
         return WitnessReply(problem=_REFUSALS.get(code, ""))
-    keys = [cosigner(node, certificate.key) for certificate in in_force(core, node)]
+    keys = [
+        build_cosigner_verifier(node, certificate.key)
+        for certificate in list_valid_node_certificates(core, node)
+    ]
     return WitnessReply(keys, answer.line, answer.held, size=0)
 
 
@@ -111,56 +124,71 @@ class WitnessTask:
         self._asked_at: dict[str, float] = {}
         self._turns: dict[str, trio.Lock] = {}
         self._greeted = trio.Event()
-        service.greeting = self._greet
-        self._log.witnesses = self._witnesses
+        service.greeting = self._on_peer_connected
+        self._log.witnesses = self._get_witness_problems
 
-    def _witnesses(self) -> dict[str, str]:
-        reached = {witness.name for witness in self._in_reach()}
+    def _get_witness_problems(self) -> dict[str, str]:
+        reached = {witness.name for witness in self._list_reachable_witnesses()}
         return {
-            name: self._log.problems.get(name, "") if name in reached else SILENT for name in self.names()
+            name: self._log.problems.get(name, "") if name in reached else SILENT
+            for name in self.list_witness_names()
         }
 
-    def _services(self) -> list[CoalitionService]:
+    def _list_witness_services(self) -> list[CoalitionService]:
         """The coalitions whose members are witnesses."""
-        services = self._service.all() if self._by_partners and self._core.is_alone else [self._service]
-        return [service for service in services if service.core.coalitions.part_in(service.core) == "member"]
+        services = (
+            self._service.list_all_services()
+            if self._by_partners and self._core.is_sole_member
+            else [self._service]
+        )
+        return [
+            service
+            for service in services
+            if service.core.coalitions.get_membership_status(service.core) == "member"
+        ]
 
-    def names(self) -> list[str]:
+    def list_witness_names(self) -> list[str]:
         """The names of all witnesses, whether they can be reached or not. Runs in the worker's thread."""
         now, own = self._core.clock.now(), self._core.identity.member
-        held = (record for s in self._services() for record in certificates_in_force(s.core.holdings, now))
+        held = (
+            record
+            for s in self._list_witness_services()
+            for record in list_valid_certificates(s.core.holdings, now)
+        )
         nodes = {record.body.node.removeprefix("spiffe://") for record in held if record.member != own}
         return [*sorted(nodes), *(witness.name for witness in self._outside)]
 
-    def _in_reach(self) -> list[Witness]:
+    def _list_reachable_witnesses(self) -> list[Witness]:
         peers = {
             node: _PeerWitness(service, node)
-            for service in reversed(self._services())
-            for node in sorted(service.connected_nodes())
+            for service in reversed(self._list_witness_services())
+            for node in sorted(service.get_connected_nodes())
         }
         return [*peers.values(), *self._outside] if self._log.origin else []
 
-    def _sign(self, *, at_once: bool = False) -> None:
+    def _sign_checkpoint_if_due(self, *, at_once: bool = False) -> None:
         """Sign a checkpoint if one is due, but not before the witnesses could show that the disk was set back."""
         has_waited = self._core.clock.monotonic() >= self._begun + ASKS_FIRST_S
-        may_sign = not self._core.is_set_back and (has_waited or self._answered.issuperset(self.names()))
-        if may_sign and self._log.sign(at_once=at_once):
+        may_sign = not self._core.is_disk_reverted and (
+            has_waited or self._answered.issuperset(self.list_witness_names())
+        )
+        if may_sign and self._log.sign_checkpoint(at_once=at_once):
             self._asked_at.clear()
 
-    def _awaits_reply(self, name: str) -> bool:
+    def _is_awaiting_reply(self, name: str) -> bool:
         """Whether a witness still has to answer, or to cosign the newest checkpoint."""
-        return name not in self._answered or name in self._log.problems or self._log.is_due(name)
+        return name not in self._answered or name in self._log.problems or self._log.needs_cosignature(name)
 
     def _sign_and_pick_witnesses(self) -> list[tuple[Witness, bool]]:
         """The witnesses to ask now, each with whether it gets the checkpoint. Idle peers still compare notes."""
-        self._sign()
+        self._sign_checkpoint_if_due()
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
-        for witness in self._in_reach():
+        for witness in self._list_reachable_witnesses():
             # The pauses are short after a start, when a peer may still lack the certificate of a new key.
             at = self._asked_at.get(witness.name)
             if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
                 self._asked_at[witness.name] = now
-                due.append((witness, self._awaits_reply(witness.name)))
+                due.append((witness, self._is_awaiting_reply(witness.name)))
         return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _PeerWitness)]
 
     async def run(self) -> None:
@@ -169,59 +197,68 @@ class WitnessTask:
             while True:
                 self._greeted = trio.Event()
                 for witness, offers in await self._service.call(self._sign_and_pick_witnesses):
-                    nursery.start_soon(partial(self._ask, witness, offers=offers))
+                    nursery.start_soon(partial(self._contact_witness, witness, offers=offers))
                 with trio.move_on_after(LOOK_EVERY_S):
                     await self._greeted.wait()
 
-    async def _greet(self, node: str) -> None:
+    async def _on_peer_connected(self, node: str) -> None:
         """Ask a node that has connected. This comes before its records are read, and so before this node votes."""
-        await self._ask_all(lambda name: name == node.removeprefix("spiffe://"), ANSWER_S)
+        await self._request_cosignatures(lambda name: name == node.removeprefix("spiffe://"), ANSWER_S)
 
-    async def refresh(self) -> dict[str, str]:
+    async def refresh_cosignatures(self) -> dict[str, str]:
         """For a report: have all records cosigned now. Returns each witness with its problem, or an empty text."""
-        await self._ask_all(
+        await self._request_cosignatures(
             lambda name: name not in self._answered and name not in self._log.problems, ANSWER_S
         )
-        await self._service.call(lambda: self._core.is_set_back or self._log.sign(at_once=True))
-        asked = await self._ask_all(lambda _: True, ANSWER_S)
-        names = await self._service.call(self.names)
+        await self._service.call(
+            lambda: self._core.is_disk_reverted or self._log.sign_checkpoint(at_once=True)
+        )
+        asked = await self._request_cosignatures(lambda _: True, ANSWER_S)
+        names = await self._service.call(self.list_witness_names)
         return {name: self._log.problems.get(name, "") if name in asked else SILENT for name in names}
 
-    async def finish(self) -> None:
+    async def publish_final_checkpoint(self) -> None:
         """Sign the last checkpoint of a node that stops, and offer it to the witnesses."""
-        await self._service.call(partial(self._sign, at_once=True))
-        await self._ask_all(self._log.is_due, AT_STOP_S)
+        await self._service.call(partial(self._sign_checkpoint_if_due, at_once=True))
+        await self._request_cosignatures(self._log.needs_cosignature, AT_STOP_S)
 
-    async def _ask_all(self, wanted: Callable[[str], bool], within_s: float) -> set[str]:
+    async def _request_cosignatures(self, wanted: Callable[[str], bool], within_s: float) -> set[str]:
         """Offer the newest checkpoint to some of the witnesses in reach. Returns their names."""
-        chosen = await self._service.call(lambda: [w for w in self._in_reach() if wanted(w.name)])
+        chosen = await self._service.call(
+            lambda: [w for w in self._list_reachable_witnesses() if wanted(w.name)]
+        )
 
-        async def ask(witness: Witness) -> None:
+        async def contact_with_timeout(witness: Witness) -> None:
             with trio.move_on_after(within_s) as limit:
-                await self._ask(witness, offers=True)
+                await self._contact_witness(witness, offers=True)
             if limit.cancelled_caught:
                 self._log.problems[witness.name] = SILENT
 
         async with trio.open_nursery() as nursery:
             for witness in chosen:
-                nursery.start_soon(ask, witness)
+                nursery.start_soon(contact_with_timeout, witness)
         return {witness.name for witness in chosen}
 
-    async def _ask(self, witness: Witness, *, offers: bool) -> None:
+    async def _contact_witness(self, witness: Witness, *, offers: bool) -> None:
         async with self._turns.setdefault(witness.name, trio.Lock()):
-            await self._service.unharmed(witness.name, partial(self._exchange, witness, offers=offers))
+            await self._service.run_and_log_errors(
+                witness.name, partial(self._exchange_checkpoint, witness, offers=offers)
+            )
 
-    async def _exchange(self, witness: Witness, *, offers: bool) -> None:
+    async def _exchange_checkpoint(self, witness: Witness, *, offers: bool) -> None:
         """Send the newest checkpoint, and once more if the witness knows another size than this node thought."""
         name, call, core = witness.name, self._service.call, self._core
         for _ in range(2):
-            request, old_root = (await call(self._log.request_for, name) if offers else None) or (None, b"")
-            reply = await witness.ask(self._log.origin, request, old_root)
+            request, old_root = (await call(self._log.build_cosign_request, name) if offers else None) or (
+                None,
+                b"",
+            )
+            reply = await witness.request_cosignature(self._log.origin, request, old_root)
             if isinstance(reply, str):
                 self._log.problems[name] = reply
                 return
-            own = await call(certificates, core, core.identity.node)
-            if not await call(self._log.take, name, request, reply, own):
+            own = await call(list_node_certificates, core, core.identity.node)
+            if not await call(self._log.process_witness_reply, name, request, reply, own):
                 break
         if name not in self._answered:
             self._answered.add(name)

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 import outcome
 import trio
 
-from comity.attestation.policy.nesting_guard import STACK_BYTES, adopt_deep_stack
+from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_deep_stack
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class _QueuedCall:
 _RUNNING: Final = ContextVar[object]("running", default=None)
 
 
-def running_call() -> object:
+def get_current_call_token() -> object:
     """Stands for the call that this thread runs; None outside of a worker."""
     return _RUNNING.get()
 
@@ -67,13 +67,13 @@ class WorkerThread:
         self._doors = defaultdict[object, trio.lowlevel.ParkingLot](trio.lowlevel.ParkingLot)
         before = threading.stack_size(STACK_BYTES)
         try:
-            self._thread = threading.Thread(target=self._loop, name=name, daemon=True)
+            self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
             self._thread.start()
         finally:
             threading.stack_size(before)
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """Calls that wait for the thread, and the one that it works on."""
         return self._waiting.total()
 
@@ -84,22 +84,22 @@ class WorkerThread:
             await self._doors[lane].park()
         self._waiting[lane] += 1
         try:
-            return await self._run(function, lane)
+            return await self._enqueue_and_wait(function, lane)
         finally:
             self._waiting[lane] -= 1
             self._doors[lane].unpark()
 
-    async def _run(self, function: Callable[[], T], lane: object) -> T:
+    async def _enqueue_and_wait(self, function: Callable[[], T], lane: object) -> T:
         call = _QueuedCall(function, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
         with self._stirred:
             self._lanes.setdefault(lane, deque()).append(call)
             self._stirred.notify()
 
-        def abort(_: Any) -> trio.lowlevel.Abort:
+        def refuse_cancellation(_: Any) -> trio.lowlevel.Abort:
             # A call that has begun is finished: half a write is worse than a late cancellation.
             return trio.lowlevel.Abort.FAILED
 
-        result: T = await trio.lowlevel.wait_task_rescheduled(abort)
+        result: T = await trio.lowlevel.wait_task_rescheduled(refuse_cancellation)
         return result
 
     def close(self) -> None:
@@ -109,16 +109,16 @@ class WorkerThread:
             self._stirred.notify()
         self._thread.join()
 
-    def _calls(self) -> Iterator[_QueuedCall]:
+    def _iter_scheduled_calls(self) -> Iterator[_QueuedCall]:
         """The calls, by turns of their lanes, until the worker is closed and none is left."""
         rests_until: dict[object, float] = {}
         lane: object = None
 
-        def rests(lane: object) -> bool:
+        def is_paused(lane: object) -> bool:
             return time.perf_counter() < rests_until.get(lane, 0.0)
 
-        def rested() -> list[object]:
-            return [other for other in self._lanes if not rests(other)]
+        def list_ready_lanes() -> list[object]:
+            return [other for other in self._lanes if not is_paused(other)]
 
         while True:
             with self._stirred:
@@ -127,7 +127,10 @@ class WorkerThread:
                     return
                 # The task of the last call may be about to make its next one.
                 lane = next(
-                    iter(self._stirred.wait_for(rested, 0 if rests(lane) else FOLLOW_S) or self._lanes)
+                    iter(
+                        self._stirred.wait_for(list_ready_lanes, 0 if is_paused(lane) else FOLLOW_S)
+                        or self._lanes
+                    )
                 )
                 calls = self._lanes[lane]
                 call = calls.popleft()
@@ -141,9 +144,9 @@ class WorkerThread:
                 if calls:
                     self._lanes[lane] = calls
 
-    def _loop(self) -> None:
-        adopt_deep_stack()
-        for call in self._calls():
+    def _run_loop(self) -> None:
+        mark_thread_as_deep_stack()
+        for call in self._iter_scheduled_calls():
             began = time.perf_counter()
             _RUNNING.set(object())
             result = outcome.capture(call.function)

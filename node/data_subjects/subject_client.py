@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.node_client import NodeClient, _decoded
+from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
@@ -25,13 +25,13 @@ from comity.node.client.subject_index_schemas import (
     IndexPartRequest,
     IndexPartResponse,
 )
-from comity.node.data_subjects.subject_index import SubjectSet, index_of
+from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index
 
 PART_BYTES: Final = 2 * 1_048_576
 """Bytes of an index in one request. In base64 they are less than the node takes."""
 
 
-def send_index(
+def upload_subject_index(
     client: NodeClient, start: str, partition: str, subjects: SubjectSet, *, salted: bool = False
 ) -> str:
     """Make the index of a version, and have the node keep it. Returns its digest.
@@ -40,7 +40,9 @@ def send_index(
         NodeError: the node does not keep it.
     """
     answer = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
-    index = index_of(subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted)
+    index = build_subject_index(
+        subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted
+    )
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), PART_BYTES):
         part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
@@ -48,17 +50,19 @@ def send_index(
     return digest
 
 
-def permit_values(client: NodeClient, intent: str) -> PermitValues:
+def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:
     """The keys and lists that the obligations of a permit name.
 
     Raises:
         NodeError: the node lacks one.
     """
     form = msgspec.json.encode(PermitValuesRequest(intent))
-    return _decoded(client._exchange("POST", "/v1/values", form, bytes_max=VALUES_BYTES_MAX), PermitValues)
+    return _decode_response(
+        client._request_bytes("POST", "/v1/values", form, bytes_max=VALUES_BYTES_MAX), PermitValues
+    )
 
 
-def indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:
+def iter_indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:
     """The versions of this organization that have an index of subjects, of one asset or of all."""
     after = 0
     while True:

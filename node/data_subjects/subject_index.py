@@ -65,14 +65,14 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Random in the index of a salted version. Otherwise two versions of a list could have the same digest."""
 
 
-def subject_text(value: object) -> str | None:
+def canonicalize_subject(value: object) -> str | None:
     """The canonical text of a subject: 4711, "4711" and 4711.0 have the same.
 
     The text is empty for a missing value. It is None for a value that cannot name anybody, such as a fraction.
     """
     if isinstance(value, str):
         text = unicodedata.normalize("NFC", value.strip())
-        return (subject_text(Decimal(text)) or text) if _WHOLE.fullmatch(text) else text
+        return (canonicalize_subject(Decimal(text)) or text) if _WHOLE.fullmatch(text) else text
     if isinstance(value, (int, UUID)):
         return None if isinstance(value, bool) else str(value)
     if isinstance(value, (float, Decimal)):
@@ -84,7 +84,7 @@ def subject_text(value: object) -> str | None:
     return "" if value is None else None
 
 
-def plain_spelling(text: str) -> str:
+def normalize_spelling(text: str) -> str:
     """The form that the spellings of one id have in common, from its canonical text.
 
     It is for leaving people out, so in doubt two texts count as one. Leading zeros do count.
@@ -101,30 +101,30 @@ def plain_spelling(text: str) -> str:
     if grouped := _GROUPED.fullmatch(text):
         text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
     if not text.isalnum() and _NUMBER.fullmatch(text):
-        text = subject_text(Decimal(text.replace(",", "."))) or text
+        text = canonicalize_subject(Decimal(text.replace(",", "."))) or text
     return str(UUID(uuid[1])) if (uuid := _UUID.fullmatch(text)) else text
 
 
-def keyed(key: bytes, text: str) -> bytes:
+def hash_subject(key: bytes, text: str) -> bytes:
     """The hash of a subject under the key of one version. That of the empty text identifies the key."""
     return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
 
 
-def index_of(subjects: SubjectSet, salt: str, key: bytes, nonce: str = "") -> bytes:
+def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str = "") -> bytes:
     """The index of a version, under the key that the node has derived from `salt`."""
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # A longer index cannot be a list.
     spellings = len(subjects.texts) <= LISTED_MAX
-    others = set(map(plain_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
-    entries = [keyed(key, text) for text in subjects.texts]
-    entries += (keyed(key, text)[:LISTED_BYTES] + SPELLING for text in others)
+    others = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
+    entries = [hash_subject(key, text) for text in subjects.texts]
+    entries += (hash_subject(key, text)[:LISTED_BYTES] + SPELLING for text in others)
     heading = msgspec.json.encode(
-        IndexHeader(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings, nonce)
+        IndexHeader(subjects.column, salt, hash_subject(key, "").hex(), pseudonyms, spellings, nonce)
     )
     return heading + b"\n" + b"".join(sorted(entries))
 
 
-def heading_of(begins: bytes) -> IndexHeader | None:
+def parse_index_header(begins: bytes) -> IndexHeader | None:
     """The heading in the first bytes of an index; None if they have none."""
     try:
         return msgspec.json.decode(begins.partition(b"\n")[0], type=IndexHeader)
@@ -134,6 +134,6 @@ def heading_of(begins: bytes) -> IndexHeader | None:
 
 def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
     """Whether an index has a subject, by a binary search."""
-    places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), keyed(key, text)
+    places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), hash_subject(key, text)
     first = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
     return any(index[at : at + HASH_BYTES] == wanted for at in places[first : first + 1])

@@ -8,13 +8,13 @@ from comity.node.core.core import CoalitionCore
 from comity.node.store.agent_requests import AgentRequestStore
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.governance import Credential, Suspension
-from comity.protocol.decision_inputs.extracts import extract_of, source_of
+from comity.protocol.decision_inputs.extracts import build_extract_id, get_extract_source
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.serialization.identifiers import pattern_within
+from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
-def requests_of(core: CoalitionCore) -> AgentRequestStore:
+def get_agent_requests(core: CoalitionCore) -> AgentRequestStore:
     requests = core.coalitions.agent_requests
     if requests is None:
         raise LocalProtocolError(
@@ -23,25 +23,25 @@ def requests_of(core: CoalitionCore) -> AgentRequestStore:
     return requests
 
 
-def start_of_day(core: CoalitionCore) -> int:
+def get_start_of_day(core: CoalitionCore) -> int:
     return core.clock.now() // DAY_S * DAY_S
 
 
-def suspensions(core: CoalitionCore, credential: AnyRecord) -> list[int]:
+def list_suspension_end_times(core: CoalitionCore, credential: AnyRecord) -> list[int]:
     """The ends of the suspensions of a credential."""
-    adverse = core.holdings.adverse_about({credential.id})
+    adverse = core.holdings.list_adverse_records({credential.id})
     return [record.body.until for record in adverse if isinstance(record.body, Suspension)]
 
 
-def suspended_until(core: CoalitionCore, credential: VerifiedRecord[Credential]) -> int:
-    until = max(suspensions(core, credential), default=0)
+def get_active_suspension_end(core: CoalitionCore, credential: VerifiedRecord[Credential]) -> int:
+    until = max(list_suspension_end_times(core, credential), default=0)
     return until if core.clock.now() < until < credential.body.not_after else 0
 
 
-def read_and_write_patterns(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
+def split_read_write_patterns(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
     """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
     patterns = list(patterns)
-    makes = [pattern for pattern in patterns if not source_of(pattern)]
-    if any(pattern_within(extract_of(member, "*/**"), pattern) for pattern in patterns):
+    makes = [pattern for pattern in patterns if not get_extract_source(pattern)]
+    if any(is_pattern_within(build_extract_id(member, "*/**"), pattern) for pattern in patterns):
         return ["*/**"], makes
-    return [source for pattern in patterns if (source := source_of(pattern))], makes
+    return [source for pattern in patterns if (source := get_extract_source(pattern))], makes

@@ -11,23 +11,27 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.authority.credentials import CredentialChain, read_chain
+from comity.attestation.authority.credentials import CredentialChain, verify_credential_chain
 from comity.attestation.authority.findings import Finding
-from comity.attestation.authority.signing import key_id
-from comity.attestation.evaluation.approvals import OWN_INTENT, approving_chain, approving_credential
-from comity.attestation.policy.engine import classes_above
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.evaluation.approvals import OWN_INTENT, get_approval_credential, verify_approver_chain
+from comity.attestation.policy.engine import expand_class_ancestors
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.attestation.state_machines.tracked_intent import ENDED
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.responses import ApprovalState, ApprovalSummary, StatementAuthor
 from comity.node.core.core import CoalitionCore
-from comity.node.core.pending_approvals import of_last_week
-from comity.node.derived_state.intent_status import standing_of
-from comity.node.derived_state.listing_quotas import newest_of_each
-from comity.node.derived_state.permit_use import is_spoken_against, unused_permit
-from comity.node.derived_state.revocations import credential_state, replaced_since, state_of
-from comity.node.messages.reason_text import NOT_COUNTED, cause_sentence
-from comity.node.store.queries import about_of_all
+from comity.node.core.pending_approvals import iter_recent_records
+from comity.node.derived_state.intent_status import get_intent_status
+from comity.node.derived_state.listing_quotas import select_latest_per_member
+from comity.node.derived_state.permit_use import find_unused_permit, is_permit_invalidated
+from comity.node.derived_state.revocations import (
+    compute_credential_state,
+    compute_replacement_times,
+    get_revocation_status,
+)
+from comity.node.messages.reason_text import NOT_COUNTED, format_cause
+from comity.node.store.queries import find_subject_records_per_member
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.bodies.outcome import Cause
@@ -70,14 +74,14 @@ _STATES: Final[dict[str, ApprovalState]] = {
 """The state of an approval, by the reason why it does not count. An approval that counts may still not be enough."""
 
 
-def credential_rows(core: CoalitionCore, public: str) -> Json:
+def list_credential_summaries(core: CoalitionCore, public: str) -> Json:
     """The credentials that name a public key, this organization's first, then the newest, each with its state.
 
     Raises:
         Refused: `form_invalid`.
     """
     now = core.clock.now()
-    replaced = replaced_since(core, now)
+    replaced = compute_replacement_times(core, now)
     return [
         {
             "credential": record.id.hex(),
@@ -88,38 +92,41 @@ def credential_rows(core: CoalitionCore, public: str) -> Json:
             "actions": list(record.body.actions),
             "assets": list(record.body.assets),
             "not_after": record.body.not_after,
-            **credential_state(core, record, replaced, now),
+            **compute_credential_state(core, record, replaced, now),
         }
-        for record in credentials_for(core, public)
+        for record in find_credentials_for_key(core, public)
     ]
 
 
-def key_of(public: str) -> PublicKey:
+def parse_public_key(public: str) -> PublicKey:
     """The Ed25519 key that the page names in 64 hex digits.
 
     Raises:
         Refused: `form_invalid`.
     """
-    return PublicKey(suite="ed25519", value=id_in_form(public, "key"))
+    return PublicKey(suite="ed25519", value=parse_hex_id(public, "key"))
 
 
-def credentials_for(core: CoalitionCore, public: str) -> list[VerifiedRecord[Credential]]:
+def find_credentials_for_key(core: CoalitionCore, public: str) -> list[VerifiedRecord[Credential]]:
     """The credentials that name a public key, this organization's first, then the newest.
 
     Raises:
         Refused: `form_invalid`.
     """
-    key = key_of(public)
-    of_key = [record for record in core.holdings.every(Credential) if record.body.key == key]
+    key = parse_public_key(public)
+    of_key = [record for record in core.holdings.list_by_type(Credential) if record.body.key == key]
     own = core.identity.member
-    mine = newest_of_each((record for record in of_key if record.member == own), CREDENTIALS_MAX)
-    return [*mine, *newest_of_each((record for record in of_key if record.member != own), CREDENTIALS_MAX)]
+    mine = select_latest_per_member((record for record in of_key if record.member == own), CREDENTIALS_MAX)
+    return [
+        *mine,
+        *select_latest_per_member((record for record in of_key if record.member != own), CREDENTIALS_MAX),
+    ]
 
 
 # Whether an approval would count
 
 
-def entitlements(
+def list_approval_eligibility(
     core: CoalitionCore, intent: VerifiedRecord[Intent], public: str, wanted: frozenset[str]
 ) -> Json:
     """Say for each credential of a key whether its holder's approval of an intent would help now, and if not, why.
@@ -131,23 +138,25 @@ def entitlements(
         Refused: `form_invalid`.
     """
     now = core.clock.now()
-    replaced = replaced_since(core, now)
+    replaced = compute_replacement_times(core, now)
     return [
         {
             "credential": record.id.hex(),
             "member": record.member,
             "subject": record.body.subject,
             "classes": list(record.body.classes),
-            **credential_state(core, record, replaced, now),
+            **compute_credential_state(core, record, replaced, now),
             "may": not why,
             "code": why.code if isinstance(why, Cause) else why,
-            "why": _sentence(why, core, intent, record),
+            "why": _format_ineligibility_message(why, core, intent, record),
         }
-        for record, why in _credentials_with_reasons(core, intent, credentials_for(core, public), wanted)
+        for record, why in _iter_credential_blockers(
+            core, intent, find_credentials_for_key(core, public), wanted
+        )
     ]
 
 
-def entitled(
+def check_approval_eligibility(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
@@ -158,14 +167,14 @@ def entitled(
     If not, the text says why an approval under the first credential would not help.
     """
     first = ""
-    for record, why in _credentials_with_reasons(core, intent, credentials, wanted):
+    for record, why in _iter_credential_blockers(core, intent, credentials, wanted):
         if not why:
             return True, ""
-        first = first or _sentence(why, core, intent, record)
+        first = first or _format_ineligibility_message(why, core, intent, record)
     return False, first
 
 
-def _credentials_with_reasons(
+def _iter_credential_blockers(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
@@ -173,104 +182,121 @@ def _credentials_with_reasons(
 ) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
     """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
     used = {
-        record.authority for record in approvals_of(core, intent) if not why_not_counted(core, record, intent)
+        record.authority
+        for record in list_intent_approvals(core, intent)
+        if not find_invalid_approval_reason(core, record, intent)
     }
-    closed = _why_closed(core, intent)
+    closed = _find_intent_closed_reason(core, intent)
     for record in credentials:
         yield (
             record,
-            "approved" if record.id in used else closed or _why_no_help(core, intent, record, wanted),
+            "approved"
+            if record.id in used
+            else closed or _find_ineligibility_reason(core, intent, record, wanted),
         )
 
 
-def _why_closed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
+def _find_intent_closed_reason(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The reason why nobody's approval would change anything; empty if an approval may help."""
     # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
-    if standing_of(core, intent) in (*ENDED, "permitted") and not _is_spoken_against(core, intent):
+    if get_intent_status(core, intent) in (*ENDED, "permitted") and not _is_unused_permit_invalidated(
+        core, intent
+    ):
         return "over"
     return "closed" if core.clock.now() >= intent.body.expires else ""
 
 
-def _is_spoken_against(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+def _is_unused_permit_invalidated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
-    permit = unused_permit(core, intent)
+    permit = find_unused_permit(core, intent)
     try:
-        return permit is not None and is_spoken_against(core.holdings, intent, permit)
+        return permit is not None and is_permit_invalidated(core.holdings, intent, permit)
     except RequestRefusedError:
         return False
 
 
-def _why_no_help(
+def _find_ineligibility_reason(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     record: VerifiedRecord[Credential],
     wanted: frozenset[str],
 ) -> Cause | str:
     """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
-    chain = _approver_chain(core, intent, record.id)
+    chain = _validate_approver_chain(core, intent, record.id)
     if not isinstance(chain, CredentialChain):
         return chain
-    return "" if wanted & classes_held(core, chain.classes) else "not_wanted"
+    return "" if wanted & expand_authority_classes(core, chain.classes) else "not_wanted"
 
 
-def classes_held(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
+def expand_authority_classes(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
     """Authority classes with all wider classes that they are within, as rules see them.
 
     The approval of a deputy therefore counts as one of the office.
     """
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     entries = governance.taxonomy.classes if governance is not None else ()
     return frozenset(
-        classes_above(classes, {entry.name: entry.within for entry in entries if entry.within is not None})
+        expand_class_ancestors(
+            classes, {entry.name: entry.within for entry in entries if entry.within is not None}
+        )
     )
 
 
-def _approver_chain(
+def _validate_approver_chain(
     core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
 ) -> CredentialChain | Cause | str:
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if governance is None:
         return "governance_missing"
     t = t or core.clock.now()
-    links = [*chain_of(credential, core.holdings), *chain_of(intent.body.credential, core.holdings)]
-    revoked = {link.id for link in links if state_of(core, link)}
+    links = [
+        *get_credential_chain(credential, core.holdings),
+        *get_credential_chain(intent.body.credential, core.holdings),
+    ]
+    revoked = {link.id for link in links if get_revocation_status(core, link)}
     relied = {link.id: link for link in links if link.id not in revoked}
-    if revoked & {link.id for link in chain_of(credential, core.holdings)}:
+    if revoked & {link.id for link in get_credential_chain(credential, core.holdings)}:
         return "credential_taken_back"
-    requester = read_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
+    requester = verify_credential_chain(
+        intent.body.credential, relied, governance.epoch, governance.taxonomy, t
+    )
     if not isinstance(requester, CredentialChain):
         return "requester_unknown"
-    chain = approving_chain(credential, intent, requester, relied, governance.epoch, governance.taxonomy, t)
+    chain = verify_approver_chain(
+        credential, intent, requester, relied, governance.epoch, governance.taxonomy, t
+    )
     return chain.cause if isinstance(chain, Finding) else chain
 
 
-def _sentence(
+def _format_ineligibility_message(
     why: Cause | str, core: CoalitionCore, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential]
 ) -> str:
     if not why:
         return ""
     if isinstance(why, Cause) and why.code not in _WORDS:
-        return cause_sentence(why.code, why.parameters) or why.code
+        return format_cause(why.code, why.parameters) or why.code
     code = why.code if isinstance(why, Cause) else why
-    values = {"classes": " or ".join(record.body.classes), "standing": standing_of(core, intent)}
+    values = {"classes": " or ".join(record.body.classes), "standing": get_intent_status(core, intent)}
     return _WORDS[code].format_map(values)
 
 
 # Approvals that are held
 
 
-def approvals_of(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
+def list_intent_approvals(
+    core: CoalitionCore, intent: VerifiedRecord[Intent]
+) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
     approvals = (
         word
-        for words in statements_by_person(core, intent)
+        for words in group_statements_by_person(core, intent)
         for word in words
         if word.body.claim == "approval"
     )
     return sorted(approvals, key=lambda r: (r.header.at, r.id), reverse=True)
 
 
-def statements_by_person(
+def group_statements_by_person(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[list[VerifiedRecord[Observation]]]:
     """The statements of people on an intent under their credentials: for each key and credential, the newest first.
@@ -278,8 +304,10 @@ def statements_by_person(
     The number for each person is limited, so that nobody's statements hide another person's.
     """
     members = defaultdict[str, dict[tuple[bytes, bytes], list[SignedRecord]]](lambda: defaultdict(list))
-    statements = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
-    for word in sorted(statements, key=_age, reverse=True):
+    statements = find_subject_records_per_member(
+        core.store, intent.id, core.holdings.epoch.members, "observation"
+    )
+    for word in sorted(statements, key=_get_recency_sort_key, reverse=True):
         people, header = members[word.header.member], word.header
         person = header.key, header.authority or b""
         if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
@@ -288,7 +316,7 @@ def statements_by_person(
     return [core.holdings.get_all((word.id for word in words), Observation) for words in of_people]
 
 
-def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
+def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
     """The sort key by time.
 
     If an approval and another statement are of the same second, the approval sorts as the newer one: it counts,
@@ -297,7 +325,7 @@ def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
     return record.header.at, record.header.outcome == "approved", record.id
 
 
-def why_not_counted(
+def find_invalid_approval_reason(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
 ) -> Cause | str:
     """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
@@ -305,42 +333,42 @@ def why_not_counted(
     An approval is also `withdrawn` if a credential in the approver's chain was revoked or suspended.
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
-    links = chain_of(record.authority, core.holdings)
-    if state_of(core, record) or any(state_of(core, link) for link in links):
+    links = get_credential_chain(record.authority, core.holdings)
+    if get_revocation_status(core, record) or any(get_revocation_status(core, link) for link in links):
         return "withdrawn"
-    credential = approving_credential(record, intent, t or core.clock.now())
+    credential = get_approval_credential(record, intent, t or core.clock.now())
     if isinstance(credential, str):
         return credential
-    chain = _approver_chain(core, intent, credential, t)
+    chain = _validate_approver_chain(core, intent, credential, t)
     return "" if isinstance(chain, CredentialChain) else chain
 
 
-def _not_counted_sentence(why: Cause | str) -> str:
+def _explain_invalid_approval(why: Cause | str) -> str:
     """Say why an approval does not count, for readers who did not give it."""
     code = why.code if isinstance(why, Cause) else why
     sentence = NOT_COUNTED.get(code) or _WORDS.get(code)
-    return sentence or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
+    return sentence or (format_cause(code, why.parameters) if isinstance(why, Cause) else "") or code
 
 
-def approval_row(
+def build_approval_summary(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
 ) -> ApprovalSummary:
-    why = why_not_counted(core, record, intent)
+    why = find_invalid_approval_reason(core, record, intent)
     return {
         "approval": record.id.hex(),
         "intent": intent.id.hex(),
-        **author_of(core, record),
+        **summarize_record_author(core, record),
         "not_after": record.body.not_after,
         "realm": record.header.realm,
         "state": _STATES.get(why, "does not count") if isinstance(why, str) else "does not count",
         "reason": why.code if isinstance(why, Cause) else why,
-        "why": _not_counted_sentence(why),
+        "why": _explain_invalid_approval(why),
     }
 
 
-def author_of(core: CoalitionCore, record: AnyRecord) -> StatementAuthor:
+def summarize_record_author(core: CoalitionCore, record: AnyRecord) -> StatementAuthor:
     """The author of a record: member, subject, classes, key and credential, with the time of the record."""
-    credential = credential_of(core, record)
+    credential = get_signing_credential(core, record)
     return {
         "member": record.member,
         "by": credential.subject if credential is not None else "",
@@ -351,28 +379,28 @@ def author_of(core: CoalitionCore, record: AnyRecord) -> StatementAuthor:
     }
 
 
-def credential_of(core: CoalitionCore, record: AnyRecord) -> Credential | None:
+def get_signing_credential(core: CoalitionCore, record: AnyRecord) -> Credential | None:
     """The credential under which a record was signed; None if it is not held."""
     held = core.holdings.get(record.authority, Credential)
     return held.body if held is not None else None
 
 
-def signer_name(core: CoalitionCore, record: AnyRecord) -> str:
+def get_signer_name(core: CoalitionCore, record: AnyRecord) -> str:
     """The subject of the credential under which a record was signed, or else the record's member."""
-    return getattr(credential_of(core, record), "subject", record.member)
+    return getattr(get_signing_credential(core, record), "subject", record.member)
 
 
-def approvals_by(core: CoalitionCore, public: str) -> Json:
+def list_approvals_by_key(core: CoalitionCore, public: str) -> Json:
     """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
 
     Raises:
         Refused: `form_invalid`.
     """
-    signer = key_id(key_of(public))
-    members = {record.member for record in credentials_for(core, public)}
+    signer = compute_key_id(parse_public_key(public))
+    members = {record.member for record in find_credentials_for_key(core, public)}
     rows: list[Json] = []
     for member in sorted(members):
-        for observation in of_last_week(core, "observation", member):
+        for observation in iter_recent_records(core, "observation", member):
             if observation.header.key != signer or observation.header.outcome != "approved":
                 continue
             record = core.holdings.get(observation.id, Observation)
@@ -382,5 +410,5 @@ def approvals_by(core: CoalitionCore, public: str) -> Json:
             if len(rows) == APPROVALS_MAX:
                 return {"approvals": rows, "older": True}
             assets = sorted({group.asset for group in asked.body.classes})
-            rows.append(approval_row(core, record, asked) | {"assets": assets})
+            rows.append(build_approval_summary(core, record, asked) | {"assets": assets})
     return {"approvals": rows, "older": False}

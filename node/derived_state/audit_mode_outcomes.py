@@ -63,13 +63,13 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
     newest_run: bytes = b""
 
     @property
-    def reason(self) -> str:
+    def reason_key(self) -> str:
         """Equal for equal reasons, whatever partition or version they are about."""
         column = self.cause.parameters.get("column", "")
         return f"{self.outcome} {self.cause.rule} {self.cause.code} {column}".rstrip()
 
 
-def seen_in(row: ObservationRow) -> AuditModeOutcome:
+def decode_audit_mode_outcome(row: ObservationRow) -> AuditModeOutcome:
     """The state of an observation.
 
     Raises:
@@ -81,17 +81,17 @@ def seen_in(row: ObservationRow) -> AuditModeOutcome:
         raise StoreError(f"The audit mode entry for {row.asset!r:.80} is corrupted in the store.") from exc
 
 
-def policy_in_force(core: CoalitionCore) -> str:
+def compute_active_policy_digest(core: CoalitionCore) -> str:
     """A name for the taxonomy and the policies in force. Under another name, steps may be judged otherwise."""
     epoch = core.holdings.epoch.body
     return sha256(encode([epoch.taxonomy, *epoch.policies])).hex()
 
 
-def state_foreseen(core: CoalitionCore, asset: str) -> GovernanceState | None:
+def get_predicted_governance_state(core: CoalitionCore, asset: str) -> GovernanceState | None:
     """The state that an asset under observation would have; None if nothing made it yet."""
     if core.read_audit_mode().covers(asset):
-        for row in core.store.observations(asset):
-            state = seen_in(row).state
+        for row in core.store.list_observations(asset):
+            state = decode_audit_mode_outcome(row).state
             if state:
                 with contextlib.suppress(DecodeError):
                     return decode(state, GovernanceState, BODY_BYTES_MAX)

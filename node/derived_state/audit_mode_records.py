@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from comity.protocol.bodies.control_changes import number_in
+from comity.protocol.bodies.control_changes import get_int_parameter
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.limits import NAME_BYTES_MAX
 
@@ -28,7 +28,7 @@ class AuditModeScope(NamedTuple):
     patterns: tuple[str, ...] = ()
     others: int = 0
 
-    def parts(self) -> list[dict[str, Parameter]]:
+    def to_record_parameters(self) -> list[dict[str, Parameter]]:
         """The parameters of the records that state this. `more` is the number of records that follow."""
         text = " ".join(quote(pattern, safe="*/!") for pattern in self.patterns)
         pieces = [text[at : at + NAME_BYTES_MAX] for at in range(0, len(text), NAME_BYTES_MAX)]
@@ -39,7 +39,7 @@ class AuditModeScope(NamedTuple):
         ]
 
 
-def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeScope | None]:
+def parse_audit_mode_records(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeScope | None]:
     """For the parameters of each `audit_mode` record in a log: the state, or None if the next record continues it."""
     text = ""
     for part in parts:
@@ -47,5 +47,5 @@ def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeS
         if part.get("more"):
             yield None
         else:
-            yield AuditModeScope(tuple(map(unquote, text.split())), number_in(part, "others"))
+            yield AuditModeScope(tuple(map(unquote, text.split())), get_int_parameter(part, "others"))
             text = ""

@@ -12,80 +12,87 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.revocations import state_of
+from comity.node.derived_state.revocations import get_revocation_status
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def automation_of(core: CoalitionCore) -> bytes | None:
+def get_default_credential_id(core: CoalitionCore) -> bytes | None:
     """The credential of runs that name none: the one that the settings name, or the newest that fits."""
     named = core.identity.automation
-    if named and core.coalitions.holder(named, core) is core:
-        return renewed(core, named)
-    return _own_automation(core)
+    if named and core.coalitions.find_core_with_record(named, core) is core:
+        return resolve_renewed_credential(core, named)
+    return _find_own_automation_credential(core)
 
 
-def renewed(core: CoalitionCore, credential: bytes) -> bytes:
+def resolve_renewed_credential(core: CoalitionCore, credential: bytes) -> bytes:
     """A credential; or, after its end, the one that continues it for the same key. So settings outlast a renewal."""
     record = core.holdings.get(credential, Credential)
-    if record is None or core.clock.now() < record.body.not_after or state_of(core, record):
+    if record is None or core.clock.now() < record.body.not_after or get_revocation_status(core, record):
         return credential
-    same_key = (other for other in core.holdings.every(Credential) if other.body.key == record.body.key)
+    same_key = (
+        other for other in core.holdings.list_by_type(Credential) if other.body.key == record.body.key
+    )
     later = (
         other for other in same_key if other.body.previous == credential and other.member == record.member
     )
     newest = max(later, key=lambda other: (other.header.at, other.header.number), default=None)
-    return renewed(core, newest.id) if newest is not None else credential
+    return resolve_renewed_credential(core, newest.id) if newest is not None else credential
 
 
-def last_automation(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
+def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
     """The credential of runs that name none; or, if there is none, the newest that has ended and was not revoked."""
-    automations, now = _automations(core), core.clock.now()
+    automations, now = _get_automation_credentials(core), core.clock.now()
     ended = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
-    in_use = core.holdings.get(automation_of(core), Credential)
-    return in_use or next((record for record in ended if not state_of(core, record)), None)
+    in_use = core.holdings.get(get_default_credential_id(core), Credential)
+    return in_use or next((record for record in ended if not get_revocation_status(core, record)), None)
 
 
-def usual_realm(core: CoalitionCore) -> str:
+def get_default_environment(core: CoalitionCore) -> str:
     """The realm in which runs that name no credential work. Requests that name no realm are shown its versions."""
-    credential = automation_of(core)
+    credential = get_default_credential_id(core)
     record = core.holdings.get(credential, Credential)
-    return realm_under(record.body) if record is not None else PRODUCTION
+    return get_credential_environment(record.body) if record is not None else PRODUCTION
 
 
-def is_apart(core: CoalitionCore, realm: str) -> bool:
+def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
     """Whether the versions made in a realm are kept where no reader of the asset looks.
 
     If an organization has never given a credential for production, its previews are not apart: they replace nothing.
     """
     if realm == PRODUCTION or realm in APART:
         return realm != PRODUCTION
-    credentials = (r for r in core.holdings.every(Credential) if r.member == core.identity.member)
+    credentials = (r for r in core.holdings.list_by_type(Credential) if r.member == core.identity.member)
     return any(PRODUCTION in record.body.realms for record in credentials)
 
 
-def realm_under(credential: Credential) -> str:
+def get_credential_environment(credential: Credential) -> str:
     """The realm of work under a credential: production if it covers that, else its first preview."""
     return PRODUCTION if PRODUCTION in credential.realms else credential.realms[0]
 
 
-def automation_in(core: CoalitionCore, preview: str) -> bytes | None:
+def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
     """The newest credential for automation that gives rights in this preview alone, and none in production."""
-    return _newest_in_force(
-        core, (held for held in _automations(core).records if realm_under(held.body) == preview)
+    return _find_latest_valid_credential(
+        core,
+        (
+            held
+            for held in _get_automation_credentials(core).records
+            if get_credential_environment(held.body) == preview
+        ),
     )
 
 
-def _own_automation(core: CoalitionCore) -> bytes | None:
+def _find_own_automation_credential(core: CoalitionCore) -> bytes | None:
     """The newest credential for automation that this node's own key holds, and that is in force.
 
     If there ever was one for production, only those for production count: a credential for a preview turns no other run
     into a preview, even after the one for production has ended.
     """
-    automations = _automations(core)
-    return _newest_in_force(core, automations.for_production or automations.records)
+    automations = _get_automation_credentials(core)
+    return _find_latest_valid_credential(core, automations.for_production or automations.records)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,16 +114,16 @@ _chosen: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials]] = WeakK
 """A coalition has thousands of credentials after some years, and every step asks for the one of its node."""
 
 
-def _automations(core: CoalitionCore) -> _AutomationCredentials:
+def _get_automation_credentials(core: CoalitionCore) -> _AutomationCredentials:
     state, identity = core.holdings.state, core.identity
     known = _chosen.get(core, _AutomationCredentials())
     if known.count != state.count("credential"):
         records = [
             record
-            for record in core.holdings.every(Credential)
+            for record in core.holdings.list_by_type(Credential)
             if record.member == identity.member
             and record.body.subject_kind == "automation"
-            and record.body.key == identity.author.signer.public
+            and record.body.key == identity.author.signer.public_key
         ]
         records.sort(key=lambda r: (r.header.at, r.header.number, r.id), reverse=True)
         for_production = tuple(record for record in records if PRODUCTION in record.body.realms)
@@ -127,16 +134,18 @@ def _automations(core: CoalitionCore) -> _AutomationCredentials:
     return known
 
 
-def _newest_in_force(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
+def _find_latest_valid_credential(
+    core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]
+) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
-    now, revoked = core.clock.now(), _automations(core).revoked
-    governance = core.holdings.governance()
+    now, revoked = core.clock.now(), _get_automation_credentials(core).revoked
+    governance = core.holdings.get_governance()
     known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
     refused: bytes | None = None
     for record in newest_first:
         if record.id in revoked or not record.body.not_before <= now < record.body.not_after:
             continue
-        state = state_of(core, record)
+        state = get_revocation_status(core, record)
         if state == "revoked":
             revoked.add(record.id)
         elif not state and known.issuperset(record.body.classes):

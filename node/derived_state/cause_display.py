@@ -7,15 +7,15 @@ from dataclasses import replace
 from typing import Final
 
 from comity.node.client.json_values import plain_term
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.responses import VoteCause
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.messages.catalog import page_for
-from comity.node.messages.coded_reasons import cause_form
-from comity.node.messages.escaping import visible_word
+from comity.node.messages.catalog import find_catalog_entry
+from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.node.messages.escaping import escape_inline
 from comity.protocol.bodies.outcome import Cause, OutcomeKind
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 _MODES: Final[Mapping[str, OutcomeKind]] = {"refuses": OutcomeKind.REFUSE, "defers": OutcomeKind.DEFER}
 """By the effect of one of Comity's own causes: the mode that it leads to."""
@@ -23,7 +23,7 @@ _STOPPED: Final[Mapping[str, OutcomeKind]] = {"refuse": OutcomeKind.REFUSE, "def
 """By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
 
 
-def causes_shown(
+def select_causes_to_display(
     core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
 ) -> list[CodedReason]:
     """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
@@ -33,20 +33,22 @@ def causes_shown(
             for a refusal, unless it leaves no column.
         epoch: that of the vote. Its rules may have had other sentences than those in force.
     """
-    ranked = causes_by_mode(core, causes)
+    ranked = rank_causes_by_outcome(core, causes)
     mildest = _STOPPED.get(outcome, OutcomeKind.EXECUTE)
     is_empty = any(cause.code == "extent_empty" for _, cause in ranked)
 
-    def leads(mode: OutcomeKind, cause: Cause) -> bool:
+    def is_relevant_cause(mode: OutcomeKind, cause: Cause) -> bool:
         return (
             mode is OutcomeKind.EXECUTE
             or mode.rank <= mildest.rank
             or (is_empty and "columns" in cause.parameters)
         )
 
-    sentences = core.holdings.sentences_at(epoch) if epoch else core.sentences()
-    shown = [cause for mode, cause in ranked if leads(mode, cause)] or [cause for _, cause in ranked]
-    forms = (cause_form(cause, sentences) for cause in shown)
+    sentences = core.holdings.get_rule_descriptions(epoch) if epoch else core.get_rule_explanations()
+    shown = [cause for mode, cause in ranked if is_relevant_cause(mode, cause)] or [
+        cause for _, cause in ranked
+    ]
+    forms = (convert_cause_to_reason(cause, sentences) for cause in shown)
     return [_explain_empty_output(form, shown) if form.code == "extent_empty" else form for form in forms]
 
 
@@ -55,7 +57,7 @@ def _explain_empty_output(form: CodedReason, causes: Sequence[Cause]) -> CodedRe
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:
         return form
-    columns = first_of([visible_word(column_as_written(name)) for name in sorted(names)])
+    columns = format_truncated_list([escape_inline(unescape_column_name(name)) for name in sorted(names)])
     message = f"{form.message}. The withheld columns include {columns}"
     if any(cause.code == "personal_kept" or "column_classes" in cause.parameters for cause in causes):
         message += (
@@ -66,29 +68,29 @@ def _explain_empty_output(form: CodedReason, causes: Sequence[Cause]) -> CodedRe
     return replace(form, message=message)
 
 
-def with_modes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
+def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
     """Causes for programs, each with the outcome that its rule asks for."""
-    modes = rule_modes(core)
+    modes = get_rule_outcomes(core)
     return [{**plain_term(cause), "mode": str(modes.get((cause.rule, cause.code), ""))} for cause in causes]
 
 
-def causes_by_mode(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[OutcomeKind, Cause]]:
+def rank_causes_by_outcome(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[OutcomeKind, Cause]]:
     """Each cause with the mode that it leads to, the strictest first.
 
     The mode is *execute* if a cause only explains, or if its rule is not in force any more.
     """
-    modes = rule_modes(core)
+    modes = get_rule_outcomes(core)
 
-    def mode_of(cause: Cause) -> OutcomeKind:
-        page = page_for(cause.code, "cause")
+    def get_outcome_kind(cause: Cause) -> OutcomeKind:
+        page = find_catalog_entry(cause.code, "cause")
         return modes.get(
             (cause.rule, cause.code), _MODES.get(page.effect if page else "", OutcomeKind.EXECUTE)
         )
 
-    return sorted(((mode_of(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
+    return sorted(((get_outcome_kind(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
 
 
-def rule_modes(core: CoalitionCore) -> dict[tuple[str, str], OutcomeKind]:
+def get_rule_outcomes(core: CoalitionCore) -> dict[tuple[str, str], OutcomeKind]:
     """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
     rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
     return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from comity.attestation.evaluation.claims import PermittedGroup
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.value_obligations import with_class_keys
+from comity.protocol.decision_inputs.value_obligations import add_class_keys_to_obligation
 
 
-def keyed_obligations(permitted: PermittedGroup) -> list[Obligation]:
+def add_column_keys_to_obligations(permitted: PermittedGroup) -> list[Obligation]:
     """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
     classed = () if permitted.group.columns else permitted.claim.state.column_classes
     return [
-        with_class_keys(obligation, classed, permitted.group.asset)
+        add_class_keys_to_obligation(obligation, classed, permitted.group.asset)
         for obligation in permitted.claim.obligations
     ]

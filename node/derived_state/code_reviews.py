@@ -12,31 +12,35 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
-from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
+from comity.attestation.authority.credentials import (
+    CredentialChain,
+    check_credential_scope,
+    verify_credential_chain,
+)
 from comity.attestation.evaluation.approvals import OWN_INTENT
 from comity.attestation.evaluation.reviews import (
     BY_AGENT,
     OWN_CODE,
     SignedStatement,
     ValidCodeStatements,
+    find_reviewer_problem,
     is_person,
-    review_problem,
 )
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.code_schemas import AssetCode, CodeChanges, CodeStatement, StatementState
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import CodedReason, ParameterValue
-from comity.node.core.code_file_lists import FileListsByDigest, files_in, lists_kept
-from comity.node.core.code_statements import statements_about, statements_for
+from comity.node.core.code_file_lists import FileListsByDigest, find_stored_file_lists, read_file_digests
+from comity.node.core.code_statements import find_statements_for_source, list_code_statements
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import author_of, classes_held
-from comity.node.derived_state.assets import named_here
-from comity.node.derived_state.intent_status import is_open, own_vote
-from comity.node.derived_state.revocations import state_of
-from comity.node.messages.coded_reasons import need_form
-from comity.node.messages.escaping import named
-from comity.node.messages.reason_text import cause_sentence, deed_for
+from comity.node.derived_state.approvers import expand_authority_classes, summarize_record_author
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.intent_status import find_own_vote, is_intent_open
+from comity.node.derived_state.revocations import get_revocation_status
+from comity.node.messages.coded_reasons import convert_need_to_reason
+from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.reason_text import format_cause, format_remedy
 from comity.node.store.state_rows import AssetSourceRow
 from comity.protocol.bodies.execution import GroupEvaluation, Intent, Observation, PartitionGroup
 from comity.protocol.bodies.governance import Credential
@@ -44,14 +48,14 @@ from comity.protocol.decision_inputs.code_reviews import (
     AUTHORED,
     CODE_REVIEW,
     REVIEWED,
-    assets_of,
-    covers,
-    names_of,
+    covers_asset,
+    get_asset_pattern,
+    list_matchable_names,
 )
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import assets_as_written
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PATHS_MAX: Final = 10
@@ -69,51 +73,53 @@ _PROBLEMS: Final = {
 _CHANGES: Final = ("changed", "added", "removed")
 
 
-def chain_now(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
+def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
-    links, governance = chain_of(credential, core.holdings), core.holdings.governance()
+    links, governance = get_credential_chain(credential, core.holdings), core.holdings.get_governance()
     if governance is None:
         return "this node has not received the active policy yet"
-    if state := next(filter(None, (state_of(core, link) for link in links)), ""):
+    if state := next(filter(None, (get_revocation_status(core, link) for link in links)), ""):
         return f"the credential was {state}"
     if core.holdings.sets_aside(credential or b""):
         return f"the credential predates a restore that has not been confirmed yet ({core.restored.command})"
     relied = {link.id: link for link in links}
-    chain = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
+    chain = verify_credential_chain(
+        credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now()
+    )
     return (
         chain
         if isinstance(chain, CredentialChain)
-        else cause_sentence(chain.cause.code, chain.cause.parameters)
+        else format_cause(chain.cause.code, chain.cause.parameters)
     )
 
 
-def _state_and_chain(
+def _evaluate_statement(
     core: CoalitionCore, record: VerifiedRecord[Observation]
 ) -> tuple[StatementState, CredentialChain | str]:
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
-    if state_of(core, record):
+    if get_revocation_status(core, record):
         return "withdrawn", "it was withdrawn"
     if core.holdings.sets_aside(record.id):
         return "does not count", "it predates a restore, so a later withdrawal may have been lost"
     if core.clock.now() >= record.body.not_after:
-        return "ended", f"it expired on {date_of(record.body.not_after)}"
-    chain = chain_now(core, record.authority)
+        return "ended", f"it expired on {format_utc_timestamp(record.body.not_after)}"
+    chain = validate_credential_chain(core, record.authority)
     return "counts" if isinstance(chain, CredentialChain) else "does not count", chain
 
 
-def statement_row(
+def build_statement_summary(
     core: CoalitionCore, record: VerifiedRecord[Observation], problem: str = ""
 ) -> CodeStatement:
     """A statement for people. `problem` is the reason why it does not count for one asset."""
-    state, chain = _state_and_chain(core, record)
-    kinds = {link.body.subject_kind for link in chain_of(record.authority, core.holdings)}
+    state, chain = _evaluate_statement(core, record)
+    kinds = {link.body.subject_kind for link in get_credential_chain(record.authority, core.holdings)}
     return {
         "record": record.id.hex(),
         "claim": record.body.claim,
-        **author_of(core, record),
+        **summarize_record_author(core, record),
         "kind": "agent" if "agent" in kinds else "person" if kinds == {"person"} else "automation",
         "not_after": record.body.not_after,
-        "assets": assets_of(record.body),
+        "assets": get_asset_pattern(record.body),
         "digests": [digest.hex() for digest in record.header.subject],
         "revision": str(record.body.parameters.get("revision", "")),
         "state": "does not count" if problem else state,
@@ -121,23 +127,23 @@ def statement_row(
     }
 
 
-def meets(
+def satisfies_review_need(
     core: CoalitionCore, member: str, classes: Iterable[str], need: CodedReason, *, by_person: bool
 ) -> bool:
     """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
     wanted = need.parameters
-    return ("class" not in wanted or wanted["class"] in classes_held(core, classes)) and (
+    return ("class" not in wanted or wanted["class"] in expand_authority_classes(core, classes)) and (
         "member" not in wanted or (by_person and wanted["member"] == member)
     )
 
 
-def changes_in(
+def diff_file_lists(
     core: CoalitionCore, old: FileListsByDigest | None, new: FileListsByDigest | None
 ) -> CodeChanges | None:
     """The paths in which two sources differ; None if the lists of one are unknown."""
     if old is None or new is None:
         return None
-    before, now = files_in(core, old, new), files_in(core, new, old)
+    before, now = read_file_digests(core, old, new), read_file_digests(core, new, old)
     changed = sorted(path for path in before.keys() & now.keys() if before[path] != now[path])
     added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
     more = sum(len(paths[PATHS_MAX:]) for paths in (changed, added, removed))
@@ -146,21 +152,23 @@ def changes_in(
     )
 
 
-def changes_between(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
+def diff_source_versions(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
     """As `changes_in`, for two sources of an asset by their digests."""
-    return changes_in(core, lists_kept(core, asset, old), lists_kept(core, asset, new))
+    return diff_file_lists(
+        core, find_stored_file_lists(core, asset, old), find_stored_file_lists(core, asset, new)
+    )
 
 
-def changes_text(changes: CodeChanges) -> str:
+def format_code_changes(changes: CodeChanges) -> str:
     """Changes in words, such as `changed a.py; added b.py`."""
     paths = zip(_CHANGES, (changes["changed"], changes["added"], changes["removed"]), strict=True)
-    phrases = [f"{kind} {', '.join(map(named, some))}" for kind, some in paths if some]
+    phrases = [f"{kind} {', '.join(map(quote_if_needed, some))}" for kind, some in paths if some]
     return "; ".join(phrases) + (f"; {changes['more']} more files differ" if changes["more"] else "")
 
 
-def _review_phrase(row: CodeStatement) -> str:
+def _describe_review(row: CodeStatement) -> str:
     by = f"reported by CI ({row['by']})" if row["kind"] == "automation" else f"by {row['by']}"
-    return f"the review {by} at {date_of(row['at'])}"
+    return f"the review {by} at {format_utc_timestamp(row['at'])}"
 
 
 @dataclass(frozen=True)
@@ -179,99 +187,123 @@ class CodeReviewState:
     given: FileListsByDigest | None = None
 
     @cached_property
-    def lists(self) -> FileListsByDigest | None:
-        return self.given or lists_kept(self.core, self.asset, self.source or b"")
+    def file_lists(self) -> FileListsByDigest | None:
+        return self.given or find_stored_file_lists(self.core, self.asset, self.source or b"")
 
     @cached_property
-    def held(self) -> list[VerifiedRecord[Observation]]:
-        statements = statements_about(self.core, self.source) if self.source is not None else []
-        return [record for record in statements if covers(record.body, self.asset)]
+    def statements(self) -> list[VerifiedRecord[Observation]]:
+        statements = find_statements_for_source(self.core, self.source) if self.source is not None else []
+        return [record for record in statements if covers_asset(record.body, self.asset)]
 
     @cached_property
-    def signed(self) -> list[SignedStatement]:
+    def valid_statements(self) -> list[SignedStatement]:
         """The statements that are in force, under credentials that cover the asset."""
-        chains = ((record, _state_and_chain(self.core, record)[1]) for record in self.held)
+        chains = ((record, _evaluate_statement(self.core, record)[1]) for record in self.statements)
         return [
             SignedStatement(record, chain)
             for record, chain in chains
-            if isinstance(chain, CredentialChain) and self._covers(chain)
+            if isinstance(chain, CredentialChain) and self._covers_asset(chain)
         ]
 
     @cached_property
-    def _requester(self) -> CredentialChain | None:
-        links = chain_of(self.intent.body.credential, self.core.holdings) if self.intent is not None else []
+    def _requester_chain(self) -> CredentialChain | None:
+        links = (
+            get_credential_chain(self.intent.body.credential, self.core.holdings)
+            if self.intent is not None
+            else []
+        )
         return CredentialChain(tuple(links)) if links else None
 
-    def _covers(self, chain: CredentialChain) -> bool:
-        return any(pattern_matches(glob, name) for glob in chain.own.assets for name in names_of(self.asset))
+    def _covers_asset(self, chain: CredentialChain) -> bool:
+        return any(
+            matches_pattern(glob, name)
+            for glob in chain.subject_credential.assets
+            for name in list_matchable_names(self.asset)
+        )
 
-    def problem(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
+    def explain_invalid_statement(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
         """The reason why a statement under a chain does not count for this code; empty if it counts."""
-        credential, intent = chain.own, self.intent
-        if not self._covers(chain):
-            return f"the credential for {credential.subject} does not cover {assets_as_written(self.asset)}"
+        credential, intent = chain.subject_credential, self.intent
+        if not self._covers_asset(chain):
+            return (
+                f"the credential for {credential.subject} does not cover {unescape_asset_names(self.asset)}"
+            )
         if claim == AUTHORED:
             return ""
-        if why := review_problem(chain, self.signed, self._requester):
+        if why := find_reviewer_problem(chain, self.valid_statements, self._requester_chain):
             return _PROBLEMS[why]
         realm = intent.header.realm if intent is not None else credential.realms[0]
         purpose = intent.body.purpose if intent is not None else next(iter(credential.purposes), "")
-        findings = [bound_problem(chain, "approve", name, realm, purpose) for name in names_of(self.asset)]
+        findings = [
+            check_credential_scope(chain, "approve", name, realm, purpose)
+            for name in list_matchable_names(self.asset)
+        ]
         first = findings[0]
-        return cause_sentence(first.cause.code, first.cause.parameters) if first and all(findings) else ""
+        return format_cause(first.cause.code, first.cause.parameters) if first and all(findings) else ""
 
-    def helps(self, chain: CredentialChain, need: CodedReason) -> bool:
+    def can_satisfy_need(self, chain: CredentialChain, need: CodedReason) -> bool:
         """Whether a review under a chain would count, and meet a need."""
-        fits = meets(self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain))
-        return fits and not self.problem(chain)
+        fits = satisfies_review_need(
+            self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain)
+        )
+        return fits and not self.explain_invalid_statement(chain)
 
-    def _fits(self, row: CodeStatement, need: CodedReason | None) -> bool:
+    def _is_matching_review(self, row: CodeStatement, need: CodedReason | None) -> bool:
         by_person = row["kind"] == "person"
         return row["claim"] == REVIEWED and (
-            need is None or meets(self.core, row["member"], row["classes"], need, by_person=by_person)
+            need is None
+            or satisfies_review_need(self.core, row["member"], row["classes"], need, by_person=by_person)
         )
 
-    def _last_review(self, need: CodedReason | None) -> tuple[CodeStatement | None, CodeChanges | None]:
+    def _find_previous_review(
+        self, need: CodedReason | None
+    ) -> tuple[CodeStatement | None, CodeChanges | None]:
         """The last review of other code of the asset that counts or has ended, and the changes since."""
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
-        kept = {entry.source: entry.at for entry in core.store.every(AssetSourceRow, self.asset)}
-        records = [statement for source in kept for statement in statements_about(core, source)]
-        records += statements_for(core, self.asset, EARLIER_MAX)
+        kept = {entry.source: entry.at for entry in core.store.find_all(AssetSourceRow, self.asset)}
+        records = [statement for source in kept for statement in find_statements_for_source(core, source)]
+        records += list_code_statements(core, self.asset, EARLIER_MAX)
         records.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
         for record in records:
             sources = record.header.subject
-            if self.source in sources or not covers(record.body, self.asset):
+            if self.source in sources or not covers_asset(record.body, self.asset):
                 continue
             olds = [CodeReviewState(core, self.asset, source) for source in sources if source in kept]
-            chain = _state_and_chain(core, record)[1]
+            chain = _evaluate_statement(core, record)[1]
             old = olds[0] if olds else CodeReviewState(core, self.asset, sources[0])
-            row = statement_row(
-                core, record, old.problem(chain) if isinstance(chain, CredentialChain) else ""
+            row = build_statement_summary(
+                core,
+                record,
+                old.explain_invalid_statement(chain) if isinstance(chain, CredentialChain) else "",
             )
-            if row["state"] in ("counts", "ended") and self._fits(row, need):
-                known = filter(None, (changes_in(core, code.lists, self.lists) for code in olds))
-                return row, min(known, key=lambda changes: len(changes_text(changes)), default=None)
+            if row["state"] in ("counts", "ended") and self._is_matching_review(row, need):
+                known = filter(
+                    None, (diff_file_lists(core, code.file_lists, self.file_lists) for code in olds)
+                )
+                return row, min(known, key=lambda changes: len(format_code_changes(changes)), default=None)
         return None, None
 
-    def shown(self, need: CodedReason | None = None) -> AssetCode:
+    def to_summary(self, need: CodedReason | None = None) -> AssetCode:
         """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
         problems: dict[bytes, str] = {}
-        for record in self.held:
-            chain = _state_and_chain(self.core, record)[1]
+        for record in self.statements:
+            chain = _evaluate_statement(self.core, record)[1]
             problems[record.id] = (
-                self.problem(chain, record.body.claim) if isinstance(chain, CredentialChain) else ""
+                self.explain_invalid_statement(chain, record.body.claim)
+                if isinstance(chain, CredentialChain)
+                else ""
             )
-        rows = [statement_row(self.core, record, problems[record.id]) for record in self.held]
-        valid = [signed for signed in self.signed if not problems[signed.record.id]]
+        rows = [build_statement_summary(self.core, record, problems[record.id]) for record in self.statements]
+        valid = [signed for signed in self.valid_statements if not problems[signed.record.id]]
         authorships = tuple(signed for signed in valid if signed.is_authorship)
-        writer = self.core.holdings.epoch.writer_of(self.asset) or ""
+        writer = self.core.holdings.epoch.find_asset_writer(self.asset) or ""
         facts = ValidCodeStatements(
             writer, authorships, tuple(signed for signed in valid if not signed.is_authorship)
-        ).facts()
-        earlier, changes = self._last_review(need) if self.source is not None else (None, None)
-        reviews = (row for row in rows if self._fits(row, need))
+        ).to_code_facts()
+        earlier, changes = self._find_previous_review(need) if self.source is not None else (None, None)
+        reviews = (row for row in rows if self._is_matching_review(row, need))
         review = min(reviews, key=lambda row: row["state"] != "counts", default=None)
         return {
             "asset": self.asset,
@@ -282,10 +314,10 @@ class CodeReviewState:
             "statements": rows,
             "earlier": earlier,
             "changes": changes,
-            "said": self._review_sentence(review, earlier, changes, need),
+            "said": self._format_review_status(review, earlier, changes, need),
         }
 
-    def _review_sentence(
+    def _format_review_status(
         self,
         review: CodeStatement | None,
         earlier: CodeStatement | None,
@@ -296,66 +328,72 @@ class CodeReviewState:
             return "the request has no code digest, so no review can apply to it"
         if review is not None:
             if review["why"]:
-                return f"{_review_phrase(review)} is not valid: {review['why']}"
+                return f"{_describe_review(review)} is not valid: {review['why']}"
             if need and "class" not in need.parameters and review["kind"] == "automation":
-                return f"{_review_phrase(review)} does not satisfy a rule that requires review by a person"
-            return f"{_review_phrase(review)} is valid until {date_of(review['not_after'])}"
+                return f"{_describe_review(review)} does not satisfy a rule that requires review by a person"
+            return f"{_describe_review(review)} is valid until {format_utc_timestamp(review['not_after'])}"
         if earlier is None:
             return f"this node has no {'matching ' if need and need.parameters else ''}review on record"
         if changes is None:
-            return f"{_review_phrase(earlier)} covers different code, and this node cannot compare the files"
-        return f"changes since {_review_phrase(earlier)}: {changes_text(changes)}"
+            return (
+                f"{_describe_review(earlier)} covers different code, and this node cannot compare the files"
+            )
+        return f"changes since {_describe_review(earlier)}: {format_code_changes(changes)}"
 
 
-def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
+def summarize_intent_code(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
     sources = {group.asset: group.source for group in intent.body.classes}
-    return [CodeReviewState(core, asset, source, intent).shown() for asset, source in sources.items()]
+    return [CodeReviewState(core, asset, source, intent).to_summary() for asset, source in sources.items()]
 
 
-def reviews_lacking(
+def list_missing_reviews(
     core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[GroupEvaluation] = ()
 ) -> list[tuple[PartitionGroup, CodedReason]]:
     """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
-    vote = None if judgements else own_vote(core, intent.id)
+    vote = None if judgements else find_own_vote(core, intent.id)
     judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
     needs = ((group, need) for group, judgement in judged for need in judgement.outcome.needs)
-    return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
+    return [(group, convert_need_to_reason(need)) for group, need in needs if need.code == CODE_REVIEW]
 
 
-def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, CodedReason]:
+def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, CodedReason]:
     """The assets that a permit has left out for a review, until they have that review or another request."""
     unreviewed: dict[str, CodedReason] = {}
     at, realm = intent.header.at, intent.header.realm
-    under_way = (tracked.intent for tracked in core.requester.under_way() if tracked.standing in UNDECIDED)
+    under_way = (
+        tracked.intent for tracked in core.requester.list_active_intents() if tracked.standing in UNDECIDED
+    )
     in_realm = (other.body for other in under_way if other.header.realm == realm)
     waiting = {(output.asset, output.source) for body in in_realm for output in body.classes}
-    for group, need in reviews_lacking(core, intent):
+    for group, need in list_missing_reviews(core, intent):
         if (group.asset, group.source) in waiting:
             continue
-        asked = core.store.asking(core.coalition, asset=group.asset, member=intent.member, since=at)
+        asked = core.store.find_intent_ids(core.coalition, asset=group.asset, member=intent.member, since=at)
         others = (other for other in core.holdings.get_all(asked, Intent) if other.header.realm == realm)
-        if any(other.header.at > at or is_open(core, other) for other in others):
+        if any(other.header.at > at or is_intent_open(core, other) for other in others):
             continue
         code = CodeReviewState(core, group.asset, group.source, intent)
-        reviewers = (signed.chain for signed in code.signed if not signed.is_authorship)
+        reviewers = (signed.chain for signed in code.valid_statements if not signed.is_authorship)
         if not any(
-            code.helps(chain, need) for chain in reviewers if is_person(chain) or "class" in need.parameters
+            code.can_satisfy_need(chain, need)
+            for chain in reviewers
+            if is_person(chain) or "class" in need.parameters
         ):
             unreviewed[group.asset] = need
     return unreviewed
 
 
-def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
+def can_provide_needed_review(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
     """Whether a review under a credential would meet a need of an intent."""
-    chain = chain_now(core, credential)
+    chain = validate_credential_chain(core, credential)
     return isinstance(chain, CredentialChain) and any(
         group.source is not None
-        and CodeReviewState(core, group.asset, group.source, intent).helps(chain, need)
-        for group, need in reviews_lacking(core, intent)
+        and CodeReviewState(core, group.asset, group.source, intent).can_satisfy_need(chain, need)
+        for group, need in list_missing_reviews(core, intent)
     )
 
 
-def detailed_needs(
+def add_review_details_to_needs(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     needs: Iterable[CodedReason],
@@ -369,12 +407,12 @@ def detailed_needs(
         asset: the only output that the needs are about.
     """
     return [
-        _detailed_need(core, intent, need, judgements, asset) if need.code == CODE_REVIEW else need
+        _add_review_details(core, intent, need, judgements, asset) if need.code == CODE_REVIEW else need
         for need in needs
     ]
 
 
-def _detailed_need(
+def _add_review_details(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     need: CodedReason,
@@ -382,27 +420,35 @@ def _detailed_need(
     only: str,
 ) -> CodedReason:
     lacking = [group for group in intent.body.classes if group.asset == only]
-    lacking = lacking or [group for group, lack in reviews_lacking(core, intent, judgements) if lack == need]
+    lacking = lacking or [
+        group for group, lack in list_missing_reviews(core, intent, judgements) if lack == need
+    ]
     sources = {group.asset: group.source for group in lacking or intent.body.classes}
     codes = [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()][
         :ASSETS_TOLD_MAX
     ]
     if all(code.source is None for code in codes):
         unknown = "a dry run has no access to the code; to see its reviews, run `comity code show ASSET`"
-        why = unknown if judgements else codes[0].shown()["said"]
+        why = unknown if judgements else codes[0].to_summary()["said"]
         return replace(need, message=f"{need.message} ({why})")
-    shown = [code.shown(need) for code in codes]
-    sentences = [f"{named_here(core, row['asset'])}: {row['said']}" for row in shown]
+    shown = [code.to_summary(need) for code in codes]
+    sentences = [f"{format_local_asset_name(core, row['asset'])}: {row['said']}" for row in shown]
     if len(sources) > len(codes):
         sentences.append(f"{len(sources) - len(codes)} more assets")
-    held = (record for record in core.holdings.every(Credential) if "approve" in record.body.actions)
-    chains = (chain for record in held if isinstance(chain := chain_now(core, record.id), CredentialChain))
+    held = (record for record in core.holdings.list_by_type(Credential) if "approve" in record.body.actions)
+    chains = (
+        chain
+        for record in held
+        if isinstance(chain := validate_credential_chain(core, record.id), CredentialChain)
+    )
     able = (chain for chain in chains if is_person(chain) or "class" in need.parameters)
-    people = sorted({chain.subject for chain in able if any(code.helps(chain, need) for code in codes)})
+    people = sorted(
+        {chain.subject for chain in able if any(code.can_satisfy_need(chain, need) for code in codes)}
+    )
     is_named = judgements or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
     parameters: dict[str, ParameterValue] = {
         **need.parameters,
-        "review": assets_as_written(codes[0].asset) if is_named else intent.id.hex()[:16],
+        "review": unescape_asset_names(codes[0].asset) if is_named else intent.id.hex()[:16],
         "reviewers": ",".join(people[:PATHS_MAX]),
     }
     if intent.body.run.orchestrator == "comity-exec":
@@ -412,10 +458,10 @@ def _detailed_need(
             parameters[kind] = ",".join(sorted(paths))
     detailed = replace(need, parameters=parameters)
     who = (
-        f"{first_of(people)} can review it with"
+        f"{format_truncated_list(people)} can review it with"
         if people
         else "no one has a credential to review it yet. Anyone who is issued one can run"
     )
     return replace(
-        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who} `{deed_for(detailed, '')}`"
+        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who} `{format_remedy(detailed, '')}`"
     )

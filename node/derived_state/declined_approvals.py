@@ -17,11 +17,16 @@ from comity.node.client.json_values import plain_term
 from comity.node.client.responses import DeclinedApproval, IntentVotesAndDeclines, ReasonEntry
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import author_of, classes_held, statements_by_person, why_not_counted
-from comity.node.derived_state.cause_display import with_modes
-from comity.node.derived_state.code_reviews import detailed_needs
-from comity.node.derived_state.intent_status import is_open, partner_view
-from comity.node.messages.escaping import named
+from comity.node.derived_state.approvers import (
+    expand_authority_classes,
+    find_invalid_approval_reason,
+    group_statements_by_person,
+    summarize_record_author,
+)
+from comity.node.derived_state.cause_display import annotate_causes_with_outcomes
+from comity.node.derived_state.code_reviews import add_review_details_to_needs
+from comity.node.derived_state.intent_status import is_intent_open, summarize_partner_votes
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -31,7 +36,7 @@ SHOWN_MAX: Final = 16
 """People who are shown as having declined one intent, the newest first: more than are asked for one."""
 
 
-def declined(
+def list_declined_approvals(
     core: CoalitionCore, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]
 ) -> list[DeclinedApproval]:
     """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
@@ -42,15 +47,18 @@ def declined(
     Args:
         wanted: the authority classes whose approval the intent waits for.
     """
-    if not wanted or not is_open(core, intent):
+    if not wanted or not is_intent_open(core, intent):
         return []
-    declines = (_declines_since_approval(core, words, intent) for words in statements_by_person(core, intent))
-    rows = [_row(core, records) for records in declines if records]
-    entitled = [row for row in rows if wanted & classes_held(core, row["classes"])]
+    declines = (
+        _list_declines_since_approval(core, words, intent)
+        for words in group_statements_by_person(core, intent)
+    )
+    rows = [_build_decline_summary(core, records) for records in declines if records]
+    entitled = [row for row in rows if wanted & expand_authority_classes(core, row["classes"])]
     return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
 
 
-def _declines_since_approval(
+def _list_declines_since_approval(
     core: CoalitionCore, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
     """The records by which a person has declined since their last approval, the newest first.
@@ -63,7 +71,7 @@ def _declines_since_approval(
     for word in words:
         if word.header.at > latest:
             continue
-        why_not = why_not_counted(core, word, intent)
+        why_not = find_invalid_approval_reason(core, word, intent)
         if word.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
             break
         if word.body.claim == DECLINED and not why_not:
@@ -71,26 +79,28 @@ def _declines_since_approval(
     return declines
 
 
-def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
+def _build_decline_summary(
+    core: CoalitionCore, records: list[VerifiedRecord[Observation]]
+) -> DeclinedApproval:
     """One person's decline, by the newest of its records. To take it back, all of them are taken back."""
     record = records[0]
     return {
         "record": record.id.hex(),
         "records": sorted(decline.id.hex() for decline in records),
-        **author_of(core, record),
+        **summarize_record_author(core, record),
         "reason": str(record.body.parameters.get("reason", "")),
     }
 
 
-def declined_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
+def build_decline_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
     """The rows of `declined` as causes, each with a sentence for people."""
-    return list(map(_cause, rows))
+    return list(map(_build_decline_cause, rows))
 
 
-def _cause(row: DeclinedApproval) -> CodedReason:
+def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
     subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
     # The author may have written anything as the reason. The quotes show where it ends.
-    why = named(reason) if reason else "no reason was given"
+    why = quote_if_needed(reason) if reason else "no reason was given"
     return CodedReason(
         "approval_declined",
         {"subject": subject, "class": classes, "member": member, "reason": reason},
@@ -98,15 +108,15 @@ def _cause(row: DeclinedApproval) -> CodedReason:
     )
 
 
-def partner_intent_view(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
+def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
     """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
-    known = partner_view(core, intent)
-    rows = declined(core, intent, classes_wanted(known["needs"]))
-    causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
-    needs = detailed_needs(core, intent, (CodedReason(**need) for need in known["needs"]))
+    known = summarize_partner_votes(core, intent)
+    rows = list_declined_approvals(core, intent, get_required_approval_classes(known["needs"]))
+    causes = [*known["causes"], *annotate_causes_with_outcomes(core, build_decline_causes(rows))]
+    needs = add_review_details_to_needs(core, intent, (CodedReason(**need) for need in known["needs"]))
     return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
 
 
-def classes_wanted(needs: Iterable[ReasonEntry]) -> frozenset[str]:
+def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:
     """The authority classes whose approval is missing, taken from the needs that views show."""
     return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.releases import is_class_within
 from comity.node.client.export_schemas import OUTGOING
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.name_escaping import AssetName
@@ -22,13 +22,15 @@ def is_retired(entry: AssetRule) -> bool:
 
 
 def is_export_entry(entry: AssetRule) -> bool:
-    return entry.export is not None or class_within(entry.data_class, OUTGOING)
+    return entry.export is not None or is_class_within(entry.data_class, OUTGOING)
 
 
 def has_wildcard(pattern: str) -> bool:
     """Return whether a pattern has a wildcard in its path, as opposed to its member."""
-    return "*" in AssetName.of_id(pattern).path
+    return "*" in AssetName.from_id(pattern).path
 
 
 def is_internal_wildcard(entry: AssetRule) -> bool:
-    return entry.export is None and has_wildcard(entry.pattern) and class_within(entry.data_class, "internal")
+    return (
+        entry.export is None and has_wildcard(entry.pattern) and is_class_within(entry.data_class, "internal")
+    )

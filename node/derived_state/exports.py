@@ -5,100 +5,112 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from comity.attestation.evaluation.claims import PermittedGroup, columns_outside, read_version
+from comity.attestation.evaluation.claims import (
+    PermittedGroup,
+    find_permitted_partition,
+    list_columns_outside_extent,
+)
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import unpacked
-from comity.attestation.policy.exports import lines_of
-from comity.attestation.policy.releases import class_within
-from comity.node.client.export_detection import sign_of_leaving
+from comity.attestation.evaluation.inherited_classes import unpack_column_classes
+from comity.attestation.policy.exports import get_export_settings
+from comity.attestation.policy.releases import is_class_within
+from comity.node.client.export_detection import detect_export
 from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW, ExportKind, ExportTerms
-from comity.node.client.flag_names import is_flag_name
+from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.export_entries import has_wildcard
-from comity.node.derived_state.returned_columns import columns_with_shape
-from comity.node.derived_state.shares import sharing_coalitions
-from comity.node.messages.escaping import word
+from comity.node.derived_state.returned_columns import list_profiled_columns
+from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.decision_inputs.column_classes import PERSONAL, column_key, names_among
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written
+from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_column_key, filter_listed_columns
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.pooling.records import is_pooled_query_pattern
+from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def kind_in(governance: Governance, asset: str) -> ExportKind | None:
+def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
     """The kind of export that the policies make of an asset; None if it is none by them."""
-    listed = governance.list_for(asset)
+    listed = governance.get_export_allowlist(asset)
     if listed is not None:
         return "listed" if listed else "unlisted"
-    if governance.exports_for(asset):
+    if governance.list_exports(asset):
         return "any"
-    if has_other_terms(asset):
+    if is_extract_or_pooling_asset(asset):
         return None
-    is_outgoing = any(class_within(rule.data_class, OUTGOING) for rule in governance.rules_for(asset))
+    is_outgoing = any(
+        is_class_within(rule.data_class, OUTGOING) for rule in governance.list_asset_rules(asset)
+    )
     return "open" if is_outgoing else None
 
 
-def has_other_terms(asset: str) -> bool:
+def is_extract_or_pooling_asset(asset: str) -> bool:
     """Whether an asset is an agent's extract, or holds pooled figures."""
-    return bool(source_of(asset)) or is_for_questions(asset)
+    return bool(get_extract_source(asset)) or is_pooled_query_pattern(asset)
 
 
-def is_closed(core: CoalitionCore) -> bool:
+def has_closed_policy(core: CoalitionCore) -> bool:
     return any(bundle.policy.closed for bundle in core.policies)
 
 
 def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
-    entries = (bundle.rule_for(asset) for bundle in core.policies)
+    entries = (bundle.find_asset_rule(asset) for bundle in core.policies)
     return any(entry is not None and not has_wildcard(entry.pattern) for entry in entries)
 
 
-def sign_for(core: CoalitionCore, asset: str, stated: str = "") -> str:
+def explain_export_indicator(core: CoalitionCore, asset: str, stated: str = "") -> str:
     """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
-    if sharing_coalitions(core, asset):
+    if list_sharing_coalitions(core, asset):
         return "it is shared with partners"
-    return stated or sign_of_leaving(AssetName.of_id(asset).written_path)
+    return stated or detect_export(AssetName.from_id(asset).unescaped_path)
 
 
-def lacks_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
+def is_likely_export_without_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
     """Whether an asset seems to leave, and no coalition of the node has an entry that says whether it does."""
-    if not sign_for(core, asset, stated_sign):
+    if not explain_export_indicator(core, asset, stated_sign):
         return False
-    if has_other_terms(asset):
+    if is_extract_or_pooling_asset(asset):
         return False
-    bundles = (bundle for coalition in core.coalitions.present() for bundle in coalition.policies)
-    return not any(_places(rule) for bundle in bundles if (rule := bundle.rule_for(asset)) is not None)
+    bundles = (bundle for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies)
+    return not any(
+        _is_explicit_export_decision(rule)
+        for bundle in bundles
+        if (rule := bundle.find_asset_rule(asset)) is not None
+    )
 
 
-def _places(rule: AssetRule) -> bool:
+def _is_explicit_export_decision(rule: AssetRule) -> bool:
     """Whether an entry decides if its assets leave. A wildcard that calls them internal has to name the sign."""
-    path = AssetName.of_id(rule.pattern).path
+    path = AssetName.from_id(rule.pattern).path
     if rule.export is not None:
         return True
-    if class_within(rule.data_class, OUTGOING):
+    if is_class_within(rule.data_class, OUTGOING):
         return True
-    return "*" not in path or bool(sign_of_leaving(path))
+    return "*" not in path or bool(detect_export(path))
 
 
-def list_of(core: CoalitionCore, asset: str, stated_sign: str = "") -> tuple[str, ...] | None:
+def get_column_allowlist(core: CoalitionCore, asset: str, stated_sign: str = "") -> tuple[str, ...] | None:
     """The only columns that an intent may ask for; None if it may ask for any."""
-    governance = core.holdings.governance()
-    listed = governance.list_for(asset) if governance is not None else None
+    governance = core.holdings.get_governance()
+    listed = governance.get_export_allowlist(asset) if governance is not None else None
     if listed is not None:
         return listed
-    return () if is_closed(core) and lacks_entry(core, asset, stated_sign) else None
+    return (
+        () if has_closed_policy(core) and is_likely_export_without_entry(core, asset, stated_sign) else None
+    )
 
 
-def review_command(core: CoalitionCore) -> str:
-    return REVIEW if core.is_alone else f"{REVIEW} --coalition {word(core.name)}"
+def build_review_command(core: CoalitionCore) -> str:
+    return REVIEW if core.is_sole_member else f"{REVIEW} --coalition {quote_for_shell(core.name)}"
 
 
-def terms_of(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
+def build_export_terms(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
     """The terms of an output under its claim; None if it is no export. Without the governance, only its list counts."""
     group = permitted.group
-    kind = kind_in(governance, group.asset) if governance is not None else None
+    kind = get_export_kind(governance, group.asset) if governance is not None else None
     if group.listed and group.columns:
         kind = "listed"
     elif group.listed:
@@ -110,75 +122,88 @@ def terms_of(permitted: PermittedGroup, governance: Governance | None) -> Export
         return None
     if governance is None:
         return ExportTerms(kind)
-    lines = [lines_of(export) for export in governance.exports_for(group.asset)]
+    lines = [get_export_settings(export) for export in governance.list_exports(group.asset)]
     unsearched = [
         name
         for line in lines
         for name in (*line.export.plain, *line.export.personal)
-        if all(other.exempts_from_search(name) for other in lines)
+        if all(other.is_exempt_from_scan(name) for other in lines)
         # The review proposes `plain` for a boolean flag, and its type could change later.
-        and not (name in line.export.plain and is_flag_name(column_as_written(name)))
+        and not (name in line.export.plain and is_contact_flag_name(unescape_column_name(name)))
     ]
     return ExportTerms(
         kind,
-        _personal_columns(permitted, governance) if group.listed else {},
-        sorted(set(map(column_as_written, unsearched))),
-        is_whole=len(permitted.columns_kept()) == len(group.columns) and not permitted.keys_withheld(),
-        withhold=sorted({column_as_written(name) for line in lines for name in line.export.withheld}),
+        _find_withheld_personal_columns(permitted, governance) if group.listed else {},
+        sorted(set(map(unescape_column_name, unsearched))),
+        is_whole=len(permitted.list_allowed_columns()) == len(group.columns)
+        and not permitted.get_withheld_keys(),
+        withhold=sorted({unescape_column_name(name) for line in lines for name in line.export.withheld}),
     )
 
 
-def _personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
+def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
     """The listed columns that a claim withholds, and that its state names as personal for that reason."""
-    classed = unpacked(governance, permitted.claim.state.column_classes)
+    classed = unpack_column_classes(governance, permitted.claim.state.column_classes)
     origins = {
         key: label[1] for label, keys in sorted(classed.items()) if label[0] == PERSONAL for key in keys
     }
     own = classed[PERSONAL, permitted.group.asset]
-    group, lines = permitted.group, list(map(lines_of, governance.exports_for(permitted.group.asset)))
+    group, lines = (
+        permitted.group,
+        list(map(get_export_settings, governance.list_exports(permitted.group.asset))),
+    )
     # Another coalition may withhold a column that a line lets leave.
     withheld = [
         name
-        for name in columns_outside(permitted.claim.extent, group.columns)
-        if not all(line.decides(name, [PERSONAL], group.column_notes) for line in lines)
+        for name in list_columns_outside_extent(permitted.claim.extent, group.columns)
+        if not all(line.allows_classified_column(name, [PERSONAL], group.column_notes) for line in lines)
     ]
     return {
-        column_as_written(name): "" if column_key(name) in own else origins[column_key(name)]
+        unescape_column_name(name): ""
+        if compute_column_key(name) in own
+        else origins[compute_column_key(name)]
         for name in withheld
-        if column_key(name) in origins
+        if compute_column_key(name) in origins
     }
 
 
-def with_node_facts(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:
+def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:
     """Permitted outputs whose terms also have the noted columns, and the command for this coalition."""
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
         return outputs
     # Another coalition may have narrowed the permit, so its columns are not the list.
-    governance = core.holdings.governance()
-    lists = {asset: governance.list_for(asset) if governance is not None else None for asset in terms}
-    review, shared_in = review_command(core), [] if core.is_alone else [word(core.name)]
+    governance = core.holdings.get_governance()
+    lists = {
+        asset: governance.get_export_allowlist(asset) if governance is not None else None for asset in terms
+    }
+    review, shared_in = (
+        build_review_command(core),
+        [] if core.is_sole_member else [quote_for_shell(core.name)],
+    )
     filled = {
         asset: replace(
             export,
-            noted=columns_with_shape(core, asset),
+            noted=list_profiled_columns(core, asset),
             review=review,
-            decided={review: list(map(column_as_written, lists[asset] or ()))} if export.has_list else {},
-            shared_in=shared_in * export.is_searched,
+            decided={review: list(map(unescape_column_name, lists[asset] or ()))}
+            if export.has_allowlist
+            else {},
+            shared_in=shared_in * export.is_scanned_for_pii,
         )
         for asset, export in terms.items()
     }
     return [replace(output, export=filled.get(output.asset)) for output in outputs]
 
 
-def strictest(terms: Sequence[ExportTerms]) -> ExportTerms | None:
+def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
     """The terms of an output that several coalitions decide on."""
     if not terms:
         return None
     first = min(terms, key=lambda export: EXPORT_KINDS.index(export.kind))
     unsearched = first.unsearched
-    for export in (export for export in terms if export.is_searched):
-        unsearched = names_among(unsearched, export.unsearched)
+    for export in (export for export in terms if export.is_scanned_for_pii):
+        unsearched = filter_listed_columns(unsearched, export.unsearched)
     return replace(
         first,
         personal={name: origin for export in terms for name, origin in export.personal.items()},
@@ -190,12 +215,14 @@ def strictest(terms: Sequence[ExportTerms]) -> ExportTerms | None:
     )
 
 
-def closed_among(inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]) -> list[str]:
+def list_closed_input_assets(
+    inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
+) -> list[str]:
     """The assets of which each version among some inputs was made under a list of columns, in any coalition."""
     closed, others = set[str](), set[str]()
     for holder, version in inputs:
-        twins = [(holder, version), *holder.coalitions.twins(holder, version)]
-        readings = (read_version(twin.body, core.holdings.get) for core, twin in twins)
+        twins = [(holder, version), *holder.coalitions.find_counterpart_records(holder, version)]
+        readings = (find_permitted_partition(twin.body, core.holdings.get) for core, twin in twins)
         is_listed = any(permitted is not None and permitted.group.listed for permitted in readings)
         (closed if is_listed else others).add(version.body.asset)
     return sorted(closed - others)

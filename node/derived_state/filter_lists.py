@@ -8,54 +8,58 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import newest_heads
-from comity.node.derived_state.assets import asset_id, named_here
-from comity.node.derived_state.unconfirmed_restore import restore_refusal
+from comity.node.core.heads import find_latest_heads
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
 from comity.node.derived_state.versions import was_in_audit_mode
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
-def require_lists_of_version(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:
+def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:
     """Refuse the copy of a version if a list waits that was applied to it.
 
     Raises:
         Refused: as `require_lists`.
     """
-    require_lists(core, lists_named(core, applied_to(core, records)), realm)
+    require_current_filter_lists(
+        core, get_filter_list_ids(core, collect_applied_restrictions(core, records)), realm
+    )
 
 
-def applied_to(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
+def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
     states = (state for version in versions if (state := version.header.governance) is not None)
     return [term for state in states if core.identity.member in state.owners for term in state.restrictions]
 
 
-def lists_named(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
-    return {asset_id(core, str(term.parameters.get("list"))) for term in obligations if term.code in LISTS}
+def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
+    return {
+        resolve_asset_id(core, str(term.parameters.get("list"))) for term in obligations if term.code in LISTS
+    }
 
 
-def unrecorded(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:
+def find_lists_affected_by_audit_mode(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:
     """The lists that have been in audit mode since their newest version, by their whole ids."""
-    ids = sorted({asset_id(core, name) for name in lists})
+    ids = sorted({resolve_asset_id(core, name) for name in lists})
     return [
         name
         for name in ids
-        if any(was_in_audit_mode(*record) for record in newest_list(core, name, realm)[:1])
+        if any(was_in_audit_mode(*record) for record in find_latest_list_records(core, name, realm)[:1])
     ]
 
 
-def newest_list(
+def find_latest_list_records(
     core: CoalitionCore, name: str, realm: str
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
     """The records of the newest version of a list, each with its coalition."""
-    heads = newest_heads(core.coalitions, asset_id(core, name), "", realm)
+    heads = find_latest_heads(core.coalitions, resolve_asset_id(core, name), "", realm)
     return [
         (holder, version)
         for holder, head in heads.items()
@@ -63,32 +67,32 @@ def newest_list(
     ]
 
 
-def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
+def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
     """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
 
     Raises:
         Refused: `input_without_lineage`, `restore_unconfirmed`.
     """
-    if stale := unrecorded(core, lists, realm):
-        name, is_on = named_here(core, stale[0]), core.read_audit_mode().covers(stale[0])
+    if stale := find_lists_affected_by_audit_mode(core, lists, realm):
+        name, is_on = format_local_asset_name(core, stale[0]), core.read_audit_mode().covers(stale[0])
         message = (
             f"The list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without being"
             " recorded."
         )
-        first = f"run `comity audit-mode end {word(name)}`, then " if is_on else ""
+        first = f"run `comity audit-mode end {quote_for_shell(name)}`, then " if is_on else ""
         raise RequestRefusedError(
             "input_without_lineage", message, 409, f"To fix this, {first}materialize {name} again."
         )
-    restore = core.restored.unconfirmed()
+    restore = core.restored.find_unconfirmed_restore()
     if restore is None:
         return
-    newest = {name: newest_list(core, name, realm) for name in sorted(lists)}
+    newest = {name: find_latest_list_records(core, name, realm) for name in sorted(lists)}
     old = [
-        named_here(core, name)
+        format_local_asset_name(core, name)
         for name, records in newest.items()
-        if records and not any(restore.predates(version.record) for _, version in records)
+        if records and not any(restore.is_before_record(version.record) for _, version in records)
     ]
     if old:
-        names = first_of(old)
+        names = format_truncated_list(old)
         doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since then"
-        raise restore_refusal(core, doubt, f"Materialize {names} again")
+        raise build_unconfirmed_restore_error(core, doubt, f"Materialize {names} again")

@@ -71,24 +71,24 @@ class HeldRun:
     has_device: bool = False
 
     @property
-    def wanted_by(self) -> frozenset[str]:
+    def intent_owner_runs(self) -> frozenset[str]:
         """The runs whose intents nobody wants any more when this one ends."""
         return frozenset((self.origin, *self.resumes))
 
 
-def store_of_runs(core: CoalitionCore) -> Store:
+def get_held_run_store(core: CoalitionCore) -> Store:
     """The store with the held runs. A run belongs to no coalition."""
     return core.coalitions.first.store
 
 
-def held_runs(core: CoalitionCore) -> list[HeldRun]:
+def list_held_runs(core: CoalitionCore) -> list[HeldRun]:
     """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
     heard = core.clock.now() - UNHEARD_S_MAX
-    return [decode_held_run(row) for row in store_of_runs(core).runs() if row.updated >= heard]
+    return [decode_held_run(row) for row in get_held_run_store(core).list_runs() if row.updated >= heard]
 
 
-def held_run(core: CoalitionCore, run: str) -> HeldRun | None:
-    row = store_of_runs(core).run(run)
+def find_held_run(core: CoalitionCore, run: str) -> HeldRun | None:
+    row = get_held_run_store(core).get_run(run)
     return decode_held_run(row) if row is not None else None
 
 

@@ -11,21 +11,25 @@ import base64
 from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.authority.credentials import CredentialChain, bound_problem, read_chain
+from comity.attestation.authority.credentials import (
+    CredentialChain,
+    check_credential_scope,
+    verify_credential_chain,
+)
 from comity.attestation.authority.findings import Finding
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.node.client.responses import ReasonEntry
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.derived_state.approvers import credentials_for
-from comity.node.derived_state.assets import governs
-from comity.node.derived_state.automation_credentials import realm_under
-from comity.node.derived_state.held_run_lookup import HeldRun, held_runs
-from comity.node.derived_state.revocations import state_of
-from comity.node.messages.reason_text import cause_sentence
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.approvers import find_credentials_for_key
+from comity.node.derived_state.assets import is_asset_governed
+from comity.node.derived_state.automation_credentials import get_credential_environment
+from comity.node.derived_state.held_run_lookup import HeldRun, list_held_runs
+from comity.node.derived_state.revocations import get_revocation_status
+from comity.node.messages.reason_text import format_cause
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.launch_tickets import ticket_named, tickets_in
+from comity.protocol.decision_inputs.launch_tickets import decode_ticket_records, get_ticket_id
 from comity.protocol.serialization.verified import VerifiedRecord
 
 Json: TypeAlias = Any
@@ -35,7 +39,7 @@ ASSETS_MAX: Final = 256
 """Assets that a ticket can name (docs/spec/execution.md)."""
 
 
-def signable(
+def find_signable_held_run(
     core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[ReasonEntry], public: str
 ) -> Json:
     """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
@@ -47,25 +51,25 @@ def signable(
     """
     if intent.member != core.identity.member or all(need["code"] != NEED for need in needs):
         return None
-    wanted = together(core, intent.id)[0][1].hex()
-    waiting = [run for run in held_runs(core) if any(step.intent == wanted for step in run.steps)]
+    wanted = list_linked_intents(core, intent.id)[0][1].hex()
+    waiting = [run for run in list_held_runs(core) if any(step.intent == wanted for step in run.steps)]
     # Of equal runs, the one that the intent belongs to comes first.
     waiting.sort(key=lambda run: (run.origin != intent.body.run.run, run.since, run.run))
-    held = next((run for run in waiting if run.makes and not is_signed(core, run)), None)
+    held = next((run for run in waiting if run.makes and not has_launch_ticket(core, run)), None)
     if held is None or len(held.makes) > ASSETS_MAX:
         return None
-    credentials = credentials_for(core, public) if public else []
+    credentials = find_credentials_for_key(core, public) if public else []
     return {
         "run": held.origin,
         "job": held.job,
-        "assets": _ticket_assets(core, held),
+        "assets": _list_ticket_assets(core, held),
         "purpose": "" if held.purposes else intent.body.purpose,
         "signers": [
             {
                 "credential": credential.id.hex(),
                 "member": credential.member,
                 "subject": credential.body.subject,
-                "why": why_refused(core, held, credential),
+                "why": explain_credential_refusal(core, held, credential),
             }
             for credential in credentials
             if credential.member == intent.member
@@ -73,48 +77,52 @@ def signable(
     }
 
 
-def _ticket_assets(core: CoalitionCore, held: HeldRun) -> list[str]:
+def _list_ticket_assets(core: CoalitionCore, held: HeldRun) -> list[str]:
     """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
-    if core.is_alone or not core.coalitions.are_several:
+    if core.is_sole_member or not core.coalitions.has_multiple:
         return held.makes
-    asked = {group.asset for intent in _intents(core, held) for group in intent.body.classes}
-    return [asset for asset in held.makes if asset in asked or governs(core, asset)]
+    asked = {group.asset for intent in _load_run_intents(core, held) for group in intent.body.classes}
+    return [asset for asset in held.makes if asset in asked or is_asset_governed(core, asset)]
 
 
-def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[Credential]) -> str:
+def explain_credential_refusal(
+    core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[Credential]
+) -> str:
     """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if governance is None:
         return "this node has not received the coalition's policies yet"
-    links = chain_of(credential.id, core.holdings)
-    if any(state_of(core, link) for link in links):
+    links = get_credential_chain(credential.id, core.holdings)
+    if any(get_revocation_status(core, link) for link in links):
         return "the credential, or one that it was delegated from, was revoked"
     relied = {link.id: link for link in links}
-    chain = read_chain(credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now())
+    chain = verify_credential_chain(
+        credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now()
+    )
     if not isinstance(chain, CredentialChain):
-        return _sentence(chain)
-    realm = realm_under(credential.body)
-    for intent in _intents(core, held):
+        return _format_finding(chain)
+    realm = get_credential_environment(credential.body)
+    for intent in _load_run_intents(core, held):
         for group in intent.body.classes:
-            problem = bound_problem(chain, "materialize", group.asset, realm, intent.body.purpose)
+            problem = check_credential_scope(chain, "materialize", group.asset, realm, intent.body.purpose)
             if problem is not None:
-                return _sentence(problem)
+                return _format_finding(problem)
     return ""
 
 
-def is_signed(core: CoalitionCore, held: HeldRun) -> bool:
+def has_launch_ticket(core: CoalitionCore, held: HeldRun) -> bool:
     """Whether somebody has signed a ticket for a run, or it was asked for with one."""
-    tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
+    tickets = decode_ticket_records(base64.b64decode(held.ticket)) if held.ticket else []
     return any(ticket.header.coalition == core.coalition for ticket in tickets) or any(
-        ticket_named(intent) is not None for intent in _intents(core, held)
+        get_ticket_id(intent) is not None for intent in _load_run_intents(core, held)
     )
 
 
-def _intents(core: CoalitionCore, held: HeldRun) -> list[VerifiedRecord[Intent]]:
+def _load_run_intents(core: CoalitionCore, held: HeldRun) -> list[VerifiedRecord[Intent]]:
     """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
-    steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
+    steps = (list_linked_intents(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
     return core.holdings.get_all((intent for asked in steps for _, intent in asked), Intent)
 
 
-def _sentence(finding: Finding) -> str:
-    return cause_sentence(finding.cause.code, finding.cause.parameters) or finding.cause.code
+def _format_finding(finding: Finding) -> str:
+    return format_cause(finding.cause.code, finding.cause.parameters) or finding.cause.code

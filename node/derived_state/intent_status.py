@@ -15,9 +15,9 @@ from comity.node.client.json_values import plain_term
 from comity.node.client.responses import IntentInput, IntentStatus, IntentVotes
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs
-from comity.node.derived_state.cause_display import causes_shown, with_modes
-from comity.node.derived_state.revocations import state_of
-from comity.node.messages.coded_reasons import need_form
+from comity.node.derived_state.cause_display import annotate_causes_with_outcomes, select_causes_to_display
+from comity.node.derived_state.revocations import get_revocation_status
+from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -27,17 +27,17 @@ from comity.protocol.bodies.execution import (
     Start,
     Vote,
 )
-from comity.protocol.bodies.outcome import Cause, Need, union
+from comity.protocol.bodies.outcome import Cause, Need, merge_reasons
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.kinds import KIND_OF
-from comity.protocol.serialization.verified import Decision, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import Decision, VerifiedRecord, has_body_type
 
 SEEN: Final = "seen"
 """The standing of a partner's intent on which no decision is held here."""
 WITHDRAWN: Final = "withdrawn"
 
 
-def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
+def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
     """The standing of an intent: as this node pursues it, else by the newest decision that is held, else `seen`.
 
     An intent is `withdrawn` if its organization took it back before a decision. Open intents of a former member are
@@ -47,85 +47,94 @@ def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSt
     if tracked is not None:
         has_left = core.identity.member not in core.holdings.epoch.members
         return "deferred" if has_left and tracked.standing in UNDECIDED else tracked.standing
-    row = core.store.intent(record.id)
+    row = core.store.get_intent(record.id)
     if row is not None:
         return cast("IntentStatus", row.status)
-    decision = newest_decision(core, record)
+    decision = find_latest_decision(core, record)
     if decision is None:
-        return WITHDRAWN if state_of(core, record) == "revoked" else SEEN
+        return WITHDRAWN if get_revocation_status(core, record) == "revoked" else SEEN
     return "permitted" if isinstance(decision.body, Permit) else "refused"
 
 
-def is_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
+def is_intent_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
     """Whether an intent may still be decided, as far as this node knows. Only then does an approval help it."""
-    return standing_of(core, record) in (*UNDECIDED, SEEN) and core.clock.now() < record.body.expires
+    return get_intent_status(core, record) in (*UNDECIDED, SEEN) and core.clock.now() < record.body.expires
 
 
-def newest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:
+def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:
     """The newest permit or refusal of an intent that is held. Only the intent's own author writes them."""
-    decisions: list[Decision] = [*_about(core, intent.id, Permit, intent.member)]
-    decisions += _about(core, intent.id, Refusal, intent.member)
+    decisions: list[Decision] = [*_load_member_records(core, intent.id, Permit, intent.member)]
+    decisions += _load_member_records(core, intent.id, Refusal, intent.member)
     return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
 
 
-def _about(core: CoalitionCore, intent: bytes, form: type[B], member: str) -> list[VerifiedRecord[B]]:
+def _load_member_records(
+    core: CoalitionCore, intent: bytes, form: type[B], member: str
+) -> list[VerifiedRecord[B]]:
     """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
-    records = core.store.about(intent, KIND_OF[form], member=member)
+    records = core.store.find_by_subject(intent, KIND_OF[form], member=member)
     return core.holdings.get_all((record.id for record in records), form)
 
 
-def own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
+def find_own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
     """This organization's newest vote on an intent."""
-    votes = _about(core, intent, Vote, core.identity.member)
+    votes = _load_member_records(core, intent, Vote, core.identity.member)
     return max(votes, key=lambda vote: (vote.body.t, vote.id), default=None)
 
 
-def mode_of(vote: VerifiedRecord[Vote]) -> str:
+def get_strictest_vote_outcome(vote: VerifiedRecord[Vote]) -> str:
     """The lowest mode in a vote."""
     return str(min((judged.outcome.mode for judged in vote.body.judgements), key=lambda mode: mode.rank))
 
 
-def departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
+def list_departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
     """The organizations that must consent by a vote, and have left the coalition."""
     owners = {owner for judgement in vote.body.judgements for owner in judgement.live}
     return sorted(owners - core.holdings.epoch.members.keys())
 
 
-def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentVotes:
+def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentVotes:
     """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
-    for held in core.holdings.about(record.id):
-        if is_a(held, Vote) and held.body.t >= newest.get(held.member, held).body.t:
+    for held in core.holdings.list_by_subject(record.id):
+        if has_body_type(held, Vote) and held.body.t >= newest.get(held.member, held).body.t:
             newest[held.member] = held
     vote = newest.get(core.identity.member)
     outcomes = [judgement.outcome for judgement in vote.body.judgements] if vote is not None else []
-    decision = newest_decision(core, record)
-    gone = departed_owners(core, vote) if vote is not None and decision is None else []
-    causes = union(
+    decision = find_latest_decision(core, record)
+    gone = list_departed_owners(core, vote) if vote is not None and decision is None else []
+    causes = merge_reasons(
         *(outcome.causes for outcome in outcomes),
         tuple(Cause(code="owner_departed", parameters={"member": member}) for member in gone),
     )
-    needs = union(
+    needs = merge_reasons(
         *(outcome.needs for outcome in outcomes),
         tuple(Need(code="membership", parameters={"member": member}) for member in gone),
     )
     kind = decision.header.kind if decision is not None else ""
     epoch = vote.body.epoch if vote is not None else b""
     return {
-        "votes": {member: mode_of(newest[member]) for member in sorted(newest)},
-        "causes": with_modes(core, causes_shown(core, causes, "refuse" if kind == "refusal" else "", epoch)),
-        "needs": [plain_term(need_form(need)) for need in needs],
+        "votes": {member: get_strictest_vote_outcome(newest[member]) for member in sorted(newest)},
+        "causes": annotate_causes_with_outcomes(
+            core, select_causes_to_display(core, causes, "refuse" if kind == "refusal" else "", epoch)
+        ),
+        "needs": [plain_term(convert_need_to_reason(need)) for need in needs],
         "permit": decision.id.hex() if decision is not None and kind == "permit" else "",
         "refusal": decision.id.hex() if decision is not None and kind == "refusal" else "",
     }
 
 
-def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -> dict[str, IntentInput]:
+def summarize_intent_inputs(
+    core: CoalitionCore, intent: Intent, most: int | None = None
+) -> dict[str, IntentInput]:
     """The inputs of an intent by the ids of their actuations: all, or the first `most` in the order of the ids."""
-    return {record_id.hex(): _input_shown(core, record_id) for record_id in sorted(intent.inputs())[:most]}
+    return {
+        record_id.hex(): _summarize_input(core, record_id)
+        for record_id in sorted(intent.collect_input_ids())[:most]
+    }
 
 
-def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
+def _summarize_input(core: CoalitionCore, record_id: bytes) -> IntentInput:
     version = core.holdings.get(record_id, MaterializationRecord)
     if version is None:
         return {"held": False}
@@ -143,28 +152,32 @@ def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
     }
 
 
-def governance_at(core: CoalitionCore, t: int) -> Governance | None:
+def get_governance_at_time(core: CoalitionCore, t: int) -> Governance | None:
     """The governance that was in force at a time."""
     epochs = list(core.holdings.epochs.values())
     epoch = next((epoch for epoch in reversed(epochs) if epoch.body.started <= t), epochs[0])
-    return _governance_in(core, epoch)
+    return _get_epoch_governance(core, epoch)
 
 
-def governance_of(
+def get_intent_governance(
     core: CoalitionCore, intent: VerifiedRecord[Intent], decision: Decision | None = None
 ) -> Governance | None:
     """The governance of an intent's `decision`, by default its newest; else the one under which it was signed."""
-    decided = decision or newest_decision(core, intent)
+    decided = decision or find_latest_decision(core, intent)
     epoch = core.holdings.epochs.get(decided.body.epoch) if decided is not None else None
-    return _governance_in(core, epoch) if epoch is not None else governance_at(core, intent.header.at)
+    return (
+        _get_epoch_governance(core, epoch)
+        if epoch is not None
+        else get_governance_at_time(core, intent.header.at)
+    )
 
 
-def _governance_in(core: CoalitionCore, epoch: EpochState) -> Governance | None:
+def _get_epoch_governance(core: CoalitionCore, epoch: EpochState) -> Governance | None:
     is_past = epoch.id != core.holdings.epoch.id
-    return (core.holdings.governance_at(epoch) if is_past else None) or core.holdings.governance()
+    return (core.holdings.compile_governance(epoch) if is_past else None) or core.holdings.get_governance()
 
 
-def data_classes_of(
+def get_output_data_classes(
     core: CoalitionCore, intent: Intent, governance: Governance | None
 ) -> dict[str, list[str]]:
     """For each output asset, the data classes that the policies of a time give it, or else those of its inputs."""
@@ -172,72 +185,78 @@ def data_classes_of(
         return {}
     by_asset: dict[str, list[str]] = {}
     for group in intent.classes:
-        rules = [bundle.rule_for(group.asset) for bundle in governance.bundles]
+        rules = [bundle.find_asset_rule(group.asset) for bundle in governance.bundles]
         classed = {rule.data_class for rule in rules if rule is not None}
-        by_asset[group.asset] = sorted(classed or _classes_of_inputs(core, group))
+        by_asset[group.asset] = sorted(classed or _collect_input_data_classes(core, group))
     return by_asset
 
 
-def _classes_of_inputs(core: CoalitionCore, group: PartitionGroup) -> set[str]:
+def _collect_input_data_classes(core: CoalitionCore, group: PartitionGroup) -> set[str]:
     states = (
         version.header.governance
-        for version in core.holdings.get_all(group.all_inputs(), MaterializationRecord)
+        for version in core.holdings.get_all(group.collect_input_ids(), MaterializationRecord)
     )
     return {name for state in states if state is not None for name in state.data_classes}
 
 
-def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool) -> bool:
+def has_conflicting_outputs(
+    old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool
+) -> bool:
     """Whether two intents of a run exclude each other: in one realm, they have equal slots.
 
     If the code differs, one common slot is enough. With the same code, a run may also ask for a part of a step.
     """
 
-    def slots(intent: Intent) -> set[tuple[str, str, int]]:
+    def get_output_slots(intent: Intent) -> set[tuple[str, str, int]]:
         items = ((group.asset, item) for group in intent.classes for item in group.items)
         return {(asset, item.partition, item.generation if by_generation else 0) for asset, item in items}
 
-    before, now = slots(old.body), slots(new.body)
+    before, now = get_output_slots(old.body), get_output_slots(new.body)
     is_rewritten = old.body.code.digest != new.body.code.digest
     return old.header.realm == new.header.realm and (before == now or (is_rewritten and bool(before & now)))
 
 
-def replaced_by(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
+def find_replacement_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
-    standing = standing_of(core, intent)
+    standing = get_intent_status(core, intent)
     if standing not in (WITHDRAWN, "permitted"):
         return ""
     successors = [
         other
-        for other in _of_same_run(core, intent)
-        if standing_of(core, other) != WITHDRAWN
-        and (other.header.at > intent.header.at or standing == WITHDRAWN or is_open(core, other))
+        for other in _list_intents_in_same_run(core, intent)
+        if get_intent_status(core, other) != WITHDRAWN
+        and (other.header.at > intent.header.at or standing == WITHDRAWN or is_intent_open(core, other))
         # After a version was made, the next request is for the next generation and replaces nothing.
-        and is_same_work(
+        and has_conflicting_outputs(
             intent, other, by_generation=standing != WITHDRAWN or other.header.at < intent.header.at
         )
     ]
     return max(successors, key=lambda other: (other.header.at, other.id)).id.hex() if successors else ""
 
 
-def _of_same_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
-    row, run = core.store.intent(intent.id), intent.body.run.run
+def _list_intents_in_same_run(
+    core: CoalitionCore, intent: VerifiedRecord[Intent]
+) -> list[VerifiedRecord[Intent]]:
+    row, run = core.store.get_intent(intent.id), intent.body.run.run
     if not run:
         return []
     if row is not None:
-        ids = {entry.intent for entry in core.store.intents(run=row.run, step=row.step)}
-        ids |= {entry.intent for entry in core.store.of_run(row.run) if entry.intent}
+        ids = {entry.intent for entry in core.store.list_intents(run=row.run, step=row.step)}
+        ids |= {entry.intent for entry in core.store.list_run_rows(row.run) if entry.intent}
     else:
-        ids = set(core.store.asking(core.coalition, run=run, member=intent.member, since=intent.header.at))
+        ids = set(
+            core.store.find_intent_ids(core.coalition, run=run, member=intent.member, since=intent.header.at)
+        )
     return core.holdings.get_all(ids - {intent.id}, Intent)
 
 
-def is_outdated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+def is_pending_with_stale_inputs(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input has a newer version, and the intent is open, or permitted and not known to have begun."""
-    if not is_open(core, intent):
-        if standing_of(core, intent) != "permitted":
+    if not is_intent_open(core, intent):
+        if get_intent_status(core, intent) != "permitted":
             return False
-        permits = core.store.about(intent.id, "permit", member=intent.member)
-        work = (record for permit in permits for record in core.holdings.under(permit.id))
+        permits = core.store.find_by_subject(intent.id, "permit", member=intent.member)
+        work = (record for permit in permits for record in core.holdings.list_permit_records(permit.id))
         if any(isinstance(record.body, Start | MaterializationRecord) for record in work):
             return False
     return has_newer_inputs(core, intent)

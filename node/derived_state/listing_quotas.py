@@ -17,7 +17,7 @@ T = TypeVar("T")
 RecordT = TypeVar("RecordT", bound=SignedRecord | AnyRecord)
 
 
-def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
+def select_round_robin(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
     """At most `most` things, taken from each member in turn: the first of each, then the second of each."""
     taken = Counter[str]()
     turns: list[tuple[int, T]] = []
@@ -29,11 +29,13 @@ def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int
     return [candidate for _, candidate in turns[:most]]
 
 
-def newest_of_each(records: Iterable[RecordT], most: int) -> list[RecordT]:
+def select_latest_per_member(records: Iterable[RecordT], most: int) -> list[RecordT]:
     """The newest records of every member in fair shares, at most `most` of them, the newest of all first."""
-    chosen = fair_share(sorted(records, key=age_of, reverse=True), lambda record: record.header.member, most)
-    return sorted(chosen, key=age_of, reverse=True)
+    chosen = select_round_robin(
+        sorted(records, key=get_time_sort_key, reverse=True), lambda record: record.header.member, most
+    )
+    return sorted(chosen, key=get_time_sort_key, reverse=True)
 
 
-def age_of(record: SignedRecord | AnyRecord) -> tuple[int, bytes]:
+def get_time_sort_key(record: SignedRecord | AnyRecord) -> tuple[int, bytes]:
     return record.header.at, record.id

@@ -11,21 +11,21 @@ from typing import Final
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.stricter_policies import stricter_since
+from comity.attestation.state_machines.stricter_policies import find_added_restrictions
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
 """In the sentence of a rule from `node/coalition/entry_settings.py`. A policy has no other mark of its lines."""
 
 
-def columns_replaced(
+def find_newly_masked_columns(
     holdings: RecordSet, governance: Governance, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[str, ...]:
     """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
-    policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(version.body.asset))
+    policies = (bundle.policy for bundle in governance.bundles if bundle.find_asset_rule(version.body.asset))
     if not any(_OF_LINE.search(sentence) for policy in policies for sentence in policy.sentences.values()):
         return ()
     permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
@@ -34,6 +34,8 @@ def columns_replaced(
         return ()
     if permit.body.epoch not in holdings.epochs:
         return ()
-    lacking = stricter_since(holdings, governance, version, intent, permit).obligations
+    lacking = find_added_restrictions(holdings, governance, version, intent, permit).obligations
     names = {term.parameters.get("column") for term in lacking if term.code in REPLACEMENTS}
-    return tuple(name for name in version.body.content.columns if column_as_written(name).casefold() in names)
+    return tuple(
+        name for name in version.body.content.columns if unescape_column_name(name).casefold() in names
+    )

@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from comity.attestation.evaluation.adverse import weigh_adverse
+from comity.attestation.evaluation.adverse import evaluate_adverse_records
 from comity.attestation.evaluation.claims import PermittedPartition
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.lineage import lacks_signature
-from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.lineage import lacks_output_signature
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.vote_request_records import has_approval_set_aside
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import replaced
-from comity.node.derived_state.intent_status import newest_decision
+from comity.node.core.heads import get_previous_versions
+from comity.node.derived_state.intent_status import find_latest_decision
 from comity.protocol.bodies.execution import (
     GroupEvaluation,
     Intent,
@@ -31,12 +31,12 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
-from comity.protocol.decision_inputs.column_classes import keys_of_name
-from comity.protocol.decision_inputs.record_dependencies import relied_on
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.decision_inputs.column_classes import list_name_and_wildcard_keys
+from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 
-def is_spoken_against(
+def is_permit_invalidated(
     holdings: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> bool:
     """Whether records that the voters did not know speak against a permit, and change what it permits.
@@ -50,54 +50,60 @@ def is_spoken_against(
     ask = holdings.get(permit.body.ask, VoteRequest)
     if ask is None:
         raise RequestRefusedError("not_permitted", "The vote request for this permit is missing.")
-    governance = holdings.governance()
+    governance = holdings.get_governance()
     if governance is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
-    relied, _ = relied_on(ask.body, intent, holdings.get)
+    relied, _ = collect_request_dependencies(ask.body, intent, holdings.get)
     asked_with = (relied[i].record for i in ask.body.relied if i in relied)
     if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
         return True
-    case = build_case(governance, holdings, intent, ask, relied)
+    case = build_evaluation_context(governance, holdings, intent, ask, relied)
     votes = holdings.get_all(permit.body.votes, Vote)
     named = {i for vote in votes for i in vote.body.adverse}
     if all(record.id in named for record in case.candidates):
         # The voters have judged this very case.
         return False
     known = replace(case, candidates=tuple(r for r in case.candidates if r.id in named))
-    effects, words = _effects(case)
-    effects_known, words_known = _effects(known)
+    effects, words = _compute_adverse_effects(case)
+    effects_known, words_known = _compute_adverse_effects(known)
     if effects != effects_known:
         return True
     if words == words_known:
         return False
-    before, now = judge(known), judge(case)
+    before, now = evaluate_vote_request(known), evaluate_vote_request(case)
     if isinstance(before, EvaluationFault) or isinstance(now, EvaluationFault):
         return True
     permitted = [claim.index for claim in permit.body.claims]
-    return any(_permit_terms(before.classes[i]) != _permit_terms(now.classes[i]) for i in permitted)
+    return any(
+        _extract_permit_terms(before.classes[i]) != _extract_permit_terms(now.classes[i]) for i in permitted
+    )
 
 
-def unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
+def find_unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
     """The permit of an intent, unless work has begun under it or it has expired."""
-    permit = newest_decision(core, intent)
-    if not is_a(permit, Permit) or core.clock.now() >= permit.body.expires:
+    permit = find_latest_decision(core, intent)
+    if not has_body_type(permit, Permit) or core.clock.now() >= permit.body.expires:
         return None
-    about = core.holdings.about(permit.id)
+    about = core.holdings.list_by_subject(permit.id)
     return None if any(isinstance(r.body, Start) and r.member == permit.member for r in about) else permit
 
 
-def require_within(made: MaterializationRecord, permitted: PermittedPartition) -> None:
+def require_version_within_permit(made: MaterializationRecord, permitted: PermittedPartition) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
-    if beyond := permitted.columns_beyond(made.content.columns):
+    if beyond := permitted.find_disallowed_columns(made.content.columns):
         raise RequestRefusedError(
             "column_not_permitted", f"The permit does not allow the column {beyond[0]}."
         )
     # A step of an earlier release knows no wildcards, and other members compare exact names only.
-    withheld = permitted.keys_withheld()
+    withheld = permitted.get_withheld_keys()
     for name in made.content.columns:
-        if withheld and not withheld.isdisjoint(keys_of_name(name)) and permitted.classes_withholding(name):
+        if (
+            withheld
+            and not withheld.isdisjoint(list_name_and_wildcard_keys(name))
+            and permitted.find_withholding_classes(name)
+        ):
             hint = "Upgrade Comity in the environment where the step runs."
             raise RequestRefusedError(
                 "column_not_permitted",
@@ -105,7 +111,7 @@ def require_within(made: MaterializationRecord, permitted: PermittedPartition) -
                 " contains it.",
                 hint=hint,
             )
-    if lacks_signature(made, permitted.claim):
+    if lacks_output_signature(made, permitted.claim):
         message = (
             f"{made.asset} was not signed by the process that was attested for tier"
             f" {permitted.claim.state.tier}."
@@ -120,7 +126,7 @@ def require_within(made: MaterializationRecord, permitted: PermittedPartition) -
         )
 
 
-def require_free_slot(
+def require_version_slot_free(
     core: CoalitionCore, intent: VerifiedRecord[Intent], asset: str, partition: str
 ) -> None:
     """Refuse an intent if another intent has filled its slot in the meantime.
@@ -129,10 +135,10 @@ def require_free_slot(
     generation.
     """
     for group in intent.body.classes:
-        index = group.index_of(partition) if group.asset == asset else None
+        index = group.find_partition_index(partition) if group.asset == asset else None
         if index is not None:
             item = group.items[index]
-            before = replaced(core, asset, partition, intent.header.realm).get(partition)
+            before = get_previous_versions(core, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
                 newest = core.holdings.get(before, MaterializationRecord)
                 generation = newest.body.generation if newest is not None else 0
@@ -143,7 +149,7 @@ def require_free_slot(
                     hint="Run the step again to request the next generation.",
                 )
             slot = (core.identity.member, asset, partition, item.generation)
-            if core.holdings.promoted_in(slot):
+            if core.holdings.get_committed_version_ids(slot):
                 # It is not a head, for example because the asset was in another member's namespace for a while.
                 what = (
                     f"Generation {item.generation} of {asset} already exists but is not recognized as the"
@@ -158,7 +164,7 @@ def require_free_slot(
                 )
 
 
-def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
+def get_committed_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
     """The partitions of an asset that were promoted under a permit, by the records about it."""
     return {
         r.body.partition
@@ -169,17 +175,19 @@ def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -
     }
 
 
-def _permit_terms(judgement: GroupEvaluation) -> tuple[object, ...]:
+def _extract_permit_terms(judgement: GroupEvaluation) -> tuple[object, ...]:
     outcome = judgement.outcome
     return outcome.mode, outcome.extent, outcome.obligations, judgement.live
 
 
-def _effects(case: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
+def _compute_adverse_effects(case: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
     """The effects of the candidates on the records relied on, and the statements among these that they strike.
 
     The effects do not depend on who says it. Statements are observations and verifications.
     """
-    adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
+    adverse = evaluate_adverse_records(
+        case.candidates, case.intent, case.ask, case.relied, case.known, case.build_reporting_rights()
+    )
     against = {
         (subject, finding.mode, finding.cause.code)
         for subject, findings in adverse.against.items()

@@ -8,16 +8,16 @@ from typing import Final
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.node.client.step_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import readable_head, standing
-from comity.node.derived_state.automation_credentials import usual_realm
-from comity.node.derived_state.versions import certificate_problems, findings_against
-from comity.node.messages.coded_reasons import governance_form
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
+from comity.node.core.heads import find_readable_head, resolve_effective_head
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.versions import iter_permit_problems, list_adverse_findings
+from comity.node.messages.coded_reasons import build_governance_summary
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.pooling.records import is_for_questions
+from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -25,45 +25,45 @@ PARTNER_SLOTS_MAX: Final = 2_000
 """The number of versions in one namespace that are listed. So no member can hide those of another."""
 
 
-def all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
+def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
-    present = core.coalitions.present()
+    present = core.coalitions.list_active_cores()
     rows = [
         replace(row, problem=f"your organization is no longer a member of {coalition.name}")
         for coalition in core.coalitions
         if coalition not in present
-        for row in partner_assets(coalition)
+        for row in list_coalition_partner_assets(coalition)
     ]
-    current = (row for coalition in present for row in partner_assets(coalition))
+    current = (row for coalition in present for row in list_coalition_partner_assets(coalition))
     rows += sorted(current, key=lambda row: (row.generation, not row.problem))
     newest = {(row.asset, row.partition): row for row in rows}
     return [newest[slot] for slot in sorted(newest)]
 
 
-def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
+def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """List the newest promoted versions of current and former partners, in the realm that this node's runs use.
 
     A version that no step can read is marked with `out_of_date` or `problem`. Omitting it would change the reader's
     asset graph, and a step that reads all partitions would silently skip it.
     """
     rows: list[PartnerAsset] = []
-    heads, omitted = _partner_heads(core)
+    heads, omitted = _select_partner_heads(core)
     for head in heads:
-        newest = standing(core.holdings, head)
-        stands = readable_head(core, newest) if newest is not None else head
+        newest = resolve_effective_head(core.holdings, head)
+        stands = find_readable_head(core, newest) if newest is not None else head
         version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
         if version is None or version.header.governance is None:
             continue
-        codes = {finding.cause.code for finding in findings_against(core, version)}
-        codes.update(finding.cause.code for _, finding in certificate_problems([(core, version)]))
+        codes = {finding.cause.code for finding in list_adverse_findings(core, version)}
+        codes.update(finding.cause.code for _, finding in iter_permit_problems([(core, version)]))
         problem = ""
-        if core.holdings.epoch.writer_of(version.body.asset) is None:
+        if core.holdings.epoch.find_asset_writer(version.body.asset) is None:
             problem = f"the organization that writes it is no longer a member of {core.name}"
         elif newest is None:
             problem = "its latest version was invalidated"
         elif codes - {OUT_OF_DATE}:
             problem = f"its latest version was rejected ({', '.join(sorted(codes))})"
-        row = _partner_asset(version, version.header.governance)
+        row = _build_partner_asset(version, version.header.governance)
         rows.append(
             replace(
                 row, out_of_date=OUT_OF_DATE in codes, problem=problem, is_truncated=head.asset in omitted
@@ -72,22 +72,24 @@ def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 
-def slots_left_out(core: CoalitionCore) -> int:
+def count_omitted_partner_versions(core: CoalitionCore) -> int:
     """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
-    return sum(sum(_partner_heads(coalition)[1].values()) for coalition in core.coalitions.present())
+    return sum(
+        sum(_select_partner_heads(coalition)[1].values()) for coalition in core.coalitions.list_active_cores()
+    )
 
 
-def _partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
+def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
     """Return partners' heads and the number omitted by asset. Large assets split the limit evenly."""
     chosen: list[Head] = []
     members = (member for epoch in core.holdings.chain for member in epoch.members.values())
     domains = {
         domain for member in members if member.id != core.identity.member for domain in member.namespaces
     }
-    omitted, realm = dict[str, int](), usual_realm(core)
+    omitted, realm = dict[str, int](), get_default_environment(core)
     for domain in sorted(domains):
-        held = heads_by_asset(core.store, filed_as(domain, realm), core.coalition)
-        assets = sorted((heads for heads in held if not is_for_questions(heads[0].asset)), key=len)
+        held = iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition)
+        assets = sorted((heads for heads in held if not is_pooled_query_pattern(heads[0].asset)), key=len)
         room = PARTNER_SLOTS_MAX
         for place, heads in enumerate(assets):
             share = min(len(heads), -(-room // (len(assets) - place)))
@@ -98,7 +100,9 @@ def _partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
     return chosen, omitted
 
 
-def _partner_asset(version: VerifiedRecord[MaterializationRecord], state: GovernanceState) -> PartnerAsset:
+def _build_partner_asset(
+    version: VerifiedRecord[MaterializationRecord], state: GovernanceState
+) -> PartnerAsset:
     body = version.body
     return PartnerAsset(
         asset=body.asset,
@@ -110,18 +114,18 @@ def _partner_asset(version: VerifiedRecord[MaterializationRecord], state: Govern
         made_at=version.header.at,
         rows=body.content.rows,
         columns=list(body.content.columns),
-        governance=governance_form(state),
+        governance=build_governance_summary(state),
     )
 
 
-def published_names(core: CoalitionCore) -> list[str]:
+def list_partner_assets_in_policy(core: CoalitionCore) -> list[str]:
     """The ids of partners' assets that a policy names without a wildcard, except for the member."""
     names: set[str] = set()
     for bundle in core.policies:
         for rule in bundle.policy.assets:
-            pattern = AssetName.of_id(rule.pattern)
+            pattern = AssetName.from_id(rule.pattern)
             if not pattern.path or "*" in pattern.path:
                 continue
             domains = [d for m in core.holdings.epoch.members.values() for d in m.namespaces]
             names |= {f"{domain}/{pattern.path}" for domain in domains if pattern.member in ("*", domain)}
-    return sorted(n for n in names if core.holdings.epoch.writer_of(n) != core.identity.member)
+    return sorted(n for n in names if core.holdings.epoch.find_asset_writer(n) != core.identity.member)

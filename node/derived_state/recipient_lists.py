@@ -10,13 +10,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 from comity.attestation.state_machines.releases import find_consenting_owners
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_into, lost_origin
+from comity.node.core.crossings import find_lost_origin, iter_cross_coalition_inputs
 from comity.node.derived_state.results import VersionRecord
-from comity.node.derived_state.versions import with_twins
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
-from comity.protocol.decision_inputs.vouchers import stands_for
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
+from comity.protocol.serialization.identifiers import get_member_id
 
 ANY_ASSET: Final = ""
 CACHED_VERSIONS_MAX: Final = 200_000
@@ -51,7 +51,7 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
     }
     if not applicable:
         return []
-    for coalition in core.coalitions.present():
+    for coalition in core.coalitions.list_active_cores():
         for owner in find_consenting_owners(coalition.holdings, version, receiver, core.clock.now()):
             applicable.pop(owner, None)
     return [applicable[owner] for owner in sorted(applicable)]
@@ -60,7 +60,7 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
 def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
     """List the restricted shares that omit `receiver`, including those in coalitions that this node has left."""
     restricted = [
-        (coalition, member_of(node), terms)
+        (coalition, get_member_id(node), terms)
         for coalition in core.coalitions
         for node, listing in coalition.partner_shares.by_node.items()
         for terms in listing.terms
@@ -70,7 +70,7 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
     for coalition, owner, terms in restricted:
         if terms.asset not in allowed:
             yield Exclusion(coalition, owner, terms.asset)
-    for coalition in core.coalitions.present():
+    for coalition in core.coalitions.list_active_cores():
         for owner in _find_unknown_owners(coalition):
             yield Exclusion(coalition, owner, ANY_ASSET)
 
@@ -80,7 +80,9 @@ def _find_unknown_owners(core: CoalitionCore) -> set[str]:
     stored, restores = core.partner_shares, len(core.restored.read())
     if not restores and not stored.was_damaged:
         return set()
-    current = {member_of(node) for node, listing in stored.by_node.items() if listing.restores == restores}
+    current = {
+        get_member_id(node) for node, listing in stored.by_node.items() if listing.restores == restores
+    }
     return core.holdings.epoch.members.keys() - current - {core.identity.member}
 
 
@@ -119,9 +121,11 @@ def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_Co
         ids.add(body.previous)
     parents = [(core, parent) for parent in core.holdings.get_all(sorted(ids), MaterializationRecord)]
     untraceable = set(_get_owners(version) if len(parents) < len(ids) else ())
-    crossed = [core.coalitions.versions_in(slot) for _, slot in crossed_into(core, version)]
+    crossed = [
+        core.coalitions.find_versions_in_slot(slot) for _, slot in iter_cross_coalition_inputs(core, version)
+    ]
     parents += [records[0] for records in crossed if records]
-    if not all(crossed) or lost_origin(core, version) is not None:
+    if not all(crossed) or find_lost_origin(core, version) is not None:
         untraceable.update(_expand_owners(core, version))
     return parents, frozenset((owner, ANY_ASSET) for owner in untraceable)
 
@@ -134,8 +138,8 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
     """List a version's owners. An owner that represents another coalition is replaced by that coalition's members."""
     for owner in _get_owners(version):
         yield owner
-        for other in core.coalitions.beside(core):
-            if stands_for(owner, other.coalition):
+        for other in core.coalitions.list_other_cores(core):
+            if is_placeholder_owner(owner, other.coalition):
                 yield from other.holdings.epoch.members
 
 
@@ -145,7 +149,7 @@ def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sou
     The writer's upstream assets are dropped as well, because the writer chose this version's recipients itself.
     """
     exempt = {version.member}
-    for coalition, twin in with_twins(core, version) if inherited else ():
+    for coalition, twin in list_records_across_coalitions(core, version) if inherited else ():
         inputs = coalition.holdings.get_all(twin.body.inputs, MaterializationRecord)
         owners_before = {owner for parent in inputs for owner in _get_owners(parent)}
         exempt |= owners_before.difference(_get_owners(twin))

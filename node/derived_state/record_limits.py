@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition, LimitViolation, excess
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition, LimitViolation, find_limit_violation
 from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 
@@ -38,19 +38,22 @@ _ROOM: Final = 16_384
 """Bytes that a record needs beside its lists: for ids, names and a signature."""
 
 
-def require_bounds(intent: Intent, edition: Edition) -> None:
+def require_within_limits(intent: Intent, edition: Edition) -> None:
     """Check that the members can read an intent and what is made under it.
 
     Raises:
         Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
     """
-    too_much = excess(intent, edition)
+    too_much = find_limit_violation(intent, edition)
     if too_much is not None:
         raise RequestRefusedError(
-            "intent_unwritable", f"The step is too large: {in_words(too_much)}.", 422, _hint(intent, edition)
+            "intent_unwritable",
+            f"The step is too large: {describe_exceeded_limit(too_much)}.",
+            422,
+            _format_step_size_hint(intent, edition),
         )
     longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
-    read = 34 * len(intent.inputs())
+    read = 34 * len(intent.collect_input_ids())
     for size, most, what in (
         (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns, and inputs"),
         (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
@@ -60,16 +63,16 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
                 f"The step is too large: {what} need {size:,} bytes in a record, but the limit is"
                 f" {most - _ROOM:,}."
             )
-            raise RequestRefusedError("intent_unwritable", text, 422, _hint(intent, edition))
+            raise RequestRefusedError("intent_unwritable", text, 422, _format_step_size_hint(intent, edition))
 
 
-def in_words(excess: LimitViolation) -> str:
+def describe_exceeded_limit(excess: LimitViolation) -> str:
     """Say which limit an intent or a policy exceeds."""
     return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
 
 
-def _hint(intent: Intent, edition: Edition) -> str:
-    if edition < max(BOUNDS) and excess(intent, max(BOUNDS)) is None:
+def _format_step_size_hint(intent: Intent, edition: Edition) -> str:
+    if edition < max(BOUNDS) and find_limit_violation(intent, max(BOUNDS)) is None:
         return (
             "Split the step into smaller steps, or raise the limits by running `comity coalition upgrade`"
             " once all nodes run this version of Comity."
@@ -79,11 +82,11 @@ def _hint(intent: Intent, edition: Edition) -> str:
 
 def suggest_upgrade(coalition: str) -> str:
     """Return `upgrade_hint` as a complete sentence."""
-    return f"Upgrade the coalition {upgrade_hint(coalition)}"
+    return f"Upgrade the coalition {format_upgrade_hint(coalition)}"
 
 
-def upgrade_hint(coalition: str) -> str:
+def format_upgrade_hint(coalition: str) -> str:
     return (
         "once all of its nodes run this version of Comity: comity coalition upgrade --coalition"
-        f" {word(coalition)}"
+        f" {quote_for_shell(coalition)}"
     )

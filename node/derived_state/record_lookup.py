@@ -6,14 +6,14 @@ import difflib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.store.rows import Head
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
-from comity.protocol.serialization.name_escaping import AssetName, asset_and_partition
+from comity.protocol.serialization.name_escaping import AssetName, parse_asset_partition
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import RecordMatch
@@ -28,11 +28,11 @@ NEAR_FROM: Final = 0.75
 """How alike two names have to be, from 0 to 1. Many begin with the same folder."""
 
 
-def is_whole_id(text: str) -> bool:
+def is_full_record_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def named_by_id(core: CoalitionCore, name: str) -> RecordMatch | None:
+def find_record_by_id_prefix(core: CoalitionCore, name: str) -> RecordMatch | None:
     """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
 
     Raises:
@@ -40,7 +40,7 @@ def named_by_id(core: CoalitionCore, name: str) -> RecordMatch | None:
     """
     if not _is_id_prefix(name):
         return None
-    matches = ids_from(core, name)
+    matches = list_records_by_id_prefix(core, name)
     if len(matches) > 1:
         kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
         what = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
@@ -48,7 +48,7 @@ def named_by_id(core: CoalitionCore, name: str) -> RecordMatch | None:
     return matches[0] if matches else None
 
 
-def ids_from(core: CoalitionCore, beginning: str) -> list[RecordMatch]:
+def list_records_by_id_prefix(core: CoalitionCore, beginning: str) -> list[RecordMatch]:
     """The records whose id begins with these digits, a few at most.
 
     Raises:
@@ -60,15 +60,17 @@ def ids_from(core: CoalitionCore, beginning: str) -> list[RecordMatch]:
             "form_invalid", f"An ID has {digits} hex digits. Provide at least the first {ID_DIGITS_MIN}.", 422
         )
     first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
-    return [{"id": i.hex(), "kind": kind} for i, kind in core.store.ids(first, last, IDS_LISTED_MAX)]
+    return [
+        {"id": i.hex(), "kind": kind} for i, kind in core.store.list_ids_in_range(first, last, IDS_LISTED_MAX)
+    ]
 
 
-def slots_of(core: CoalitionCore, name: str) -> list[Head]:
+def list_asset_heads(core: CoalitionCore, name: str) -> list[Head]:
     """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
-    return standing_heads(core, asset_id(core, name), realm=usual_realm(core))
+    return list_effective_heads(core, resolve_asset_id(core, name), realm=get_default_environment(core))
 
 
-def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
+def resolve_record_id(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
     """The record that a text names: an asset's newest promoted actuation, or an id or its beginning.
 
     Args:
@@ -79,54 +81,59 @@ def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> b
         Refused: `not_found`, or `partition_missing` if there are several partitions and none is named.
     """
     if partition is None:
-        name, partition = asset_and_partition(name)
-    slots = slots_of(core, name)
+        name, partition = parse_asset_partition(name)
+    slots = list_asset_heads(core, name)
     if not slots and partition is None and "/" not in name:
         # Another member may hold a record that this node lacks.
-        if is_whole_id(name):
+        if is_full_record_id(name):
             return bytes.fromhex(name)
-        if (record := named_by_id(core, name)) is not None:
+        if (record := find_record_by_id_prefix(core, name)) is not None:
             return bytes.fromhex(record["id"])
-    asset = asset_id(core, name)
+    asset = resolve_asset_id(core, name)
     chosen = [slot for slot in slots if partition in (None, slot.partition)]
     if len(chosen) == 1:
         return chosen[0].actuation
     if chosen:
-        what = f"{asset} has {len(slots)} partitions on this node: {partitions_listed(slots)}"
+        what = f"{asset} has {len(slots)} partitions on this node: {format_partition_list(slots)}"
         raise RequestRefusedError("partition_missing", what, 409, "Choose one with --partition KEY.")
     if slots:
         what = f"This node has no record of partition {partition!r} of {asset}."
-        hint = f"Known partitions: {partitions_listed(slots)}"
+        hint = f"Known partitions: {format_partition_list(slots)}"
         if not any(slot.partition for slot in slots):
             hint = "The asset is not partitioned, so omit the partition."
         raise RequestRefusedError("not_found", what, 404, hint)
     raise RequestRefusedError(
-        "not_found", f"This node has no materialization record for {asset}.", 404, _hint(core, name, asset)
+        "not_found",
+        f"This node has no materialization record for {asset}.",
+        404,
+        _format_not_found_hint(core, name, asset),
     )
 
 
-def partitions_listed(heads: Sequence[Head]) -> str:
+def format_partition_list(heads: Sequence[Head]) -> str:
     """The partitions of some versions, for a message."""
-    return first_of([repr(head.partition) if head.partition else "unpartitioned data" for head in heads])
+    return format_truncated_list(
+        [repr(head.partition) if head.partition else "unpartitioned data" for head in heads]
+    )
 
 
 def _is_id_prefix(text: str) -> bool:
     return ID_DIGITS_MIN <= len(text) <= 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def _hint(core: CoalitionCore, name: str, asset: str) -> str:
-    wanted = AssetName.of_id(asset)
-    heads = core.store.heads_below(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
-    paths = {AssetName.of_id(head.asset).path for head in heads}
+def _format_not_found_hint(core: CoalitionCore, name: str, asset: str) -> str:
+    wanted = AssetName.from_id(asset)
+    heads = core.store.list_domain_heads(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
+    paths = {AssetName.from_id(head.asset).path for head in heads}
     if near := difflib.get_close_matches(wanted.path, sorted(paths), n=1, cutoff=NEAR_FROM):
         return f"Did you mean {wanted.member}/{near[0]}?"
-    if core.holdings.epoch.writer_of(name) is None:
+    if core.holdings.epoch.find_asset_writer(name) is None:
         tried = "No record ID on this node starts with these digits. " if _is_id_prefix(name) else ""
         return (
             f"{tried}The asset was never materialized by a governed step, or it belongs to a partner. For a"
             " partner's asset, include the member's domain, as in clinic-north.example/released."
         )
-    if core.holdings.epoch.writer_of(asset) == core.identity.member:
+    if core.holdings.epoch.find_asset_writer(asset) == core.identity.member:
         return "The asset was never materialized by a governed step."
     return (
         "Only the nodes that wrote or read the asset have its records. Look it up on one of those nodes, or"

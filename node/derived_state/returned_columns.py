@@ -14,7 +14,7 @@ SHAPE_ROWS_MIN: Final = 1_000
 """A shape from fewer rows is measured again in each run. With so few rows that costs next to nothing."""
 
 
-def note_in(row: ReturnedColumnsRow) -> ReturnedColumns:
+def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
     """The content of a row. A damaged note counts as an empty one, and the next run writes it again."""
     try:
         return msgspec.json.decode(row.note, type=ReturnedColumns)
@@ -22,19 +22,19 @@ def note_in(row: ReturnedColumnsRow) -> ReturnedColumns:
         return ReturnedColumns(row.asset, [])
 
 
-def note_of(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
+def find_returned_columns(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
     """The notes of all coalitions are in the store of the first."""
     row = core.coalitions.first.store.find(ReturnedColumnsRow, core.identity.member, asset)
-    return note_in(row) if row is not None else None
+    return decode_returned_columns(row) if row is not None else None
 
 
-def all_notes(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
+def load_all_returned_columns(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
     """By whole asset id: the time of the note, and the note."""
-    rows = core.coalitions.first.store.every(ReturnedColumnsRow, core.identity.member)
-    return {row.asset: (row.at, note_in(row)) for row in rows}
+    rows = core.coalitions.first.store.find_all(ReturnedColumnsRow, core.identity.member)
+    return {row.asset: (row.at, decode_returned_columns(row)) for row in rows}
 
 
-def columns_with_shape(core: CoalitionCore, asset: str) -> list[str]:
+def list_profiled_columns(core: CoalitionCore, asset: str) -> list[str]:
     """The columns whose shape a step need not measure again."""
-    note = note_of(core, asset)
+    note = find_returned_columns(core, asset)
     return [shape.name for shape in note.shapes if shape.rows >= SHAPE_ROWS_MIN] if note is not None else []

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
-from comity.attestation.policy.releases import checks_versions, class_within
+from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
+from comity.attestation.policy.releases import is_class_within, requires_per_version_approval
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import ADOPTION
-from comity.node.derived_state.sealing import inputs_permitted, seals
+from comity.node.derived_state.sealing import iter_permitted_inputs, should_seal_asset
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.pooling.records import ORCHESTRATOR
@@ -21,66 +21,75 @@ PermittedIntent = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Pe
 """A step in one of its coalitions."""
 
 
-def salted_outputs(step: Sequence[PermittedIntent]) -> set[str]:
+def find_outputs_to_salt(step: Sequence[PermittedIntent]) -> set[str]:
     """The outputs that a store salts if it can: also those of a checked class that no member may get today.
 
     All outputs of pooled queries are salted: a few counts are easy to guess.
     """
     if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
-        return {output.group.asset for _, output in _outputs(step)}
+        return {output.group.asset for _, output in _iter_permitted_outputs(step)}
     return {
         output.group.asset
-        for core, output in _outputs(step)
-        if _is_sealed(core, output) or _has_checked_class(core, output)
+        for core, output in _iter_permitted_outputs(step)
+        if _is_sealed(core, output) or _has_version_approval_class(core, output)
     }
 
 
 def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Whether an output may only be recorded with a salted digest: it is sealed, or its copy would wait."""
-    has_partners = not all(core.is_alone for core, _, _ in step)
+    has_partners = not all(core.is_sole_member for core, _, _ in step)
     return any(
-        _is_sealed(core, output) or (has_partners and _copy_waits(core, output))
-        for core, output in _outputs(step)
+        _is_sealed(core, output) or (has_partners and _needs_release_approval(core, output))
+        for core, output in _iter_permitted_outputs(step)
         if output.group.asset == asset
     )
 
 
-def hides_discarded(step: Sequence[PermittedIntent], asset: str) -> bool:
+def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Whether the digest of data that are not kept, such as an extract, could give a salted version away."""
-    if asset in salted_outputs(step):
+    if asset in find_outputs_to_salt(step):
         return True
     return any(
         version.body.content.salted
         for core, intent, permit in step
-        for _, version in inputs_permitted(core, intent, permitted_classes(intent.body, permit.body.claims))
+        for _, version in iter_permitted_inputs(
+            core, intent, list_permitted_groups(intent.body, permit.body.claims)
+        )
     )
 
 
-def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
+def _iter_permitted_outputs(
+    step: Sequence[PermittedIntent],
+) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
     """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
 
     A version has one digest in all coalitions. Those with partners decide, because their members see it.
     """
     cores = [core for core, _, _ in step]
-    deciding = [core for core in cores if not core.is_alone] or cores
+    deciding = [core for core in cores if not core.is_sole_member] or cores
     if all(core.holdings.edition < Edition.FIFTH for core in deciding):
         return
     for core, intent, permit in step:
         if (intent.body.run.orchestrator, intent.body.run.step) != ADOPTION:
-            yield from ((core, output) for output in permitted_classes(intent.body, permit.body.claims))
+            yield from ((core, output) for output in list_permitted_groups(intent.body, permit.body.claims))
 
 
 def _is_sealed(core: CoalitionCore, output: PermittedGroup) -> bool:
-    return seals(core, output.group.asset, output.claim.state)
+    return should_seal_asset(core, output.group.asset, output.claim.state)
 
 
-def _has_checked_class(core: CoalitionCore, output: PermittedGroup) -> bool:
+def _has_version_approval_class(core: CoalitionCore, output: PermittedGroup) -> bool:
     releases = (release for bundle in core.policies for release in bundle.policy.releases)
     checked = [release.data_class for release in releases if release.each_version]
-    return any(class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes)
+    return any(
+        is_class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes
+    )
 
 
-def _copy_waits(core: CoalitionCore, output: PermittedGroup) -> bool:
+def _needs_release_approval(core: CoalitionCore, output: PermittedGroup) -> bool:
     policies = [bundle.policy for bundle in core.policies]
     named = {name for policy in policies for release in policy.releases for name in release.recipients}
-    return any(checks_versions(policies, output.claim.state, name) for name in named - {core.identity.member})
+    return any(
+        requires_per_version_approval(policies, output.claim.state, name)
+        for name in named - {core.identity.member}
+    )

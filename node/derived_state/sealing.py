@@ -10,33 +10,35 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.authority.signing import ED25519, verify_signature
-from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes
-from comity.attestation.policy.releases import class_within
+from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
+from comity.attestation.policy.releases import is_class_within
 from comity.node.client.key_transport import Recipient
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_by
+from comity.node.core.crossings import get_crossing_slots
 from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.results import VersionRecord
-from comity.node.derived_state.versions import with_twins
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import PublicKey
-from comity.protocol.bodies.outcome import indices_of
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.bodies.outcome import convert_ranges_to_indices
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.exchange.sealing import recipient_statement
+from comity.protocol.exchange.sealing import encode_recipient_statement
 from comity.protocol.limits import KEYS_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def seals(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
+def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
     """Whether a policy of a coalition seals a class that some data have, or that their asset has today."""
     sealed = [name for bundle in core.policies for name in bundle.policy.sealed]
     if not sealed:
         return False
-    classes = [rule.data_class for bundle in core.policies if (rule := bundle.rule_for(asset)) is not None]
+    classes = [
+        rule.data_class for bundle in core.policies if (rule := bundle.find_asset_rule(asset)) is not None
+    ]
     classes += state.data_classes if state is not None else ()
-    return any(class_within(inner, outer) for inner in classes for outer in sealed)
+    return any(is_class_within(inner, outer) for inner in classes for outer in sealed)
 
 
 def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
@@ -44,8 +46,8 @@ def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
     if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
         return False
     return any(
-        seals(holder, version.body.asset, twin.header.governance)
-        for holder, twin in with_twins(core, version)
+        should_seal_asset(holder, version.body.asset, twin.header.governance)
+        for holder, twin in list_records_across_coalitions(core, version)
     )
 
 
@@ -54,11 +56,13 @@ def is_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
     return bool(made.body.seal) or must_be_sealed(core, made)
 
 
-def with_same_bytes(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
+def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
     """The other versions of a partition and realm with the same digest, among the `KEYS_MAX` nearest generations."""
     body, slot = version.body, (version.member, version.body.asset, version.body.partition)
     near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
-    ids = (other for number in near for other in sorted(core.holdings.promoted_in((*slot, number))))
+    ids = (
+        other for number in near for other in sorted(core.holdings.get_committed_version_ids((*slot, number)))
+    )
     return [
         other
         for other in core.holdings.get_all(ids, MaterializationRecord)
@@ -67,15 +71,19 @@ def with_same_bytes(core: CoalitionCore, version: VersionRecord) -> list[Version
     ]
 
 
-def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedGroup]:
+def list_outputs_to_seal(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedGroup]:
     """The permitted outputs to write sealed. An adoption writes nothing, and an extract is no version."""
     if (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return []
-    classes = permitted_classes(intent, permit.claims)
-    return [c for c in classes if not source_of(c.group.asset) and seals(core, c.group.asset, c.claim.state)]
+    classes = list_permitted_groups(intent, permit.claims)
+    return [
+        c
+        for c in classes
+        if not get_extract_source(c.group.asset) and should_seal_asset(core, c.group.asset, c.claim.state)
+    ]
 
 
-def inputs_permitted(
+def iter_permitted_inputs(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     classes: Iterable[PermittedGroup],
@@ -89,24 +97,30 @@ def inputs_permitted(
     for permitted_class in classes:
         ids.update(
             permitted_class.group.inputs,
-            *(permitted_class.group.items[i].inputs for i in indices_of(permitted_class.claim.extent.items)),
+            *(
+                permitted_class.group.items[i].inputs
+                for i in convert_ranges_to_indices(permitted_class.claim.extent.items)
+            ),
         )
         origins.update(crossing.origin for crossing in permitted_class.group.crossings)
     if among is not None:
         ids.intersection_update(among)
     yield from ((core, version) for version in core.holdings.get_all(sorted(ids), MaterializationRecord))
     if origins:
-        for origin, slots in crossed_by(core, intent.id).items():
+        for origin, slots in get_crossing_slots(core, intent.id).items():
             yield from (
-                held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot)
+                held
+                for slot in slots
+                if origin in origins
+                for held in core.coalitions.find_versions_in_slot(slot)
             )
 
 
-def require_attested(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:
+def require_attested_recipient(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:
     """Raises: Refused: `key_refused`: voters have attested a process, and it has not signed the recipient's key."""
     for key in {output.claim.state.context_key for output in classes} - {b""}:
         if not verify_signature(
-            PublicKey(ED25519, key), recipient_statement(recipient.key), recipient.signature
+            PublicKey(ED25519, key), encode_recipient_statement(recipient.key), recipient.signature
         ):
             raise RequestRefusedError(
                 "key_refused",

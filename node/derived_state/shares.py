@@ -20,24 +20,24 @@ RETURN_A_TABLE: Final = (
 )
 
 
-def sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
+def list_sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
     """The coalitions in which the operator shares an own asset."""
     if not any(asset in coalition.shares for coalition in core.coalitions):
         return []
-    return [coalition for coalition in core.coalitions.present() if asset in coalition.shares]
+    return [coalition for coalition in core.coalitions.list_active_cores() if asset in coalition.shares]
 
 
 def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
-    return any(member in coalition.shares[asset].to for coalition in sharing_coalitions(core, asset))
+    return any(member in coalition.shares[asset].to for coalition in list_sharing_coalitions(core, asset))
 
 
-def newest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
+def get_latest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
     """The highest generation of a partition in production, in any coalition of the node; 0 if it has none."""
-    heads = (other.store.heads(asset, partition, coalition=other.coalition) for other in core.coalitions)
+    heads = (other.store.list_heads(asset, partition, coalition=other.coalition) for other in core.coalitions)
     return max((head.generation for some in heads for head in some), default=0)
 
 
-def file_type_of(version: MaterializationRecord) -> str:
+def get_transfer_media_type(version: MaterializationRecord) -> str:
     """The media type of the file in which a version can travel; empty if its record names no such file."""
     if version.shared is not None:
         return PARQUET
@@ -46,7 +46,7 @@ def file_type_of(version: MaterializationRecord) -> str:
     return version.content.media_type if version.content.media_type in _FILE_TYPES else ""
 
 
-def file_missing(version: MaterializationRecord) -> CodedReason:
+def build_missing_file_cause(version: MaterializationRecord) -> CodedReason:
     """Why the node has no file of a version that it has just recorded."""
     text = (
         f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"

@@ -6,51 +6,63 @@ from functools import lru_cache
 from typing import Final
 
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.stricter_policies import columns_withheld, stricter_since
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.attestation.state_machines.stricter_policies import (
+    find_added_restrictions,
+    find_newly_withheld_columns,
+)
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.assets import governance_in
-from comity.node.derived_state.newly_masked_columns import columns_replaced
-from comity.node.messages.coded_reasons import obligation_form
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
+from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 VERSIONS_KEPT_MAX: Final = 16_384
 """Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""
 
 
-def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None) -> tuple[str, ...]:
+def find_outdated_columns(
+    core: CoalitionCore, version: bytes, kept: frozenset[str] | None
+) -> tuple[str, ...]:
     """The columns of a version that policy has come to withhold, and that a step which reads the version could pass on.
 
     Args:
         kept: the columns that the step makes; None if it may make any.
     """
-    dropped, replaced = _newly_dropped_and_replaced(core.holdings, core.holdings.epoch.id, version)
+    dropped, replaced = _find_newly_dropped_and_replaced(core.holdings, core.holdings.epoch.id, version)
     passed_on = dropped if kept is None else (name for name in dropped if name in kept)
     # No class would follow a replaced column into one of another name.
     return tuple(dict.fromkeys((*passed_on, *replaced)))
 
 
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
-def _newly_dropped_and_replaced(
+def _find_newly_dropped_and_replaced(
     holdings: RecordSet, epoch: bytes, version: bytes
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
-    governance, record = holdings.governance(), holdings.get(version, MaterializationRecord)
+    governance, record = holdings.get_governance(), holdings.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
-    return columns_withheld(holdings, governance, record), columns_replaced(holdings, governance, record)
+    return find_newly_withheld_columns(holdings, governance, record), find_newly_masked_columns(
+        holdings, governance, record
+    )
 
 
-def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
+def describe_newly_withheld_columns(
+    core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None
+) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
-    record, columns = core.holdings.get(version, MaterializationRecord), columns_outdated(core, version, kept)
+    record, columns = (
+        core.holdings.get(version, MaterializationRecord),
+        find_outdated_columns(core, version, kept),
+    )
     if record is None or not columns:
         return ""
     slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
-    names = first_of([*map(column_as_written, columns)])
+    names = format_truncated_list([*map(unescape_column_name, columns)])
     return (
         f"{slot} was materialized under an earlier policy, and the current policy withholds some of its"
         f" columns. It cannot be read in this coalition until {record.member} materializes it again."
@@ -58,27 +70,28 @@ def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] |
     )
 
 
-def why_stricter(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
+def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
     """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
     holdings = core.holdings
     permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
         return "this node does not have its permit and therefore cannot check it against the current rules"
-    stricter = stricter_since(holdings, governance_in(core), version, intent, permit)
+    stricter = find_added_restrictions(holdings, require_governance(core), version, intent, permit)
     rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
     if stricter.columns:
         return (
-            f"{rules} withhold some of its columns: {first_of([*map(column_as_written, stricter.columns)])}"
+            f"{rules} withhold some of its columns:"
+            f" {format_truncated_list([*map(unescape_column_name, stricter.columns)])}"
         )
     if stricter.obligations:
         return (
             f"{rules} require the step to"
-            f" {first_of([obligation_form(one).in_words() for one in stricter.obligations])}"
+            f" {format_truncated_list([convert_obligation_to_reason(one).describe() for one in stricter.obligations])}"
         )
     return f"{rules} refuse it" if stricter.refuses else ""
 
 
-def require_up_to_date(
+def require_input_meets_current_policy(
     core: CoalitionCore, asset: str, partition: str, realm: str, kept: frozenset[str] | None
 ) -> None:
     """Check that the newest version of an input holds no column that policy withholds today.
@@ -89,11 +102,11 @@ def require_up_to_date(
     Raises:
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
     """
-    heads = standing_heads(core, asset, partition, realm)
-    message = outdated_message(core, heads[0].actuation, kept) if heads else ""
+    heads = list_effective_heads(core, asset, partition, realm)
+    message = describe_newly_withheld_columns(core, heads[0].actuation, kept) if heads else ""
     if not message:
         return
-    writer = core.holdings.epoch.writer_of(asset)
+    writer = core.holdings.epoch.find_asset_writer(asset)
     hint = "Materialize it again."
     if writer != core.identity.member:
         hint = f"Ask {writer} to materialize it again, then rerun this step."

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 from comity.node.client.step_schemas import TableReadRequest, TableReadResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, governs, named_here
+from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 
 
-def undeclared_assets(core: CoalitionCore, form: TableReadRequest) -> TableReadResponse:
+def find_undeclared_assets(core: CoalitionCore, form: TableReadRequest) -> TableReadResponse:
     """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
 
     Raises:
         Refused: a damaged coalition may govern the table.
     """
-    observed, outputs = core.read_audit_mode(), [asset_id(core, name) for name in form.outputs]
+    observed, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in form.outputs]
     if all(map(observed.covers, outputs)):
         return TableReadResponse([])
-    assets = core.coalitions.first.store.assets_at(form.dataset.namespace, form.dataset.name)
-    declared = {*outputs, *(asset_id(core, name) for name in form.inputs)}
+    assets = core.coalitions.first.store.find_assets_by_dataset(form.dataset.namespace, form.dataset.name)
+    declared = {*outputs, *(resolve_asset_id(core, name) for name in form.inputs)}
     if declared.intersection(assets):
         return TableReadResponse([])
     enforced = [asset for asset in assets if not observed.covers(asset)]
-    core.coalitions.require_open(enforced)
-    coalitions = core.coalitions.present()
-    governed = [asset for asset in enforced if any(governs(coalition, asset) for coalition in coalitions)]
-    return TableReadResponse([named_here(core, asset) for asset in governed])
+    core.coalitions.require_coalitions_available(enforced)
+    coalitions = core.coalitions.list_active_cores()
+    governed = [
+        asset for asset in enforced if any(is_asset_governed(coalition, asset) for coalition in coalitions)
+    ]
+    return TableReadResponse([format_local_asset_name(core, asset) for asset in governed])

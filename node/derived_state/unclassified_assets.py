@@ -5,92 +5,103 @@ An unclassified asset has personal columns, has no downstream reader, and matche
 
 from __future__ import annotations
 
-from comity.attestation.evaluation.inherited_classes import EVERY, labels_of
+from comity.attestation.evaluation.inherited_classes import EVERY, get_column_labels
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import named_here
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.export_entries import is_internal_wildcard
-from comity.node.derived_state.exports import has_other_terms, is_closed
-from comity.node.derived_state.returned_columns import note_of
-from comity.node.derived_state.undeclared_columns import classes_of_version
+from comity.node.derived_state.exports import has_closed_policy, is_extract_or_pooling_asset
+from comity.node.derived_state.returned_columns import find_returned_columns
+from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PERSONAL, keys_of
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
-from comity.protocol.serialization.toml_values import quote
+from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
+from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
     """Return whether a closed policy applies to an asset, and no coalition has decided whether it is an export."""
-    coalitions = core.coalitions.present()
-    closed = list(filter(is_closed, coalitions))
-    if not closed or AssetName.of_id(asset).member != core.identity.member or has_other_terms(asset):
+    coalitions = core.coalitions.list_active_cores()
+    closed = list(filter(has_closed_policy, coalitions))
+    if (
+        not closed
+        or AssetName.from_id(asset).member != core.identity.member
+        or is_extract_or_pooling_asset(asset)
+    ):
         return False
     entries = {
-        coalition: [entry for bundle in coalition.policies if (entry := bundle.rule_for(asset)) is not None]
+        coalition: [
+            entry for bundle in coalition.policies if (entry := bundle.find_asset_rule(asset)) is not None
+        ]
         for coalition in coalitions
     }
     if not all(is_internal_wildcard(entry) for matching in entries.values() for entry in matching):
         return False
-    return any(coalition.is_alone or len(coalitions) == 1 or entries[coalition] for coalition in closed)
+    return any(coalition.is_sole_member or len(coalitions) == 1 or entries[coalition] for coalition in closed)
 
 
 def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     """Return a version's personal columns. If Comity did not see its data, assume that it has its inputs' columns."""
     names = list(version.body.content.columns)
-    if not names and (note := note_of(core, version.body.asset)):
-        names = list(map(column_spelled, note.columns))
+    if not names and (note := find_returned_columns(core, version.body.asset)):
+        names = list(map(escape_column_name, note.columns))
     if not names and version.body.content.bound_by == "nothing":
         inputs = core.holdings.get_all(version.body.inputs, MaterializationRecord)
         names = sorted({name for source in inputs for name in source.body.content.columns})
-    classed = classes_of_version(core, version)
+    classed = compute_column_classes(core, version)
     keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
-    return [column_as_written(name) for name in names if keys & {EVERY, *keys_of(name)}]
+    return [unescape_column_name(name) for name in names if keys & {EVERY, *compute_matching_keys(name)}]
 
 
-def find_observed_personal_columns(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
+def find_reported_personal_columns(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
     """Return the columns that a step in audit mode reported, and whose names or values are personal."""
-    personal = {column_spelled(shape.name) for shape in note.shapes if shape.contact}
-    for coalition in core.coalitions.present():
-        if (governance := coalition.holdings.governance()) is not None:
-            labels = labels_of(governance, (), map(column_spelled, note.columns), note.asset)
+    personal = {escape_column_name(shape.name) for shape in note.shapes if shape.contact}
+    for coalition in core.coalitions.list_active_cores():
+        if (governance := coalition.holdings.get_governance()) is not None:
+            labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
             personal.update(name for name in labels if any(label[0] == PERSONAL for label in labels[name]))
-    return [name for name in note.columns if column_spelled(name) in personal]
+    return [name for name in note.columns if escape_column_name(name) in personal]
 
 
 def may_be_unclassified(core: CoalitionCore, asset: str) -> bool:
     """Return whether an asset is unclassified if it turns out to have personal columns."""
     if not is_internal_by_default(core, asset):
         return False
-    note = note_of(core, asset)
+    note = find_returned_columns(core, asset)
     return note is None or not note.has_reader
 
 
-def check_new_version(core: CoalitionCore, asset: str, version_id: bytes) -> list[str]:
+def check_new_version_classified(core: CoalitionCore, asset: str, version_id: bytes) -> list[str]:
     """Return a warning if a newly recorded version belongs to an unclassified asset."""
     if not may_be_unclassified(core, asset):
         return []
-    holder = core.coalitions.holder(version_id, core)
+    holder = core.coalitions.find_core_with_record(version_id, core)
     version = holder.holdings.get(version_id, MaterializationRecord)
-    records = [(holder, version), *core.coalitions.twins(holder, version)] if version is not None else []
+    records = (
+        [(holder, version), *core.coalitions.find_counterpart_records(holder, version)]
+        if version is not None
+        else []
+    )
     columns = (name for coalition, record in records for name in find_personal_columns(coalition, record))
     return _format_warning(core, asset, list(dict.fromkeys(columns)))
 
 
-def check_observed_columns(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
+def check_reported_columns_classified(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
     """Return a warning if the columns that a step reported belong to an unclassified asset."""
     if not may_be_unclassified(core, note.asset):
         return []
-    return _format_warning(core, note.asset, find_observed_personal_columns(core, note))
+    return _format_warning(core, note.asset, find_reported_personal_columns(core, note))
 
 
 def _format_warning(core: CoalitionCore, asset: str, columns: list[str]) -> list[str]:
     if not columns:
         return []
-    pattern = quote(f"*/{AssetName.of_id(asset).written_path}")
+    pattern = quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}")
     warning = (
-        f"{named_here(core, asset)} is unclassified: its step handles personal columns ({first_of(columns)}), no"
+        f"{format_local_asset_name(core, asset)} is unclassified:"
+        f" its step handles personal columns ({format_truncated_list(columns)}), no"
         " known asset reads it, and it has no policy entry of its own. If it is an export, no allowlist protects it."
         f' Add an entry with pattern = {pattern} and data_class = "outgoing" or "internal" above the wildcards,'
         " and publish the policy."

@@ -10,21 +10,23 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
-def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> RequestRefusedError:
+def build_unconfirmed_restore_error(
+    core: CoalitionCore, doubt: str, renewal: str = ""
+) -> RequestRefusedError:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
     backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
     message = (
-        f"This node was restored from a backup{f' taken on {date_of(backup)}' if backup else ''}, and"
+        f"This node was restored from a backup{f' taken on {format_utc_timestamp(backup)}' if backup else ''}, and"
         f" {doubt}."
     )
     first = f"{renewal}, or" if renewal else "Reapply any lost changes, then"
@@ -32,11 +34,11 @@ def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Reque
     return RequestRefusedError("restore_unconfirmed", message, 409, hint)
 
 
-def term_of(refusal: RequestRefusedError) -> CodedReason:
+def convert_error_to_cause(refusal: RequestRefusedError) -> CodedReason:
     return CodedReason(refusal.code, message=format_clause(refusal.message, refusal.hint))
 
 
-def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
+def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None:
     """Refuse a credential that the node has set aside after a restore.
 
     Raises:
@@ -44,8 +46,8 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
     """
     if not core.holdings.sets_aside(credential):
         return
-    for link in chain_of(credential, core.holdings):
-        if state := core.restored.state_of(link):
+    for link in get_credential_chain(credential, core.holdings):
+        if state := core.restored.get_inferred_status(link):
             text = (
                 f"The credential for {link.body.subject} is treated as {state} in {core.name}, because this"
                 f" node was restored from a backup and another credential with the same holder was {state}"
@@ -57,9 +59,9 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
                 422,
                 "Issue a new credential. For the options, run: comity credential issue --help",
             )
-    if (old := core.restored.waiting_link(credential)) is not None:
+    if (old := core.restored.find_unconfirmed_credential(credential)) is not None:
         doubt = f"the credential for {old.body.subject} may have been revoked or suspended since then"
-        raise restore_refusal(core, doubt, "Reissue the credential")
+        raise build_unconfirmed_restore_error(core, doubt, "Reissue the credential")
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
@@ -73,16 +75,20 @@ def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
     if header.authority is None or record.kind.is_adverse(header.outcome):
         return
     if core.holdings.sets_aside(header.authority) and getattr(decode_body(record), "claim", "") != DECLINED:
-        require_confirmed(core, header.authority)
+        require_confirmed_credential(core, header.authority)
 
 
-def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[CodedReason]:
+def list_unconfirmed_approver_causes(core: CoalitionCore, wanted: Collection[str]) -> list[CodedReason]:
     """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
-    if not wanted or core.restored.unconfirmed() is None:
+    if not wanted or core.restored.find_unconfirmed_restore() is None:
         return []
-    now, held = core.clock.now(), core.holdings.every(Credential)
+    now, held = core.clock.now(), core.holdings.list_by_type(Credential)
     approvers = (link.id for link in held if "approve" in link.body.actions and now < link.body.not_after)
-    if not any(map(core.restored.waiting_link, approvers)):
+    if not any(map(core.restored.find_unconfirmed_credential, approvers)):
         return []
     doubt = "approvals signed with credentials from before the restore are not accepted yet"
-    return [term_of(restore_refusal(core, doubt, "Reissue the approver's credential"))]
+    return [
+        convert_error_to_cause(
+            build_unconfirmed_restore_error(core, doubt, "Reissue the approver's credential")
+        )
+    ]

@@ -17,28 +17,28 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
     EVERY,
     ColumnsByLabel,
-    inherited,
-    listing,
-    naming,
-    unpacked,
+    collect_input_column_classes,
+    get_listed_column_classes,
+    get_pattern_column_classes,
+    unpack_column_classes,
 )
 from comity.attestation.evaluation.lineage import VerifiedInput
-from comity.attestation.policy.exports import lines_of
+from comity.attestation.policy.exports import get_export_settings
 from comity.node.client.step_schemas import ClassifiedColumnKeys, OutputSpec, PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
-from comity.protocol.decision_inputs.column_classes import column_key, keys_of
+from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import COLUMNS_MAX
-from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _Versions = Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]
 
 
-def with_undeclared(
+def add_undeclared_columns(
     core: CoalitionCore,
     classes: Sequence[PartitionGroup],
     outputs: Mapping[str, OutputSpec],
@@ -51,19 +51,19 @@ def with_undeclared(
     if not any(output.is_unseen for output in outputs.values()):
         return tuple(classes)
     more = [(core, source.actuation) for source in supposed]
-    classed, names = _classed_columns(core, classes, lambda _: more)
+    classed, names = _collect_classified_columns(core, classes, lambda _: more)
     groups = list(classes)
     for index, group in enumerate(classes):
         if group.listed:
             continue
         if group.columns and outputs[group.asset].is_unseen:
-            keys = (classed[index].keys() & names.keys()).difference(map(column_key, group.columns))
+            keys = (classed[index].keys() & names.keys()).difference(map(compute_column_key, group.columns))
             columns = (*group.columns, *sorted(names[key] for key in keys))
             groups[index] = msgspec.structs.replace(group, columns=columns[:COLUMNS_MAX])
     return tuple(groups)
 
 
-def with_ended(
+def annotate_omitted_columns(
     core: CoalitionCore,
     outputs: list[PermittedOutput],
     classes: Sequence[PartitionGroup],
@@ -77,24 +77,26 @@ def with_ended(
     if not any(output.columns for output in outputs):
         return outputs
 
-    def of_others(group: PartitionGroup) -> _Versions:
+    def iter_cross_coalition_inputs(group: PartitionGroup) -> _Versions:
         slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
-        return (held for slot in slots for held in core.coalitions.versions_in(slot))
+        return (held for slot in slots for held in core.coalitions.find_versions_in_slot(slot))
 
-    classed, names = _classed_columns(core, classes, of_others)
+    classed, names = _collect_classified_columns(core, classes, iter_cross_coalition_inputs)
     of_asset: dict[str, dict[bytes, str]] = {}
     for group, keys in zip(classes, classed, strict=True):
         of_asset.setdefault(group.asset, {}).update(keys)
     # The items of one claim share their list of columns.
     ended: dict[int, dict[str, str]] = {}
     for output in (output for output in outputs if id(output.columns) not in ended):
-        has = {column_key(column_spelled(name)) for name in output.columns}
+        has = {compute_column_key(escape_column_name(name)) for name in output.columns}
         left = ((key, label) for key, label in of_asset[output.asset].items() if has and key not in has)
-        ended[id(output.columns)] = dict(sorted((column_as_written(names.get(k, "")), c) for k, c in left))
-    governance = core.holdings.governance()
+        ended[id(output.columns)] = dict(sorted((unescape_column_name(names.get(k, "")), c) for k, c in left))
+    governance = core.holdings.get_governance()
     groups = {group.asset: group for group in classes if group.columns}
     renamed = {
-        name: _renamable(governance, group, of_asset[name]) for name, group in groups.items() if governance
+        name: _find_classes_lost_by_rename(governance, group, of_asset[name])
+        for name, group in groups.items()
+        if governance
     }
     return [
         replace(output, ended=ended[id(output.columns)], classed=renamed.get(output.asset, output.classed))
@@ -102,39 +104,44 @@ def with_ended(
     ]
 
 
-def _renamable(
+def _find_classes_lost_by_rename(
     governance: Governance, group: PartitionGroup, classed: Mapping[bytes, str]
 ) -> list[ClassifiedColumnKeys]:
     """As `classed_keys`, for declared columns. Those that a policy or a note explains count as classed."""
-    rules = (bundle.rule_for(group.asset) for bundle in governance.bundles)
+    rules = (bundle.find_asset_rule(group.asset) for bundle in governance.bundles)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
         group.columns
     )
-    lines = [lines_of(export) for export in governance.exports_for(group.asset)]
+    lines = [get_export_settings(export) for export in governance.list_exports(group.asset)]
     if lines:
-        listed.update(name for name in group.columns if all(line.decides(name, ()) for line in lines))
+        listed.update(
+            name for name in group.columns if all(line.allows_classified_column(name, ()) for line in lines)
+        )
     if governance.edition < Edition.THIRD or len(listed) == len(group.columns):
         return []
     read = defaultdict[str, set[bytes]](set)
-    for key, name in (*classed.items(), *_by_key(naming(governance, group.asset)).items()):
+    for key, name in (
+        *classed.items(),
+        *_index_classes_by_column_key(get_pattern_column_classes(governance, group.asset)).items(),
+    ):
         read[name].add(key)
     renamable: list[ClassifiedColumnKeys] = []
     for name, keys in sorted(read.items()):
         explained = (
             note.name
             for note in group.column_notes
-            if name in note.classes or any(keys & keys_of(source) for source in note.sources)
+            if name in note.classes or any(keys & compute_matching_keys(source) for source in note.sources)
         )
-        inherits = (column for column in group.columns if keys & keys_of(column))
-        written = keys.union(map(column_key, (*listed, *explained, *inherits)))
-        if not written.issuperset(map(column_key, group.columns)):
+        inherits = (column for column in group.columns if keys & compute_matching_keys(column))
+        written = keys.union(map(compute_column_key, (*listed, *explained, *inherits)))
+        if not written.issuperset(map(compute_column_key, group.columns)):
             renamable.append(
                 ClassifiedColumnKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written)).hex())
             )
     return renamable
 
 
-def _classed_columns(
+def _collect_classified_columns(
     core: CoalitionCore, classes: Sequence[PartitionGroup], more: Callable[[PartitionGroup], _Versions]
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
     """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
@@ -142,7 +149,7 @@ def _classed_columns(
     Args:
         more: gives the inputs that the intent does not list.
     """
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
         return [{} for _ in classes], {}
     by_output: list[dict[bytes, str]] = []
@@ -150,12 +157,14 @@ def _classed_columns(
     # The partitions of an asset are mostly alike.
     known: dict[object, dict[bytes, str]] = {}
     for group in classes:
-        classed = _by_key(listing(governance, group.asset))
-        classed |= {column_key(note.name): min(note.classes) for note in group.column_notes if note.classes}
+        classed = _index_classes_by_column_key(get_listed_column_classes(governance, group.asset))
+        classed |= {
+            compute_column_key(note.name): min(note.classes) for note in group.column_notes if note.classes
+        }
         names.update(group.columns, (note.name for note in group.column_notes))
         read = [
             (core, version)
-            for version in core.holdings.get_all(sorted(group.all_inputs()), MaterializationRecord)
+            for version in core.holdings.get_all(sorted(group.collect_input_ids()), MaterializationRecord)
         ]
         kinds = {
             (holder.coalition, version.body.asset, version.body.content.columns, state.column_classes): (
@@ -167,7 +176,7 @@ def _classed_columns(
         }
         for kind, (holder, source) in kinds.items():
             if kind not in known:
-                known[kind] = _classed_in_version(holder, source, names)
+                known[kind] = _collect_version_classified_columns(holder, source, names)
             classed |= known[kind]
         # One function makes an output and its parents, so it has read the inputs of all.
         for index in group.parents:
@@ -175,14 +184,14 @@ def _classed_columns(
         by_output.append(classed)
     if not any(by_output):
         return by_output, {}
-    listed = (rule.classed() for bundle in governance.bundles for rule in bundle.policy.assets)
-    named = {column_key(name): name for name in sorted(names)}
+    listed = (rule.list_column_classes() for bundle in governance.bundles for rule in bundle.policy.assets)
+    named = {compute_column_key(name): name for name in sorted(names)}
     if any(not classed.keys() <= named.keys() for classed in by_output):
-        named = {column_key(column.name): column.name for some in listed for column in some} | named
+        named = {compute_column_key(column.name): column.name for some in listed for column in some} | named
     return by_output, named
 
 
-def _classed_in_version(
+def _collect_version_classified_columns(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], names: set[str]
 ) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
@@ -190,27 +199,31 @@ def _classed_in_version(
     for asked in core.holdings.get_all([version.body.intent], Intent):
         for group in (group for group in asked.body.classes if group.asset == version.body.asset):
             names.update(group.columns, (note.name for note in group.column_notes))
-    return _by_key(classes_of_version(core, version))
+    return _index_classes_by_column_key(compute_column_classes(core, version))
 
 
-def classes_of_version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> ColumnsByLabel:
+def compute_column_classes(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> ColumnsByLabel:
     """The classes that follow from the columns of a version, under today's policies."""
-    governance, state = core.holdings.governance(), version.header.governance
+    governance, state = core.holdings.get_governance(), version.header.governance
     if governance is None or state is None:
         return defaultdict(set)
     asked = core.holdings.get(version.body.intent, Intent)
     permit = core.holdings.get(version.body.permit, Permit)
     if asked is None or permit is None:
-        return unpacked(governance, state.column_classes)
-    return inherited(governance, [VerifiedInput(version, state)], {asked.id: asked, permit.id: permit})
+        return unpack_column_classes(governance, state.column_classes)
+    return collect_input_column_classes(
+        governance, [VerifiedInput(version, state)], {asked.id: asked, permit.id: permit}
+    )
 
 
-def _by_key(classed: ColumnsByLabel) -> dict[bytes, str]:
+def _index_classes_by_column_key(classed: ColumnsByLabel) -> dict[bytes, str]:
     """A class that every column has stays with the declared ones, so it is left out."""
     return {key: label[0] for label in sorted(classed) for key in classed[label] if key != EVERY}
 
 
-def classed_keys(
+def build_classified_keys(
     governance: Governance, group: PartitionGroup, state: GovernanceState
 ) -> list[ClassifiedColumnKeys]:
     """The classes that a column of an output could lose by getting another name.
@@ -218,7 +231,9 @@ def classed_keys(
     The state of an output that declares no columns has the keys of the classed columns of its inputs, too.
     """
     read, written = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
-    for (name, origin), keys in unpacked(governance, () if group.columns else state.column_classes).items():
+    for (name, origin), keys in unpack_column_classes(
+        governance, () if group.columns else state.column_classes
+    ).items():
         written[name] |= keys
         read[name] |= keys if origin != group.asset else set()
     return [

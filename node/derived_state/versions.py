@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.findings import Finding, refuse, version_named
-from comity.attestation.evaluation.lineage import actuation_problem
+from comity.attestation.authority.findings import Finding, build_version_parameters, refuse
+from comity.attestation.evaluation.lineage import find_materialization_problem
 from comity.attestation.evaluation.reporting_rights import ReportingRights, may_report
-from comity.attestation.evaluation.tally import permit_problem
-from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.attestation.state_machines.invalidation import adverse_effects
+from comity.attestation.evaluation.tally import find_permit_problem
+from comity.attestation.state_machines.evaluation_context import find_adverse_records
+from comity.attestation.state_machines.invalidation import compute_version_adverse_effects
 from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.problems import RequestRefusedError
-from comity.node.core.control_records import placed_controls
+from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.audit_mode_records import audit_modes
+from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -24,18 +24,26 @@ from comity.protocol.bodies.execution import (
     Start,
     Verification,
 )
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    VerifiedRecord,
+    filter_by_body_type,
+    has_body_type,
+)
 
 
-def work_on(core: CoalitionCore, intent: bytes) -> list[VerifiedRecord[Start | MaterializationRecord]]:
+def list_intent_execution_records(
+    core: CoalitionCore, intent: bytes
+) -> list[VerifiedRecord[Start | MaterializationRecord]]:
     """This organization's starts and actuations under all permits of an intent, the oldest first."""
-    permits = only(Permit, core.holdings.about(intent))
-    under = (record for permit in permits for record in core.holdings.under(permit.id))
+    permits = filter_by_body_type(Permit, core.holdings.list_by_subject(intent))
+    under = (record for permit in permits for record in core.holdings.list_permit_records(permit.id))
     own = (
         r
         for r in under
-        if (is_a(r, Start) or is_a(r, MaterializationRecord)) and r.member == core.identity.member
+        if (has_body_type(r, Start) or has_body_type(r, MaterializationRecord))
+        and r.member == core.identity.member
     )
     return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
 
@@ -48,11 +56,11 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
     asset = version.body.asset
     if version.member != core.identity.member:
         return False
-    records = dict(with_twins(core, version))
+    records = dict(list_records_across_coalitions(core, version))
     for coalition in core.coalitions:
-        signed = list(placed_controls(coalition.store, "audit_mode"))
-        place = coalition.store.place(records[coalition].id) if coalition in records else 0
-        modes = audit_modes(body.parameters for _, _, body in signed)
+        signed = list(iter_control_records(coalition.store, "audit_mode"))
+        place = coalition.store.get_row_number(records[coalition].id) if coalition in records else 0
+        modes = parse_audit_mode_records(body.parameters for _, _, body in signed)
         was_covered = False
         for (stored, at, _), mode in zip(signed, modes, strict=True):
             covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
@@ -64,39 +72,41 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
     return core.read_audit_mode().covers(asset)
 
 
-def run_behind(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
+def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
     """The run that began the work on a version, or empty names. It may continue the run of the intent."""
     started = core.holdings.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
-def verdicts_on(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
+def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
     """The verifications in which the writer of a staged result says why it was not promoted."""
-    about = (*core.holdings.about(staged.id), *core.holdings.adverse_about({staged.id}))
-    return [verdict for verdict in only(Verification, about) if verdict.member == staged.member]
+    about = (*core.holdings.list_by_subject(staged.id), *core.holdings.list_adverse_records({staged.id}))
+    return [
+        verdict for verdict in filter_by_body_type(Verification, about) if verdict.member == staged.member
+    ]
 
 
-def with_twins(
+def list_records_across_coalitions(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
     """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
-    return [(core, version), *core.coalitions.twins(core, version)]
+    return [(core, version), *core.coalitions.find_counterpart_records(core, version)]
 
 
-def certificate_problems(
+def iter_permit_problems(
     versions: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> Iterator[tuple[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]], Finding]]:
     """The versions that no sound permit has allowed. Each permit is checked once: it may cover thousands."""
     checked: dict[bytes, Finding | None] = {}
 
-    def once(
+    def check_permit_cached(
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
         held: Mapping[bytes, AnyRecord],
         epoch: EpochState,
     ) -> Finding | None:
         if permit.id + intent.id not in checked:
-            checked[permit.id + intent.id] = permit_problem(permit, intent, held, epoch)
+            checked[permit.id + intent.id] = find_permit_problem(permit, intent, held, epoch)
         return checked[permit.id + intent.id]
 
     for core, version in versions:
@@ -105,15 +115,19 @@ def certificate_problems(
         if version.header.outcome != "promoted" or permit is None or intent is None:
             yield (core, version), refuse("lineage_missing", asset=version.body.asset)
             continue
-        held, _ = lineage_of((version.id,), core.holdings.get)
-        problem = actuation_problem(version, permit, intent, held, core.holdings.epochs, once)
+        held, _ = collect_lineage((version.id,), core.holdings.get)
+        problem = find_materialization_problem(
+            version, permit, intent, held, core.holdings.epochs, check_permit_cached
+        )
         if problem is not None:
             yield (core, version), problem
 
 
-def findings_against(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[Finding]:
+def list_adverse_findings(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
-    adverse = adverse_effects(core.holdings, version, core.clock.now())
+    adverse = compute_version_adverse_effects(core.holdings, version, core.clock.now())
     if adverse is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
@@ -121,11 +135,11 @@ def findings_against(core: CoalitionCore, version: VerifiedRecord[Materializatio
     findings = [finding for findings in adverse.against.values() for finding in findings]
     if version.id in adverse.struck:
         reason = adverse.struck[version.id]
-        return [refuse("input_struck", reason=reason, **version_named(version)), *findings]
+        return [refuse("input_struck", reason=reason, **build_version_parameters(version)), *findings]
     return findings
 
 
-def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[MaterializationRecord]:
+def get_version_record(core: CoalitionCore, target: bytes) -> VerifiedRecord[MaterializationRecord]:
     version = core.holdings.get(target, MaterializationRecord)
     if version is None:
         raise RequestRefusedError(
@@ -134,16 +148,16 @@ def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[Materiali
     return version
 
 
-def report_counts(core: CoalitionCore, report: AnyRecord, version: AnyRecord) -> bool:
+def is_report_authorized(core: CoalitionCore, report: AnyRecord, version: AnyRecord) -> bool:
     """Whether voters listen to the author of a report about this version."""
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if governance is None:
         return False
-    _, links = adverse_to({version.id}, core.holdings)
+    _, links = find_adverse_records({version.id}, core.holdings)
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
     return may_report(report, version, speakers)
 
 
-def revoked_by(records: Iterable[AnyRecord]) -> set[bytes]:
+def collect_revoked_ids(records: Iterable[AnyRecord]) -> set[bytes]:
     """The ids that revocations among the records name."""
     return {subject for r in records if r.header.kind == "revocation" for subject in r.header.subject}

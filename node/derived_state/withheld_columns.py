@@ -7,34 +7,34 @@ from collections.abc import Iterable, Iterator, Sequence
 from comity.attestation.evaluation.claims import PermittedPartition
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import folded
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.decision_inputs.column_classes import fold_case
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 
-def names_on_record(
+def select_recordable_withheld_columns(
     core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes], withheld: Sequence[str]
 ) -> tuple[str, ...]:
     """The withheld columns that the coalition's records name, or whose class the permit withholds.
 
     Another name may be a value, as in a pivot table, or tell a partner what nobody has listed.
     """
-    names = sorted({column_spelled(name) for name in withheld if name})
-    unknown = {folded(name) for name in names if not permitted.classes_withholding(name)}
-    for known in _known_names(core, permitted, inputs):
+    names = sorted({escape_column_name(name) for name in withheld if name})
+    unknown = {fold_case(name) for name in names if not permitted.find_withholding_classes(name)}
+    for known in _iter_known_column_names(core, permitted, inputs):
         if not unknown:
             break
-        unknown.difference_update(map(folded, known))
-    return tuple(name for name in names if folded(name) not in unknown)
+        unknown.difference_update(map(fold_case, known))
+    return tuple(name for name in names if fold_case(name) not in unknown)
 
 
-def _known_names(
+def _iter_known_column_names(
     core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes]
 ) -> Iterator[Sequence[str]]:
-    group, governance = permitted.group, core.holdings.governance()
+    group, governance = permitted.group, core.holdings.get_governance()
     yield group.columns
     yield [note.name for note in group.column_notes]
     if governance is not None:
-        yield from (export.withheld for export in governance.exports_for(group.asset))
+        yield from (export.withheld for export in governance.list_exports(group.asset))
     yield from {
         version.body.content.columns for version in core.holdings.get_all(inputs, MaterializationRecord)
     }

@@ -18,7 +18,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
 from comity.node.coalition.governance_files import read_policies, read_taxonomy
 from comity.node.dev.folder import (
     AUTHORITY_CLASS,
@@ -32,9 +32,9 @@ from comity.node.dev.folder import (
     TAXONOMY,
     DevFolder,
 )
-from comity.node.maintenance.new_coalition import CoalitionOptions, found_coalition
+from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition
 from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
-from comity.node.node_dir.address import bind_problem
+from comity.node.node_dir.address import find_bind_problem
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, write_file
@@ -49,13 +49,13 @@ FIRST_WAIT_S: Final = 30.0
 """Time for the first decision. The nodes are connected and vote by then."""
 
 
-def found_members(folder: DevFolder) -> CoalitionFile:
+def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
     """Make the homes of the three organizations, and found their coalition.
 
     Raises:
         ConfigError: something cannot be written, or there is no free port.
     """
-    folder.make()
+    folder.create_directories()
     site = {
         "taxonomy.toml": TAXONOMY,
         "policy.toml": POLICY,
@@ -73,19 +73,22 @@ def found_members(folder: DevFolder) -> CoalitionFile:
         owner_rules=folder.site / "owner.cedar",
     )
     homes: list[tuple[NodeDirectory, NodeDirectoryOptions]] = []
-    for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True):
-        listen, namespaces = f"/ip4/{LOOPBACK}/tcp/{port}", (OUTSIDE,) if member == folder.first else ()
+    for member, port in zip(folder.members, find_free_ports(len(folder.members)), strict=True):
+        listen, namespaces = (
+            f"/ip4/{LOOPBACK}/tcp/{port}",
+            (OUTSIDE,) if member == folder.first_member else (),
+        )
         settings = NodeDirectoryOptions(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
         homes.append((member.home, settings))
-    file, _ = found_coalition(wanted, homes)
-    write_coalition(folder.coalition, file)
+    file, _ = create_coalition(wanted, homes)
+    write_coalition_file(folder.coalition, file)
     return file
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """Free ports of the loopback, from a random place in `PORTS` on. Too few are a `ConfigError`."""
     first = secrets.randbelow(len(PORTS))
-    free = (port for port in (*PORTS[first:], *PORTS[:first]) if bind_problem(LOOPBACK, port) is None)
+    free = (port for port in (*PORTS[first:], *PORTS[:first]) if find_bind_problem(LOOPBACK, port) is None)
     if len(ports := list(itertools.islice(free, count))) < count:
         raise ConfigError(f"Not enough free ports on {LOOPBACK} in the range {PORTS[0]} to {PORTS[-1]}.")
     return ports
@@ -93,7 +96,7 @@ def free_ports(count: int) -> list[int]:
 
 def require_free_port(port: int, remedy: str) -> None:
     """Raise `ConfigError` if a port of the loopback is in use, or may not be used."""
-    if (problem := bind_problem(LOOPBACK, port)) is not None:
+    if (problem := find_bind_problem(LOOPBACK, port)) is not None:
         raise ConfigError(f"Can't use port {port} on {LOOPBACK} ({problem}); {remedy}.")
 
 
@@ -117,14 +120,14 @@ def require_resumable(folder: DevFolder) -> None:
         require_free_port(int(config.listen.rpartition("/")[2]), remedy)
 
 
-def make_first_asset(folder: DevFolder) -> StepResponse:
+def materialize_first_asset(folder: DevFolder) -> StepResponse:
     """Make one small file of the first member under a decision, as a step of Dagster does.
 
     Raises:
         NodeError: its node does not answer, or the work is not permitted.
         ConfigError: the file cannot be written.
     """
-    client = NodeClient.of_home(folder.first.home.path, "bridge")
+    client = NodeClient.from_directory(folder.first_member.home.path, "bridge")
     content = b"Created with the approval of three organizations.\n"
     form = StepRequest(
         orchestrator="comity",
@@ -140,9 +143,9 @@ def make_first_asset(folder: DevFolder) -> StepResponse:
     if answer.outcome != "execute":
         return answer
     (output,) = answer.outputs
-    started = client.start(StartRequest(answer.intent, output.asset))
+    started = client.start_output(StartRequest(answer.intent, output.asset))
     write_file(folder.assets / f"{FIRST_ASSET}.txt", content)
-    client.actuate(
+    client.record_materialization(
         MaterializationRequest(
             intent=answer.intent,
             start=started.start,

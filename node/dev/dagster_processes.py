@@ -19,15 +19,15 @@ import msgspec
 
 from comity.node.client.export_detection import ProjectAsset
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
-from comity.node.dev.lifeline import lifeline_command
+from comity.node.dev.lifeline import build_lifeline_command
 from comity.node.dev.processes import (
     POLL_S,
     ChildProcess,
     ChildProcessFailedError,
     DevProcesses,
-    end_processes,
-    environment,
+    build_child_env,
     start_process,
+    stop_processes,
 )
 from comity.node.dev.project import Project
 from comity.node.node_dir.private_files import write_file
@@ -55,18 +55,18 @@ class ProjectFailedError(ConfigError):
     of_lines = True
 
 
-def _command(**request: object) -> tuple[str, ...]:
+def _build_program_command(**request: object) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", _PROGRAM, msgspec.json.encode(request).decode())
 
 
-def answer_of(program: ChildProcess, within_s: float = LOAD_S) -> Any:
+def read_program_response(program: ChildProcess, within_s: float = LOAD_S) -> Any:
     """The next answer of the bridge's program.
 
     Raises:
         ProjectFailedError: the project does not load, or does not have the part that was asked for.
         ProcessEndedError: the program gives no answer.
     """
-    answer: Any = msgspec.json.decode(program.line(within_s))
+    answer: Any = msgspec.json.decode(program.read_line(within_s))
     if "problem" in answer:
         raise ProjectFailedError("\n  ".join([answer["problem"], *answer.get("traceback", [])]))
     return answer
@@ -88,7 +88,9 @@ class CodeLocationSummary(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, CodeLocationSummary]:
+def read_code_location_tables(
+    projects: list[Project], *, traces: bool = False
+) -> dict[str, CodeLocationSummary]:
     """Read the tables of code locations, by their file or module.
 
     Each is loaded in a process of its own, because two can have a module of the same name. With `traces`, SQL is
@@ -105,7 +107,7 @@ def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, C
                     programs.append(
                         start_process(
                             "Dagster",
-                            _command(project=next_project, traces=traces),
+                            _build_program_command(project=next_project, traces=traces),
                             log,
                             os.environ,
                             speaks=True,
@@ -114,11 +116,13 @@ def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, C
                 name = project.file or project.module
                 name = f"{name} in {project.directory}" if name in locations else name
                 try:
-                    locations[name] = msgspec.convert(answer_of(programs[number]), CodeLocationSummary)
+                    locations[name] = msgspec.convert(
+                        read_program_response(programs[number]), CodeLocationSummary
+                    )
                 except (ProjectFailedError, ChildProcessFailedError) as exc:
                     locations[name] = CodeLocationSummary(problem=str(exc))
         finally:
-            end_processes(programs)
+            stop_processes(programs)
     return locations
 
 
@@ -139,7 +143,7 @@ class ProjectOptions:
     unbound: Literal["refuse", "allow"]
 
 
-def load(processes: DevProcesses, work: ProjectOptions) -> ChildProcess:
+def start_project_process(processes: DevProcesses, work: ProjectOptions) -> ChildProcess:
     """Write the governed code location, and begin to load it. The program runs the project when it gets a line.
 
     Raises:
@@ -151,7 +155,7 @@ def load(processes: DevProcesses, work: ProjectOptions) -> ChildProcess:
     has_outside = not folder.coalition.exists() or OUTSIDE in folder.coalition.read_text(encoding="utf-8")
     project = msgspec.structs.asdict(work.project) | {"directory": str(Path.cwd())}
     trial = {
-        "home": str(folder.first.home.path),
+        "home": str(folder.first_member.home.path),
         "base": str(folder.assets),
         "purpose": PURPOSE,
         "unbound": work.unbound,
@@ -159,11 +163,13 @@ def load(processes: DevProcesses, work: ProjectOptions) -> ChildProcess:
     }
     write_file(folder.location, _LOCATION.format(project | trial).encode())
     write_file(folder.dagster_home / "dagster.yaml", b"telemetry:\n  enabled: false\n")
-    words = _command(project=project, trial=trial, run=work.run)
-    return processes.start("Dagster", words, folder.logs / "dagster.log", _environment(folder), speaks=True)
+    words = _build_program_command(project=project, trial=trial, run=work.run)
+    return processes.start_child(
+        "Dagster", words, folder.logs / "dagster.log", _build_dagster_env(folder), speaks=True
+    )
 
 
-def serve(processes: DevProcesses, port: int) -> str:
+def start_webserver(processes: DevProcesses, port: int) -> str:
     """Start Dagster's webserver and daemon. Returns the address of the webserver as soon as it answers.
 
     Raises:
@@ -171,29 +177,31 @@ def serve(processes: DevProcesses, port: int) -> str:
     """
     folder = processes.folder
     location, log = folder.location, folder.logs / "webserver.log"
-    words = lifeline_command(
+    words = build_lifeline_command(
         sys.executable, "-m", "dagster", "dev", "-f", str(location), "-h", "127.0.0.1", "-p", str(port)
     )
     # Dagster reads `.env` in its directory. That of the project may name another instance, with real runs.
-    child = processes.start("The Dagster webserver", words, log, _environment(folder), cwd=location.parent)
+    child = processes.start_child(
+        "The Dagster webserver", words, log, _build_dagster_env(folder), cwd=location.parent
+    )
     deadline = time.monotonic() + LOAD_S
-    while not _webserver_answers(port):
+    while not _is_webserver_ready(port):
         if child.process.poll() is not None:
-            raise ChildProcessFailedError(f"{child.name} exited unexpectedly.{child.tail()}")
+            raise ChildProcessFailedError(f"{child.name} exited unexpectedly.{child.format_log_tail()}")
         if time.monotonic() > deadline:
             raise ChildProcessFailedError(
-                f"{child.name} did not respond within {LOAD_S:g} seconds.{child.tail()}"
+                f"{child.name} did not respond within {LOAD_S:g} seconds.{child.format_log_tail()}"
             )
         time.sleep(POLL_S)
     return f"http://127.0.0.1:{port}"
 
 
-def _environment(folder: DevFolder) -> dict[str, str]:
-    home, instance = str(folder.first.home.path), str(folder.dagster_home)
-    return environment(COMITY_HOME=home, DAGSTER_HOME=instance, DAGSTER_DISABLE_TELEMETRY="1")
+def _build_dagster_env(folder: DevFolder) -> dict[str, str]:
+    home, instance = str(folder.first_member.home.path), str(folder.dagster_home)
+    return build_child_env(COMITY_HOME=home, DAGSTER_HOME=instance, DAGSTER_DISABLE_TELEMETRY="1")
 
 
-def _webserver_answers(port: int) -> bool:
+def _is_webserver_ready(port: int) -> bool:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=ASK_S)
     try:
         connection.request("GET", "/server_info")

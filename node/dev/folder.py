@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX, NodeDirectory, SubPath
-from comity.node.node_dir.private_files import translated
+from comity.node.node_dir.private_files import translate_os_errors
 from comity.protocol.errors import ConfigError
 
 REALM: Final = "preview/dev"
@@ -132,13 +132,13 @@ class DevFolder:
         return tuple(DevMember(name, NodeDirectory(self.path / name)) for name in NAMES)
 
     @property
-    def first(self) -> DevMember:
+    def first_member(self) -> DevMember:
         """The member whose node Dagster asks."""
         return self.members[0]
 
-    def make(self) -> None:
+    def create_directories(self) -> None:
         """Raises: ConfigError: a folder cannot be made."""
-        with translated(self.path, "made"):
+        with translate_os_errors(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for folder in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
                 folder.mkdir(mode=0o700, exist_ok=True)
@@ -153,7 +153,7 @@ class DevFolder:
                 shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 
 
-def dev_folder(keep: Path | None) -> DevFolder:
+def prepare_dev_folder(keep: Path | None) -> DevFolder:
     """The folder to work in: the named folder, or a temporary one.
 
     Raises:
@@ -162,16 +162,16 @@ def dev_folder(keep: Path | None) -> DevFolder:
     if keep is None:
         folder = DevFolder(Path(tempfile.mkdtemp(prefix="comity-dev-")), kept=False)
         try:
-            _require_short(folder, "Use --keep DIR to choose a directory with a shorter path.")
+            _require_short_socket_paths(folder, "Use --keep DIR to choose a directory with a shorter path.")
         except ConfigError:
             folder.clear()
             raise
         return folder
     folder = DevFolder(keep.expanduser().absolute(), kept=True, existed=keep.expanduser().exists())
-    _require_short(folder, "Choose a shorter path.")
+    _require_short_socket_paths(folder, "Choose a shorter path.")
     if folder.path.exists() and not folder.path.is_dir():
         raise ConfigError(f"{keep} is not a directory.")
-    with translated(keep, "read"):
+    with translate_os_errors(keep, "read"):
         filled = folder.path.exists() and any(folder.path.iterdir())
     if filled and not folder.mark.exists():
         raise ConfigError(
@@ -180,7 +180,7 @@ def dev_folder(keep: Path | None) -> DevFolder:
     return folder
 
 
-def _require_short(folder: DevFolder, remedy: str) -> None:
+def _require_short_socket_paths(folder: DevFolder, remedy: str) -> None:
     longest = max((len(os.fsencode(member.home.socket)) for member in folder.members), default=0)
     if longest > SOCKET_BYTES_MAX:
         raise ConfigError(

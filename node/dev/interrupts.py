@@ -15,7 +15,7 @@ _put_off: Final[list[bool]] = []
 """One entry for each `uninterrupted` that the main thread is in."""
 
 
-def heed_interrupts() -> None:
+def install_interrupt_handlers() -> None:
     """Raise `KeyboardInterrupt` when somebody ends this process, and again each second until `ignore_interrupts`.
 
     Python drops exceptions that are raised within some of its own calls, such as those around a fork. So the exception
@@ -23,10 +23,10 @@ def heed_interrupts() -> None:
 
     SIGTERM and a closed terminal mean the same as Ctrl-C. A process that `nohup` started ignores a closed terminal.
     """
-    signal.signal(signal.SIGALRM, _interrupt)
+    signal.signal(signal.SIGALRM, _handle_interrupt)
     for number in _MEANT:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, _interrupt)
+            signal.signal(number, _handle_interrupt)
 
 
 def ignore_interrupts() -> None:
@@ -37,7 +37,7 @@ def ignore_interrupts() -> None:
 
 
 @contextmanager
-def uninterrupted() -> Generator[None, None, None]:
+def defer_interrupts() -> Generator[None, None, None]:
     """Put off an interrupt, so that a process that is being started is known before everything has to end."""
     here = threading.current_thread() is threading.main_thread()
     if here:
@@ -49,7 +49,7 @@ def uninterrupted() -> Generator[None, None, None]:
             _put_off.pop()
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
+def _handle_interrupt(_number: int, _frame: FrameType | None) -> None:
     signal.alarm(AGAIN_S)
     if not _put_off:
         raise KeyboardInterrupt

@@ -22,8 +22,8 @@ from typing import IO, Any, Final
 
 from comity.node.client import NodeClient, NodeUnreachableError
 from comity.node.dev.folder import DevFolder
-from comity.node.dev.interrupts import uninterrupted
-from comity.node.dev.lifeline import END_S, signal_group
+from comity.node.dev.interrupts import defer_interrupts
+from comity.node.dev.lifeline import END_S, signal_process_group
 from comity.protocol.errors import ComityError
 
 READY_S: Final = 90.0
@@ -66,7 +66,7 @@ class ChildProcess:
             )
         return self.process.stdout
 
-    def line(self, within_s: float) -> bytes:
+    def read_line(self, within_s: float) -> bytes:
         """The next line of its output.
 
         Raises:
@@ -77,23 +77,23 @@ class ChildProcess:
             left = deadline - time.monotonic()
             if left <= 0 or not select.select([self.output], [], [], left)[0]:
                 raise ChildProcessFailedError(
-                    f"{self.name} produced no output within {within_s:g} seconds.{self.tail()}"
+                    f"{self.name} produced no output within {within_s:g} seconds.{self.format_log_tail()}"
                 )
             data = os.read(self.output.fileno(), LINE_BYTES_MAX)
             self._read += data
             if not data or len(self._read) > LINE_BYTES_MAX:
-                raise ChildProcessFailedError(f"{self.name} exited unexpectedly.{self.tail()}")
+                raise ChildProcessFailedError(f"{self.name} exited unexpectedly.{self.format_log_tail()}")
         line, _, self._read = self._read.partition(b"\n")
         return line
 
-    def tell(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         """Write a line to its input. Does nothing if the process has ended."""
         if self.process.stdin is not None:
             with contextlib.suppress(OSError):
                 self.process.stdin.write(line.encode() + b"\n")
                 self.process.stdin.flush()
 
-    def tail(self) -> str:
+    def format_log_tail(self) -> str:
         """The last lines of its log, to append to a sentence. Empty if the log is."""
         try:
             lines = self.log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
@@ -101,7 +101,7 @@ class ChildProcess:
             return ""
         return f" Last lines of {self.log}:\n  " + "\n  ".join(lines) if lines else ""
 
-    def end(self, deadline: float) -> None:
+    def wait_or_kill(self, deadline: float) -> None:
         """Wait until it has ended, and kill what is left of its group.
 
         Args:
@@ -109,7 +109,7 @@ class ChildProcess:
         """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(timeout=max(0.0, deadline - time.monotonic()))
-        signal_group(self.pid, signal.SIGKILL)
+        signal_process_group(self.pid, signal.SIGKILL)
         self.process.wait()
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
@@ -129,16 +129,16 @@ class DevProcesses:
         """Start the three nodes and wait for them. Raise `ProcessEndedError` if one does not answer."""
         for member in self.folder.members:
             home = str(member.home.path)
-            words = (*comity_words(), "node", "start", "--home", home, "--json", "--until-eof")
+            words = (*get_comity_command(), "node", "start", "--home", home, "--json", "--until-eof")
             # A node that nobody knows of would write into the folder after it was cleared.
-            with uninterrupted():
+            with defer_interrupts():
                 self.nodes[member.member] = start_process(
-                    f"The node for {member.member}", words, member.log, environment(), speaks=True
+                    f"The node for {member.member}", words, member.log, build_child_env(), speaks=True
                 )
         for child in self.nodes.values():
-            require_ready(child)
+            wait_until_node_ready(child)
 
-    def start(
+    def start_child(
         self, name: str, words: Sequence[str], log: Path, env: Mapping[str, str], **more: Any
     ) -> ChildProcess:
         """Start another process, whose output goes to its log. It has to end when its standard input is closed."""
@@ -153,12 +153,14 @@ class DevProcesses:
             ProcessEndedError: a node has ended, or does not vote in time.
         """
         for member in self.folder.members:
-            client = NodeClient.of_home(member.home.path, "reader")
+            client = NodeClient.from_directory(member.home.path, "reader")
             deadline = time.monotonic() + MEET_S
             while not _is_voting(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
-                        raise ChildProcessFailedError(f"{child.name} exited unexpectedly.{child.tail()}")
+                        raise ChildProcessFailedError(
+                            f"{child.name} exited unexpectedly.{child.format_log_tail()}"
+                        )
                 if time.monotonic() > deadline:
                     raise ChildProcessFailedError(
                         f"Timed out after {MEET_S:g} seconds waiting for the node for {member.member} to"
@@ -166,19 +168,19 @@ class DevProcesses:
                     )
                 time.sleep(POLL_S)
 
-    def end(self) -> None:
+    def stop_all(self) -> None:
         """End every process: first those that ask the nodes, then the nodes."""
-        end_processes(self.others)
-        end_processes(self.nodes.values())
+        stop_processes(self.others)
+        stop_processes(self.nodes.values())
 
 
-def end_processes(children: Collection[ChildProcess]) -> None:
+def stop_processes(children: Collection[ChildProcess]) -> None:
     """End processes at the same time, with SIGTERM. Those that do not end in time are killed."""
     for child in children:
-        signal_group(child.pid, signal.SIGTERM)
+        signal_process_group(child.pid, signal.SIGTERM)
     deadline = time.monotonic() + 2 * END_S
     for child in children:
-        child.end(deadline)
+        child.wait_or_kill(deadline)
 
 
 def start_process(
@@ -215,25 +217,25 @@ def start_process(
     return ChildProcess(name, process, log)
 
 
-def comity_words() -> tuple[str, ...]:
+def get_comity_command() -> tuple[str, ...]:
     """The command `comity` of this Python, whatever is on the path."""
     return (sys.executable, "-P", "-m", "comity.node.cli")
 
 
-def environment(**more: str) -> dict[str, str]:
+def build_child_env(**more: str) -> dict[str, str]:
     """The environment for a process, without variables that name other homes or tickets."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     return kept | more
 
 
-def require_ready(node: ChildProcess) -> dict[str, Any]:
+def wait_until_node_ready(node: ChildProcess) -> dict[str, Any]:
     """Wait until a node, started with `--json`, answers and listens. Returns what it says.
 
     Raises:
         ProcessEndedError: the node does not start, or not in time.
     """
     try:
-        report: dict[str, Any] = json.loads(node.line(READY_S))
+        report: dict[str, Any] = json.loads(node.read_line(READY_S))
     except ValueError as exc:
         raise ChildProcessFailedError(
             f"{node.name} printed unexpected output instead of its startup report."
@@ -246,7 +248,7 @@ def require_ready(node: ChildProcess) -> dict[str, Any]:
 
 def _is_voting(client: NodeClient) -> bool:
     try:
-        status = client.status()
+        status = client.get_status()
     except NodeUnreachableError:
         return False
     return bool(

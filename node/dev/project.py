@@ -62,7 +62,7 @@ def find_project(path: str) -> Project:
             )
         return Project(str(target), "")
     if target.is_dir():
-        return _in_folder(target)
+        return _find_project_in_folder(target)
     if not path.endswith(".py") and _MODULE.match(path):
         return Project("", path, (str(Path.cwd()),))
     raise ConfigError(f"{path} is not an existing file or directory, or a valid module name.")
@@ -78,22 +78,22 @@ def find_projects(folder: Path) -> Iterator[Project]:
     if folder.is_file():
         yield msgspec.structs.replace(find_project(str(folder)), directory=str(folder.parent))
     elif (folder / "workspace.yaml").is_file():
-        yield from _in_workspace(folder / "workspace.yaml")
-    elif listed := _setting(folder, "dg.workspace.projects", list):
+        yield from _iter_workspace_projects(folder / "workspace.yaml")
+    elif listed := _read_project_setting(folder, "dg.workspace.projects", list):
         for entry in listed:
             yield from find_projects(folder / str(entry["path"]))
     else:
-        yield msgspec.structs.replace(_in_folder(folder), directory=str(folder))
+        yield msgspec.structs.replace(_find_project_in_folder(folder), directory=str(folder))
 
 
-def _in_folder(folder: Path) -> Project:
+def _find_project_in_folder(folder: Path) -> Project:
     for name in (DEFINITIONS, "__init__.py"):
         if (folder / name).is_file():
             return Project(str(folder / name), "")
     for key, ending in _MODULE_KEYS.items():
-        if module := _setting(folder, key, str):
+        if module := _read_project_setting(folder, key, str):
             return Project("", module + ending, (str(folder / "src"), str(folder)))
-    if (file := only_definitions_in(folder)) is not None:
+    if (file := find_sole_definitions_file(folder)) is not None:
         return Project(str(file), "")
     raise NoProjectError(
         f"No Dagster project was found in {folder}. It has no {DEFINITIONS}, and no pyproject.toml that sets"
@@ -102,7 +102,7 @@ def _in_folder(folder: Path) -> Project:
     )
 
 
-def only_definitions_in(folder: Path) -> Path | None:
+def find_sole_definitions_file(folder: Path) -> Path | None:
     """The one Python file of a folder that assigns `Definitions` at its top level, whatever its name."""
     files: list[Path] = []
     for file in filter(Path.is_file, folder.glob("*.py")):
@@ -112,7 +112,7 @@ def only_definitions_in(folder: Path) -> Path | None:
     return files[0] if len(files) == 1 else None
 
 
-def _setting(folder: Path, name: str, kind: type) -> Any:
+def _read_project_setting(folder: Path, name: str, kind: type) -> Any:
     """A list or the name of a module, from `dg.toml` or below `tool` in `pyproject.toml`. None if neither has it."""
     tool, *rest = name.split(".")
     for file, key in ((f"{tool}.toml", tuple(rest)), ("pyproject.toml", ("tool", tool, *rest))):
@@ -124,7 +124,7 @@ def _setting(folder: Path, name: str, kind: type) -> Any:
             if isinstance(value, kind) and (kind is list or _MODULE.match(str(value))):
                 return value
             if value is not None:
-                raise document.error(
+                raise document.build_error(
                     key, f"{value!r} is not {'a list' if kind is list else 'a valid module name'}"
                 )
     return None
@@ -143,9 +143,9 @@ class _Workspace(msgspec.Struct, frozen=True):
     load_from: list[dict[str, str | _WorkspaceLocation]]
 
 
-def _in_workspace(path: Path) -> Iterator[Project]:
+def _iter_workspace_projects(path: Path) -> Iterator[Project]:
     # Dagster brings the reader of YAML.
-    require_packages(webserver=False)
+    require_dagster_packages(webserver=False)
     try:
         entries = msgspec.yaml.decode(path.read_bytes(), type=_Workspace).load_from
     except (OSError, msgspec.MsgspecError) as exc:
@@ -157,7 +157,7 @@ def _in_workspace(path: Path) -> Iterator[Project]:
         yield Project(file, "" if file else named.module_name or named.package_name, (directory,), directory)
 
 
-def require_packages(*, webserver: bool) -> None:
+def require_dagster_packages(*, webserver: bool) -> None:
     """Raise `ConfigError` unless Dagster is installed, and the webserver if it is needed. Neither is imported."""
     if importlib.util.find_spec("dagster") is None:
         raise ConfigError(

@@ -11,7 +11,7 @@ from typing import cast
 
 import msgspec
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.node.formats.lineage_data import Json
 from comity.protocol.bodies.governance import Epoch, PublicKey
 from comity.protocol.exchange.bundle import Bundle
@@ -19,7 +19,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import PAYLOAD_TYPE, Signature
 
 
-def envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature]) -> Json:
+def build_envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature]) -> Json:
     return {
         "payloadType": payload_type,
         "payload": b64encode(payload).decode(),
@@ -27,19 +27,19 @@ def envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature])
     }
 
 
-def envelopes(bundle: Bundle) -> list[Json]:
+def build_bundle_envelopes(bundle: Bundle) -> list[Json]:
     """The epochs and records of a bundle. The payload is the header, which has the digest of the extra field `body`."""
     return [
-        envelope(PAYLOAD_TYPE, record.header_bytes, record.signatures)
+        build_envelope(PAYLOAD_TYPE, record.header_bytes, record.signatures)
         | {"body": b64encode(record.body_bytes or b"").decode()}
         for record in (*bundle.epochs, *bundle.records)
     ]
 
 
-def described_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
+def describe_public_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
     """A key in hex, with the member that answers for it, and the kind of record that says so."""
     return {
-        "id": key_id(key).hex(),
+        "id": compute_key_id(key).hex(),
         "suite": key.suite,
         "public": key.value.hex(),
         "member": member,
@@ -47,24 +47,26 @@ def described_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
     }
 
 
-def public_keys(bundle: Bundle) -> list[dict[str, str]]:
+def list_public_keys(bundle: Bundle) -> list[dict[str, str]]:
     """The keys that the epochs, node certificates and credentials of a bundle name."""
     keys: list[tuple[PublicKey, str, str]] = []
     for record in (*bundle.epochs, *bundle.records):
         if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):
             body = decode_body(record)
             if isinstance(body, Epoch):
-                keys += [(key, member.id, kind) for member in body.members for key in _keys_in(member)]
+                keys += [
+                    (key, member.id, kind) for member in body.members for key in _iter_nested_keys(member)
+                ]
             else:
-                keys += [(key, record.header.member, kind) for key in _keys_in(body)]
-    return [described_key(*entry) for entry in dict.fromkeys(keys)]
+                keys += [(key, record.header.member, kind) for key in _iter_nested_keys(body)]
+    return [describe_public_key(*entry) for entry in dict.fromkeys(keys)]
 
 
-def _keys_in(value: object) -> Iterator[PublicKey]:
+def _iter_nested_keys(value: object) -> Iterator[PublicKey]:
     if isinstance(value, PublicKey):
         yield value
     elif isinstance(value, msgspec.Struct):
-        yield from _keys_in(msgspec.structs.astuple(value))
+        yield from _iter_nested_keys(msgspec.structs.astuple(value))
     elif isinstance(value, tuple):
         for part in cast("tuple[object, ...]", value):
-            yield from _keys_in(part)
+            yield from _iter_nested_keys(part)

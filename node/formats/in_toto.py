@@ -11,48 +11,54 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.signing import Signer
-from comity.node.client.json_values import plain
-from comity.node.formats.dsse import envelope
+from comity.node.client.json_values import to_json_value
+from comity.node.formats.dsse import build_envelope
 from comity.node.formats.lineage_data import (
     URN,
     ExportedVersion,
     Json,
     RecordReader,
-    file_digest,
-    governance,
-    name_of,
-    versions_in,
+    build_governance_facet,
+    format_version_name,
+    get_file_sha256,
+    list_lineage_versions,
 )
 from comity.node.messages.pooled import PADDED
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.serialization.envelope import Signature, pre_authentication_encoding
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.envelope import Signature, encode_dsse_pae
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 
 
-def statements(bundle: Bundle, member: str, signer: Signer) -> tuple[list[Json], list[dict[str, str]]]:
+def build_signed_statements(
+    bundle: Bundle, member: str, signer: Signer
+) -> tuple[list[Json], list[dict[str, str]]]:
     """A signed statement for each file in a lineage that `member` made, and the other versions, each with the reason.
 
     Raises:
         ConfigError: the target of the bundle is not a version.
     """
-    records = RecordReader.of(bundle)
+    records = RecordReader.from_bundle(bundle)
     signed: list[Json] = []
     left_out: list[dict[str, str]] = []
-    for version in versions_in(bundle, records):
-        if why := _why_left_out(version, member):
-            left_out.append({"name": name_of(version.made), "actuation": version.id.hex(), "why": why})
+    for version in list_lineage_versions(bundle, records):
+        if why := _explain_skipped_version(version, member):
+            left_out.append(
+                {"name": format_version_name(version.made), "actuation": version.id.hex(), "why": why}
+            )
             continue
-        payload = msgspec.json.encode(_statement(records, version))
-        value = signer.sign(pre_authentication_encoding(PAYLOAD_TYPE, payload))
-        signed.append(envelope(PAYLOAD_TYPE, payload, [Signature(signer.key_id, signer.public.suite, value)]))
+        payload = msgspec.json.encode(_build_provenance_statement(records, version))
+        value = signer.sign(encode_dsse_pae(PAYLOAD_TYPE, payload))
+        signed.append(
+            build_envelope(PAYLOAD_TYPE, payload, [Signature(signer.key_id, signer.public_key.suite, value)])
+        )
     return signed, left_out
 
 
-def _why_left_out(version: ExportedVersion, member: str) -> str:
+def _explain_skipped_version(version: ExportedVersion, member: str) -> str:
     content = version.made.content
     if version.header.member != member:
         return f"it was materialized by {version.header.member}, and only that member can sign its provenance"
@@ -66,24 +72,24 @@ def _why_left_out(version: ExportedVersion, member: str) -> str:
         return (
             "it contains aggregates from a pooled query; use `comity pool --proof` to export a proof for them"
         )
-    if not file_digest(content):
+    if not get_file_sha256(content):
         return "its digest covers a table, value, or directory and is not the SHA-256 hash of a file"
     return ""
 
 
-def _descriptor(record: bytes, version: MaterializationRecord) -> Json:
+def _build_resource_descriptor(record: bytes, version: MaterializationRecord) -> Json:
     """The resource descriptor of a version. It has a digest only if that is the SHA-256 of a file."""
-    named = {"name": name_of(version), "uri": f"{URN}record:{record.hex()}"}
-    digest = file_digest(version.content)
+    named = {"name": format_version_name(version), "uri": f"{URN}record:{record.hex()}"}
+    digest = get_file_sha256(version.content)
     return {**named, "digest": {"sha256": digest}} if digest else named
 
 
-def _statement(records: RecordReader, version: ExportedVersion) -> Json:
+def _build_provenance_statement(records: RecordReader, version: ExportedVersion) -> Json:
     body, intent = version.made, version.permitted.intent
-    node = records.body(version.header.authority or b"", NodeCertificate).node
+    node = records.get_body(version.header.authority or b"", NodeCertificate).node
     return {
         "_type": "https://in-toto.io/Statement/v1",
-        "subject": [_descriptor(version.id, body)],
+        "subject": [_build_resource_descriptor(version.id, body)],
         "predicateType": "https://slsa.dev/provenance/v1",
         "predicate": {
             "buildDefinition": {
@@ -92,12 +98,14 @@ def _statement(records: RecordReader, version: ExportedVersion) -> Json:
                     "asset": body.asset,
                     "partition": body.partition,
                     "purpose": intent.purpose,
-                    "code": plain(intent.code),
+                    "code": to_json_value(intent.code),
                 },
-                "internalParameters": {"governance": governance(records, body.permit, version.permitted, {})},
+                "internalParameters": {
+                    "governance": build_governance_facet(records, body.permit, version.permitted, {})
+                },
                 "resolvedDependencies": [
                     *(
-                        _descriptor(source, records.body(source, MaterializationRecord))
+                        _build_resource_descriptor(source, records.get_body(source, MaterializationRecord))
                         for source in body.inputs
                     ),
                     *(
@@ -110,8 +118,8 @@ def _statement(records: RecordReader, version: ExportedVersion) -> Json:
                 "builder": {"id": node},
                 "metadata": {
                     "invocationId": body.start.hex(),
-                    "startedOn": date_of(records.header(body.start).at),
-                    "finishedOn": date_of(version.header.at),
+                    "startedOn": format_utc_timestamp(records.get_header(body.start).at),
+                    "finishedOn": format_utc_timestamp(version.header.at),
                 },
             },
         },

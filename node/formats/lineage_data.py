@@ -12,23 +12,23 @@ from typing import Any, Final, TypeAlias
 
 from comity.attestation.evaluation.claims import (
     PermittedPartition,
-    causes_in,
-    mode_without_claim,
-    outcomes_on,
-    read_version,
+    collect_outcome_causes,
+    find_permitted_partition,
+    get_outcomes_by_member,
+    get_unpermitted_outcome_kind,
 )
-from comity.node.client.json_values import plain
+from comity.node.client.json_values import to_json_value
 from comity.node.derived_state.assets import ADOPTION
-from comity.node.messages.coded_reasons import cause_form
-from comity.protocol.bodies.engine_media_types import EnforcementDetails, enforced
+from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.protocol.bodies.engine_media_types import EnforcementDetails, summarize_enforcement
 from comity.protocol.bodies.execution import Content, Intent, MaterializationRecord, Permit, Refusal
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
+from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_decode_record
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import Header, SignedRecord
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 Json: TypeAlias = Any
 
@@ -50,38 +50,42 @@ class RecordReader:
         self.find = lru_cache(RECORDS_CACHED_MAX)(self._find)
 
     @classmethod
-    def of(cls, bundle: Bundle) -> RecordReader:
+    def from_bundle(cls, bundle: Bundle) -> RecordReader:
         return cls({record.id: record for record in (*bundle.epochs, *bundle.records)}.get)
 
     def _find(self, record: bytes) -> DecodedRecord[CanonicalStruct] | None:
-        return decoded(self._load(record), CanonicalStruct)
+        return try_decode_record(self._load(record), CanonicalStruct)
 
-    def header(self, record: bytes) -> Header:
+    def get_header(self, record: bytes) -> Header:
         signed = self._load(record)
         if signed is None:
-            raise _not_held(record)
+            raise _build_missing_record_error(record)
         return signed.header
 
-    def body(self, record: bytes, form: type[B]) -> B:
+    def get_body(self, record: bytes, form: type[B]) -> B:
         held = self.find(record)
         if held is None or not isinstance(held.body, form):
-            raise _not_held(record)
+            raise _build_missing_record_error(record)
         return held.body
 
-    def decision(self, record: bytes) -> Permit | Refusal:
-        is_permit = self.header(record).kind == "permit"
-        return self.body(record, Permit) if is_permit else self.body(record, Refusal)
+    def get_decision(self, record: bytes) -> Permit | Refusal:
+        is_permit = self.get_header(record).kind == "permit"
+        return self.get_body(record, Permit) if is_permit else self.get_body(record, Refusal)
 
 
-def _not_held(record: bytes) -> DecodeError:
+def _build_missing_record_error(record: bytes) -> DecodeError:
     return DecodeError(f"record {record.hex()[:16]} is not available on this node")
 
 
-def cause_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
-    return {"code": cause.code, "rule": cause.rule, "message": cause_form(cause, sentences).in_words()}
+def convert_cause_to_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
+    return {
+        "code": cause.code,
+        "rule": cause.rule,
+        "message": convert_cause_to_reason(cause, sentences).describe(),
+    }
 
 
-def governance(
+def build_governance_facet(
     records: RecordReader,
     decision: bytes,
     output: PermittedPartition | int,
@@ -95,14 +99,16 @@ def governance(
         output: an output that is permitted, or the index of a class that is not.
         sentences: what the rules say to people, by their ids.
     """
-    header, decided = records.header(decision), records.decision(decision)
-    intent = records.body(decided.intent, Intent)
+    header, decided = records.get_header(decision), records.get_decision(decision)
+    intent = records.get_body(decided.intent, Intent)
     claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
-    votes = outcomes_on(index, map(records.find, decided.votes))
+    votes = get_outcomes_by_member(index, map(records.find, decided.votes))
     if len(votes) < len(decided.votes):
         raise DecodeError(f"a vote for decision {decision.hex()[:16]} is not available on this node")
-    beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
-    withheld, how = enforced(made, beyond) if made is not None else (beyond, EnforcementDetails())
+    beyond = [] if isinstance(output, int) else output.list_withheld_columns(records.find)
+    withheld, how = (
+        summarize_enforcement(made, beyond) if made is not None else (beyond, EnforcementDetails())
+    )
     more = {
         "enforcement": how.get("enforcement"),
         "seen": how.get("seen"),
@@ -111,26 +117,28 @@ def governance(
     }
     return {
         "asset": intent.classes[index].asset,
-        "outcome": str(claim.mode if claim else mode_without_claim(votes.values())),
-        "causes": [cause_json(cause, sentences) for cause in causes_in(votes.values())],
+        "outcome": str(claim.mode if claim else get_unpermitted_outcome_kind(votes.values())),
+        "causes": [
+            convert_cause_to_json(cause, sentences) for cause in collect_outcome_causes(votes.values())
+        ],
         "purpose": intent.purpose,
         "requester": intent.requester,
-        "realm": records.header(decided.intent).realm,
+        "realm": records.get_header(decided.intent).realm,
         "votes": {member: str(outcome.mode) for member, outcome in votes.items()},
         "coalition": (header.coalition or b"").hex(),
-        "epoch": records.header(decided.epoch).number,
+        "epoch": records.get_header(decided.epoch).number,
         "intent": decided.intent.hex(),
         header.kind: decision.hex(),
-        "origin": plain(intent.run),
+        "origin": to_json_value(intent.run),
         "owners": list(claim.state.owners) if claim else [],
         "dataClasses": list(claim.state.data_classes) if claim else [],
-        "obligations": plain(claim.obligations) if claim else [],
+        "obligations": to_json_value(claim.obligations) if claim else [],
         "columnsWithheld": withheld,
         **{name: value for name, value in more.items() if value},
     }
 
 
-def file_digest(content: Content) -> str:
+def get_file_sha256(content: Content) -> str:
     """The SHA-256 of a version's file in hex; empty if its digest is salted, or of something else.
 
     Under the first edition only the media type says that a digest is of a table, a value or a folder.
@@ -155,30 +163,30 @@ class ExportedVersion:
         return (run.orchestrator, run.step) == ADOPTION
 
 
-def name_of(version: MaterializationRecord) -> str:
+def format_version_name(version: MaterializationRecord) -> str:
     return f"{version.asset}@{version.partition}" if version.partition else version.asset
 
 
-def versions_in(bundle: Bundle, records: RecordReader) -> list[ExportedVersion]:
+def list_lineage_versions(bundle: Bundle, records: RecordReader) -> list[ExportedVersion]:
     """The target of a bundle and all versions that it was made from, the nearest first.
 
     Raises:
         ConfigError: the target is not a version.
         DecodeError: a version lacks its intent or its permit.
     """
-    if (kind := records.header(bundle.targets[0]).kind) != "actuation":
+    if (kind := records.get_header(bundle.targets[0]).kind) != "actuation":
         raise ConfigError(
-            f"This format can describe only asset versions, but the record is {with_article(kind)}. Specify"
+            f"This format can describe only asset versions, but the record is {add_indefinite_article(kind)}. Specify"
             " an asset instead."
         )
     versions: list[ExportedVersion] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
     for version_id in waiting:
-        actuation = records.body(version_id, MaterializationRecord)
-        permitted = read_version(actuation, records.find)
+        actuation = records.get_body(version_id, MaterializationRecord)
+        permitted = find_permitted_partition(actuation, records.find)
         if permitted is None:
             raise DecodeError(f"this node has no permit that allows version {version_id.hex()[:16]}")
-        versions.append(ExportedVersion(version_id, records.header(version_id), actuation, permitted))
+        versions.append(ExportedVersion(version_id, records.get_header(version_id), actuation, permitted))
         waiting.extend(i for i in actuation.inputs if i not in seen)
         seen.update(actuation.inputs)
     return versions

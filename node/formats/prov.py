@@ -17,13 +17,13 @@ from comity.node.formats.lineage_data import (
     ExportedVersion,
     Json,
     RecordReader,
-    file_digest,
-    governance,
-    name_of,
-    versions_in,
+    build_governance_facet,
+    format_version_name,
+    get_file_sha256,
+    list_lineage_versions,
 )
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 _PREFIXES: Final = {"comity": f"{URN}term:"} | {
     name: f"{URN}{name}:" for name in ("record", "work", "crossing", "member", "requester")
@@ -32,20 +32,24 @@ _CONTEXT: Final = "https://openprovenance.org/prov-jsonld/context.jsonld"
 _OF_WORK: Final = ("outcome", "purpose", "columnsWithheld", "columnsNotAllowed", "enforcement", "seen")
 
 
-def document(bundle: Bundle) -> Json:
+def build_prov_document(bundle: Bundle) -> Json:
     """The target of a bundle, and all versions that it was made from.
 
     Raises:
         ConfigError: the target is not a version.
     """
-    records = RecordReader.of(bundle)
-    graph = (entry for version in versions_in(bundle, records) for entry in _statements(records, version))
+    records = RecordReader.from_bundle(bundle)
+    graph = (
+        entry
+        for version in list_lineage_versions(bundle, records)
+        for entry in _iter_prov_statements(records, version)
+    )
     # Versions share agents and permits.
     distinct = {msgspec.json.encode(entry): entry for entry in graph}
     return {"@context": [_PREFIXES, _CONTEXT], "@graph": list(distinct.values())}
 
 
-def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -> Json:
+def _build_prov_element(kind: str, name: str, label: str, **terms: str | int | list[str]) -> Json:
     """An entity, an activity or an agent, with attributes in Comity's namespace. Empty attributes are left out."""
     element: Json = {"@type": kind, "@id": name, "label": [{"@value": label}]}
     for term, value in terms.items():
@@ -58,43 +62,51 @@ def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -
     return element
 
 
-def _statements(records: RecordReader, version: ExportedVersion) -> Iterator[Json]:
+def _iter_prov_statements(records: RecordReader, version: ExportedVersion) -> Iterator[Json]:
     body, header, asker = version.made, version.header, version.permitted.intent.requester
-    decided = governance(records, body.permit, version.permitted, {}, body)
+    decided = build_governance_facet(records, body.permit, version.permitted, {}, body)
     entity, permit = f"record:{version.id.hex()}", f"record:{body.permit.hex()}"
     work, member = f"work:{version.id.hex()}", f"member:{header.member}"
     requester = f"requester:{quote(asker.removeprefix('spiffe://'))}"
-    yield _element(
+    yield _build_prov_element(
         "Entity",
         entity,
-        name_of(body),
+        format_version_name(body),
         generation=body.generation,
         state=header.outcome or "",
-        sha256=file_digest(body.content),
+        sha256=get_file_sha256(body.content),
         **{term: decided[term] for term in ("realm", "owners", "dataClasses")},
     )
-    yield _element(
+    yield _build_prov_element(
         "Activity",
         work,
-        f"{'adopt' if version.is_adopted else 'make'} {name_of(body)}",
+        f"{'adopt' if version.is_adopted else 'make'} {format_version_name(body)}",
         causes=[cause["message"] for cause in decided["causes"]],
         votes=[f"{voter} {mode}" for voter, mode in decided["votes"].items()],
         **{term: decided.get(term, "") for term in _OF_WORK},
-    ) | {"startTime": date_of(records.header(body.start).at), "endTime": date_of(header.at)}
-    yield _element("Entity", permit, "permit", epoch=decided["epoch"]) | {"type": ["prov:Plan"]}
-    yield _element("Agent", member, header.member) | {"type": ["prov:Organization"]}
-    yield _element("Agent", requester, asker)
+    ) | {
+        "startTime": format_utc_timestamp(records.get_header(body.start).at),
+        "endTime": format_utc_timestamp(header.at),
+    }
+    yield _build_prov_element("Entity", permit, "permit", epoch=decided["epoch"]) | {"type": ["prov:Plan"]}
+    yield _build_prov_element("Agent", member, header.member) | {"type": ["prov:Organization"]}
+    yield _build_prov_element("Agent", requester, asker)
     yield {"@type": "Attribution", "entity": entity, "agent": member}
     yield {"@type": "Association", "activity": work, "agent": requester, "plan": permit}
     yield {"@type": "Delegation", "delegate": requester, "responsible": member, "activity": work}
     if version.is_adopted:
         yield {"@type": "Usage", "activity": work, "entity": entity}
     else:
-        yield {"@type": "Generation", "entity": entity, "activity": work, "time": date_of(header.at)}
+        yield {
+            "@type": "Generation",
+            "entity": entity,
+            "activity": work,
+            "time": format_utc_timestamp(header.at),
+        }
     sources = [f"record:{version_id.hex()}" for version_id in body.inputs]
     for crossing in version.permitted.group.crossings:
         sources.append(f"crossing:{crossing.origin.hex()}")
-        yield _element(
+        yield _build_prov_element(
             "Entity", sources[-1], "data from another coalition", owners=list(crossing.state.owners)
         )
     for source in sources:

@@ -7,22 +7,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.attestation.state_machines.releases import COPY_DECLINED, may_let_go
+from comity.attestation.state_machines.releases import COPY_DECLINED, may_approve_site_response
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import governance_in
-from comity.node.derived_state.held_run_lookup import held_runs
-from comity.node.derived_state.held_run_signers import is_signed, why_refused
+from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.held_run_lookup import list_held_runs
+from comity.node.derived_state.held_run_signers import explain_credential_refusal, has_launch_ticket
 from comity.node.derived_state.unconfirmed_restore import require_confirmed_author
-from comity.node.intents.runs.held_run_updates import remember_ticket
+from comity.node.intents.runs.held_run_updates import save_held_run_ticket
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.pooling.records import LET_GO, NO_REASON, is_answer
+from comity.protocol.pooling.records import LET_GO, NO_REASON, is_site_response_asset
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import SubmitRecordResponse
@@ -47,14 +47,14 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
         raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     kind = record.header.kind
     if "submitted" not in record.kind.traits:
-        taken = ", ".join(sorted(kinds_with("submitted")))
+        taken = ", ".join(sorted(list_kinds_with_trait("submitted")))
         raise RequestRefusedError(
             "kind_not_taken", f"Records of kind {kind} cannot be submitted. Accepted kinds: {taken}.", 422
         )
     if claim == LET_GO:
-        _require_officer(core, record)
+        _require_aggregate_release_approver(core, record)
     if claim == COPY_DECLINED:
-        _require_no_reason_for_answer(core, record)
+        _require_generic_decline_reason(core, record)
     if claim == LOOKED:
         raise RequestRefusedError(
             "look_refused",
@@ -63,16 +63,20 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
             409,
         )
     if kind == "epoch":
-        return _take_epoch(core, record)
-    if kind == "commit" and any(map(core.holdings.knows_epoch, record.header.subject)):
+        return _accept_epoch(core, record)
+    if kind == "commit" and any(map(core.holdings.has_epoch, record.header.subject)):
         # A quorum may have committed an epoch in other records than those that this node holds.
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     if core.holdings.get(record.id) is not None:
-        take_ticket(core, record)
+        attach_ticket_to_held_runs(core, record)
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     own = record.header.member == core.identity.member
     # Anti-entropy brings a governance record of another member to the others.
-    peers = audience(core, record) if own or record.kind.log_of(record.header.outcome) != "governance" else ()
+    peers = (
+        list_record_recipients(core, record)
+        if own or record.kind.select_log(record.header.outcome) != "governance"
+        else ()
+    )
     admission = core.publish([record], peers, own=own)
     if admission.rejected:
         raise RequestRefusedError("record_refused", str(admission.rejected[0][1]), 422)
@@ -83,14 +87,14 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
             409,
             "Publish the record's credential or certificate first, or wait for this node to receive it.",
         )
-    take_ticket(core, record)
+    attach_ticket_to_held_runs(core, record)
     return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(peers)}
 
 
-def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
+def _require_aggregate_release_approver(core: CoalitionCore, record: SignedRecord) -> None:
     for answer in core.holdings.get_all(record.header.subject, MaterializationRecord):
-        if not may_let_go(
-            core.holdings, governance_in(core), record.header.authority, answer, core.clock.now()
+        if not may_approve_site_response(
+            core.holdings, require_governance(core), record.header.authority, answer, core.clock.now()
         ):
             text = (
                 f"Only a person at {answer.member} who can approve {answer.body.asset} can release its"
@@ -99,12 +103,12 @@ def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
             raise RequestRefusedError("record_refused", text, 422)
 
 
-def _require_no_reason_for_answer(core: CoalitionCore, decline: SignedRecord) -> None:
+def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) -> None:
     """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return
     for version in core.holdings.get_all(decline.header.subject, MaterializationRecord):
-        if is_answer(version.body.asset):
+        if is_site_response_asset(version.body.asset):
             text = (
                 f"When you decline a site response, the reason must be {NO_REASON!r}, because the requester"
                 " can read it."
@@ -112,10 +116,10 @@ def _require_no_reason_for_answer(core: CoalitionCore, decline: SignedRecord) ->
             raise RequestRefusedError("record_refused", text, 422)
 
 
-def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
+def list_record_recipients(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     """The other members that get a record at once."""
     others = tuple(sorted(set(core.holdings.epoch.members) - {core.identity.member}))
-    if record.kind.log_of(record.header.outcome) == "governance":
+    if record.kind.select_log(record.header.outcome) == "governance":
         return others
     if record.header.kind == "launch_ticket":
         # Each ask brings its ticket along.
@@ -126,15 +130,15 @@ def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     return tuple(sorted({s.member for s in subjects if s is not None} & set(others)))
 
 
-def _take_epoch(core: CoalitionCore, record: SignedRecord) -> SubmitRecordResponse:
+def _accept_epoch(core: CoalitionCore, record: SignedRecord) -> SubmitRecordResponse:
     try:
-        new = core.take_epoch(record)
+        new = core.accept_epoch(record)
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("epoch_refused", str(exc), 422) from exc
     return {"record": record.id.hex(), "kind": "epoch", "new": new, "told": []}
 
 
-def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
+def attach_ticket_to_held_runs(core: CoalitionCore, record: SignedRecord) -> None:
     """Remember a launch ticket for the held runs that it names. Other records, and a second ticket, change nothing.
 
     Raises:
@@ -145,17 +149,21 @@ def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
         return
     if ticket.member != core.identity.member:
         return
-    named = [held for held in held_runs(core) if held.origin == ticket.body.run and not is_signed(core, held)]
+    named = [
+        held
+        for held in list_held_runs(core)
+        if held.origin == ticket.body.run and not has_launch_ticket(core, held)
+    ]
     credential = core.holdings.get(ticket.authority, Credential)
     for held in named:
         why = (
             "this node does not have the ticket's credential"
             if credential is None
-            else why_refused(core, held, credential)
+            else explain_credential_refusal(core, held, credential)
         )
         if why:
             raise RequestRefusedError(
                 "record_refused", f"Run {held.run} would be refused with this ticket: {why}.", 422
             )
     for held in named:
-        remember_ticket(core, held, record)
+        save_held_run_ticket(core, held, record)

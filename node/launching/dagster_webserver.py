@@ -18,10 +18,10 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from comity.node.launching.ticket_tags import TICKET_TAG, ticket_tags
-from comity.node.os_utils.outgoing_http import route_to
+from comity.node.launching.ticket_tags import TICKET_TAG, build_ticket_tags
+from comity.node.os_utils.outgoing_http import build_http_route
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 
 __all__ = [
     "ANSWER_BYTES_MAX",
@@ -37,6 +37,7 @@ __all__ = [
     "Place",
     "RunState",
     "Webserver",
+    "build_ticket_tags",
     "ticket_tags",
 ]
 
@@ -194,7 +195,7 @@ class Webserver:
             OrchestratorError: The webserver didn't respond.
         """
         answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
-        listed = self._read(answer, _Repositories, "did not return its code locations")
+        listed = self._parse_response(answer, _Repositories, "did not return its code locations")
         places: list[JobLocation] = []
         for node in listed.nodes:
             place = JobLocation(node.location.name, node.name, job)
@@ -224,9 +225,9 @@ class Webserver:
             ConfigError: the assets have no partitions or not this one, or you have to name one.
             OrchestratorError: the webserver gives no answer.
         """
-        job = _job_selector(place)
-        answer = self.ask(_ASSETS, {"job": job, "keys": _paths(assets)}).get("assetNodes")
-        listed = self._read(answer, list[_Asset], f"did not return the assets of {place.job}")
+        job = _build_job_selector(place)
+        answer = self.ask(_ASSETS, {"job": job, "keys": _to_asset_key_inputs(assets)}).get("assetNodes")
+        listed = self._parse_response(answer, list[_Asset], f"did not return the assets of {place.job}")
         whole = ["/".join(asset.assetKey.path) for asset in listed if not asset.isPartitioned]
         if partition and whole and (assets or len(whole) == len(listed)):
             raise ConfigError(
@@ -237,7 +238,7 @@ class Webserver:
         if path is None:
             return
         keys = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
-        partitioned = self._read(
+        partitioned = self._parse_response(
             keys, list[_PartitionKeys], f"did not return the partitions of {'/'.join(path)}"
         )
         known = [key for asset in partitioned for key in asset.partitionKeys]
@@ -261,14 +262,14 @@ class Webserver:
         """
         tags = dict(wanted.tags)
         if wanted.partition:
-            tags |= {PARTITION_TAG: wanted.partition, **self._dimensions(wanted)}
+            tags |= {PARTITION_TAG: wanted.partition, **self._build_dimension_tags(wanted)}
         selector: dict[str, Any] = {
             "repositoryLocationName": wanted.place.location,
             "repositoryName": wanted.place.repository,
             "jobName": wanted.place.job,
         }
         if wanted.assets:
-            selector["assetSelection"] = _paths(wanted.assets)
+            selector["assetSelection"] = _to_asset_key_inputs(wanted.assets)
         params = {
             "selector": selector,
             "mode": "default",
@@ -276,16 +277,18 @@ class Webserver:
             "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
         }
         answer = self.ask(_LAUNCH, {"params": params}).get("launchRun")
-        return self._read(answer, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
+        return self._parse_response(answer, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
 
-    def _dimensions(self, wanted: Launch) -> dict[str, str]:
+    def _build_dimension_tags(self, wanted: Launch) -> dict[str, str]:
         """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
         keys = wanted.partition.split("|")
         if len(keys) == 1:
             return {}
-        job = _job_selector(wanted.place)
-        answer = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
-        for asset in self._read(
+        job = _build_job_selector(wanted.place)
+        answer = self.ask(_DIMENSIONS, {"job": job, "keys": _to_asset_key_inputs(wanted.assets)}).get(
+            "assetNodes"
+        )
+        for asset in self._parse_response(
             answer, list[_Dimensions], f"did not return the partitions of {wanted.place.job}"
         ):
             # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
@@ -294,14 +297,14 @@ class Webserver:
                 return {f"{PARTITION_TAG}/{name}": key for name, key in zip(names, keys, strict=True)}
         return {}
 
-    def state(self, run: str) -> RunState:
+    def get_run_state(self, run: str) -> RunState:
         """Get a run's status and tags.
 
         Raises:
             OrchestratorError: The webserver didn't respond, or the run was not found.
         """
         answer = self.ask(_RUN, {"run": run}).get("runOrError")
-        state = self._read(answer, _Run, f"could not find run {run}")
+        state = self._parse_response(answer, _Run, f"could not find run {run}")
         return RunState(run, state.status, {tag.key: tag.value for tag in state.tags})
 
     def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -311,26 +314,26 @@ class Webserver:
             OrchestratorError: there is no answer, or it is invalid.
         """
         data = self._post(json.dumps({"query": query, "variables": variables}).encode())
-        answer = _json_object(data)
+        answer = _parse_json_object(data)
         if "data" not in answer and "errors" not in answer:
-            words = _words_of(data)
+            words = _extract_page_text(data)
             raise OrchestratorError(
                 f"{self.url} did not return a Dagster GraphQL response" + (f": {words}" if words else "")
             )
         fields = answer.get("data")
         if not isinstance(fields, dict):
-            raise OrchestratorError(f"{self.url}: {_message(answer)}")
+            raise OrchestratorError(f"{self.url}: {_extract_error_message(answer)}")
         return cast("dict[str, Any]", fields)
 
-    def _read(self, answer: object, form: type[_T], otherwise: str) -> _T:
+    def _parse_response(self, answer: object, form: type[_T], otherwise: str) -> _T:
         try:
             return msgspec.convert(answer, form)
         except (msgspec.ValidationError, RecursionError) as exc:
-            raise OrchestratorError(f"{self.url} {otherwise}: {_message(answer)}") from exc
+            raise OrchestratorError(f"{self.url} {otherwise}: {_extract_error_message(answer)}") from exc
 
     def _post(self, body: bytes) -> bytes:
         parts = urllib.parse.urlsplit(self.url)
-        route = route_to(parts._replace(path=f"{parts.path.rstrip('/')}/graphql"), TIMEOUT_S)
+        route = build_http_route(parts._replace(path=f"{parts.path.rstrip('/')}/graphql"), TIMEOUT_S)
         headers = {**self.headers, **route.headers, "Content-Type": "application/json"}
         try:
             route.connection.request("POST", route.target, body, headers)
@@ -342,13 +345,16 @@ class Webserver:
         finally:
             route.connection.close()
         if response.status != HTTPStatus.OK:
-            raise OrchestratorError(f"{self.url}{route} {_status_problem(response, data)}")
+            raise OrchestratorError(f"{self.url}{route} {_describe_http_error(response, data)}")
         if len(data) > ANSWER_BYTES_MAX:
             raise OrchestratorError(f"The response from {self.url} is larger than {ANSWER_BYTES_MAX} bytes.")
         return data
 
+    # Aliases for the names in earlier releases.
+    state = get_run_state
 
-def _job_selector(place: JobLocation) -> dict[str, str]:
+
+def _build_job_selector(place: JobLocation) -> dict[str, str]:
     return {
         "repositoryLocationName": place.location,
         "repositoryName": place.repository,
@@ -356,12 +362,12 @@ def _job_selector(place: JobLocation) -> dict[str, str]:
     }
 
 
-def _paths(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
+def _to_asset_key_inputs(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
     """Asset keys in Dagster's form. None stands for all assets of the job."""
-    return [{"path": list(parts_of(name))} for name in assets] or None
+    return [{"path": list(split_asset_name(name))} for name in assets] or None
 
 
-def _json_object(data: bytes) -> dict[str, Any]:
+def _parse_json_object(data: bytes) -> dict[str, Any]:
     """An answer as a JSON object; empty if it is none."""
     try:
         answer: Any = json.loads(data)
@@ -370,15 +376,19 @@ def _json_object(data: bytes) -> dict[str, Any]:
     return cast("dict[str, Any]", answer) if isinstance(answer, dict) else {}
 
 
-def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
+def _describe_http_error(response: http.client.HTTPResponse, data: bytes) -> str:
     status = f"returned status {response.status}"
     place = response.getheader("Location", "")
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and place:
         # The query of a login's address may hold a secret.
         words = f"redirected to {place.partition('?')[0][:WORDS_MAX]}"
     else:
-        answer = _json_object(data)
-        words = _message(answer) if answer else _words_of(data) or response.reason[:WORDS_MAX]
+        answer = _parse_json_object(data)
+        words = (
+            _extract_error_message(answer)
+            if answer
+            else _extract_page_text(data) or response.reason[:WORDS_MAX]
+        )
     return f"{status}: {words}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN else "")
 
 
@@ -400,7 +410,7 @@ class _VisibleTextParser(HTMLParser):
             self.found += data.split()
 
 
-def _words_of(page: bytes) -> str:
+def _extract_page_text(page: bytes) -> str:
     """The beginning of the text of a page."""
     words = _VisibleTextParser()
     words.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
@@ -409,14 +419,14 @@ def _words_of(page: bytes) -> str:
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 3]}..."
 
 
-def _message(answer: object) -> str:
+def _extract_error_message(answer: object) -> str:
     """The message of a Dagster error, without its stack."""
     if not isinstance(answer, dict):
         return "no reason given"
     fields = cast("dict[str, object]", answer)
     listed = fields.get("errors")
     if isinstance(listed, list) and listed:
-        return "; ".join(_message(error) for error in cast("list[object]", listed)[:4])
+        return "; ".join(_extract_error_message(error) for error in cast("list[object]", listed)[:4])
     text = fields.get("message") or fields.get("__typename")
     return text.strip()[:500].partition("\n")[0] if isinstance(text, str) else "no reason given"
 

@@ -17,16 +17,16 @@ PART_CHARACTERS: Final = 2_000
 """Length of each tag but the last. It leaves room for the key, and for other databases."""
 
 
-def ticket_tags(ticket: bytes) -> dict[str, str]:
+def build_ticket_tags(ticket: bytes) -> dict[str, str]:
     """Return the tags (`comity/ticket`, `comity/ticket_2`, and so on) for a ticket given as an encoded record."""
     text = base64.b64encode(ticket).decode()
     parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
-    return dict(zip(_keys(), parts, strict=False))
+    return dict(zip(_iter_tag_keys(), parts, strict=False))
 
 
-def ticket_in(tags: Mapping[str, str]) -> str:
+def read_ticket_from_tags(tags: Mapping[str, str]) -> str:
     """The ticket in the tags of a run, in base64; empty if there is none."""
-    return "".join(itertools.takewhile(bool, (tags.get(key, "") for key in _keys())))
+    return "".join(itertools.takewhile(bool, (tags.get(key, "") for key in _iter_tag_keys())))
 
 
 def is_ticket_tag(key: str) -> bool:
@@ -34,7 +34,11 @@ def is_ticket_tag(key: str) -> bool:
     return key == TICKET_TAG or key.startswith(f"{TICKET_TAG}_")
 
 
-def _keys() -> Iterator[str]:
+def _iter_tag_keys() -> Iterator[str]:
     yield TICKET_TAG
     for number in itertools.count(2):
         yield f"{TICKET_TAG}_{number}"
+
+
+# Aliases for the names in earlier releases.
+ticket_tags = build_ticket_tags

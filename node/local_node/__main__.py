@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client.local_node import POLL_S, is_listening, local_node_at
-from comity.node.os_utils.process_lock import has_process, hold_process_lock
+from comity.node.client.local_node import POLL_S, find_local_node_by_directory, is_listening
+from comity.node.os_utils.process_lock import acquire_process_lock, is_node_process_running
 from comity.protocol.errors import ComityError, ConfigError
 
 IDLE_S: Final = 600.0
@@ -26,43 +26,43 @@ IDLE_S: Final = 600.0
 def main(words: Sequence[str]) -> int:
     action, home, lock = words[0], Path(words[1]), int(words[2])
 
-    def say(**fields: Any) -> None:
+    def report_status(**fields: Any) -> None:
         print(json.dumps(fields), flush=True)  # noqa: T201
         # Nobody reads more, and the next process may look at the node.
         os.dup2(2, 1)
         os.close(lock)
 
     try:
-        _run(action, home, say)
+        _run_local_node(action, home, report_status)
     except ComityError as exc:
-        say(error=str(exc))
+        report_status(error=str(exc))
         return 1
     return 0
 
 
-def _run(action: str, home: Path, say: Any) -> None:
-    node = local_node_at(home)
+def _run_local_node(action: str, home: Path, say: Any) -> None:
+    node = find_local_node_by_directory(home)
     if node is None:
         raise ConfigError(f"{home} is not a local node directory.")
     if action == "start":
-        from comity.node.local_node.project_rules import bring_into_force
+        from comity.node.local_node.project_rules import apply_project_policy
 
-        bring_into_force(node)
-    while has_process(home):
+        apply_project_policy(node)
+    while is_node_process_running(home):
         if is_listening(home):
             say(ready=True)
             return
         # It is ending.
         time.sleep(POLL_S)
-    hold_process_lock(home / "process.lock")
+    acquire_process_lock(home / "process.lock")
     import trio
 
     from comity.gossip.no_peers import NullTransport
     from comity.node.node_dir.node_directory import NodeDirectory
-    from comity.node.run import read_home_contents, run_node
+    from comity.node.run import read_node_directory, run_node
     from comity.node.telemetry.log_lines import configure_log
 
-    contents = read_home_contents(NodeDirectory(home))
+    contents = read_node_directory(NodeDirectory(home))
     configure_log(contents.config.log_level, sys.stderr, "json")
 
     async def run() -> None:

@@ -12,21 +12,21 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.policy.rules import examine
+from comity.attestation.policy.rules import parse_rules
 from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import write_coalition
+from comity.node.coalition.coalition_file import write_coalition_file
 from comity.node.coalition.epoch_signing import sign_draft
 from comity.node.coalition.governance_files import NamedPolicy, read_policies, read_taxonomy
 from comity.node.coalition.initial_policy import TAXONOMY_FILE
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.maintenance.joining import join_coalition
-from comity.node.maintenance.new_coalition import CoalitionOptions, authority, found_coalition
+from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition, sign_initial_authority
 from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import write_file
-from comity.node.signing.context import SigningContext, now, passphrase_from
+from comity.node.signing.context import SigningContext, make_passphrase_reader, now
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.decision_inputs.vouchers import VOUCHER
@@ -54,28 +54,30 @@ _PERMITTED: Final = """\
 """
 
 
-def bring_into_force(node: LocalNode) -> None:
+def apply_project_policy(node: LocalNode) -> None:
     """Found the node's home, or make the rules that the project has now its next epoch.
 
     Raises:
         ConfigError: the rules have an error, which is named with its file and line. Then nothing has changed.
     """
     # The files may change while they are read. The next step then brings them into force again.
-    digest = node.rules_digest()
+    digest = node.compute_rules_digest()
     home = NodeDirectory(node.home)
-    if not home.config.exists() or digest != node.digest_in_force():
-        member, wanted = _coalition_of(node)
+    if not home.config.exists() or digest != node.read_active_digest():
+        member, wanted = _build_coalition_settings(node)
         if home.config.exists():
             _begin_next_epoch(home, member, wanted)
         else:
-            _found_home(home, member, wanted, observe=not node.ruled)
-    node.keep_digest(digest)
+            _create_node_directory(home, member, wanted, observe=not node.ruled)
+    node.save_active_digest(digest)
 
 
-def _found_home(home: NodeDirectory, member: str, wanted: CoalitionOptions, *, observe: bool) -> None:
+def _create_node_directory(
+    home: NodeDirectory, member: str, wanted: CoalitionOptions, *, observe: bool
+) -> None:
     # A home is whole, or it is missing.
     draft = NodeDirectory(home.path.with_name(f"{home.path.name}.new"))
-    home.require_short()
+    home.require_short_socket_path()
     shutil.rmtree(draft.path, ignore_errors=True)
     policy = wanted.policies[0].policy
     purpose = policy.purposes[0].name if policy.purposes else PURPOSE
@@ -83,44 +85,44 @@ def _found_home(home: NodeDirectory, member: str, wanted: CoalitionOptions, *, o
     settings = NodeDirectoryOptions(
         member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe
     )
-    found_coalition(wanted, [(draft, settings)])
+    create_coalition(wanted, [(draft, settings)])
     draft.path.rename(home.path)
 
 
 def _begin_next_epoch(home: NodeDirectory, member: str, wanted: CoalitionOptions) -> None:
-    hand = SigningContext(home, passphrase_from(None))
-    if hand.config().member != member:
+    hand = SigningContext(home, make_passphrase_reader(None))
+    if hand.read_config().member != member:
         raise ConfigError(
-            f"The organization in the rules changed from {hand.config().member} to {member}. To start over"
+            f"The organization in the rules changed from {hand.read_config().member} to {member}. To start over"
             f" with a new local node, delete {home.path}"
         )
-    held = hand.coalition()
-    author = hand.organization(None, held.coalition)
-    file = draft_successor(held, author, now(), taxonomy=wanted.taxonomy, policies=wanted.policies)
+    held = hand.read_coalition_file()
+    author = hand.load_organization_identity(None, held.coalition)
+    file = draft_next_epoch(held, author, now(), taxonomy=wanted.taxonomy, policies=wanted.policies)
     file = sign_draft(file, author, read_card(home.card), now(), days=DAYS)
-    file = replace(file, records=(*file.records, *authority(hand, wanted)))
+    file = replace(file, records=(*file.records, *sign_initial_authority(hand, wanted)))
     draft = home.path.with_name(f"{home.path.name}.toml")
-    write_coalition(draft, file)
+    write_coalition_file(draft, file)
     joined = join_coalition(hand, draft, None)
     if joined.problem:
         raise ConfigError(f"The local node rejected the new rules: {joined.problem}")
 
 
-def _coalition_of(node: LocalNode) -> tuple[str, CoalitionOptions]:
+def _build_coalition_settings(node: LocalNode) -> tuple[str, CoalitionOptions]:
     """The name of the organization, and its coalition of one by the project's rules."""
-    place = node.rules if node.ruled else _write_default_rules(node.state / "everything")
+    place = node.rules_dir if node.ruled else _write_default_rules(node.state_dir / "everything")
     taxonomy = place / TAXONOMY_FILE
     if not taxonomy.is_file():
-        taxonomy = _write_default_rules(node.state / "everything") / TAXONOMY_FILE
+        taxonomy = _write_default_rules(node.state_dir / "everything") / TAXONOMY_FILE
     classes = read_taxonomy(taxonomy)
     sources = read_policies([place / POLICY_FILE])
-    domains = [AssetName.of_id(rule.pattern).member for source in sources for rule in source.policy.assets]
+    domains = [AssetName.from_id(rule.pattern).member for source in sources for rule in source.policy.assets]
     member = next((domain for domain in domains if "*" not in domain), MEMBER)
     return member, CoalitionOptions(
         name=NAME,
         taxonomy=classes,
         policies=[
-            NamedPolicy(file.name, _for_single_member(_without_reviews(file.policy), member))
+            NamedPolicy(file.name, _adapt_policy_to_single_member(_remove_review_rules(file.policy), member))
             for file in sources
         ],
         classes=(classes.classes[0].name,),
@@ -129,10 +131,10 @@ def _coalition_of(node: LocalNode) -> tuple[str, CoalitionOptions]:
     )
 
 
-def _without_reviews(policy: Policy) -> Policy:
+def _remove_review_rules(policy: Policy) -> Policy:
     """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
     rules, sentences = policy.rules, dict(policy.sentences)
-    for passage in reversed(examine(rules).written):
+    for passage in reversed(parse_rules(rules).written):
         if any(need.code in (CODE_REVIEW, VOUCHER) for need in passage.rule.effects.needs):
             tokens = passage.statement.tokens
             rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
@@ -140,7 +142,7 @@ def _without_reviews(policy: Policy) -> Policy:
     return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
 
 
-def _for_single_member(policy: Policy, member: str) -> Policy:
+def _adapt_policy_to_single_member(policy: Policy, member: str) -> Policy:
     """The policy for a coalition of one: `*/` in a pattern becomes the member, so only its own assets are covered.
 
     It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.

@@ -14,12 +14,12 @@ from typing import Any
 import msgspec
 import structlog
 
-from comity.node.client.audit_mode_file import AuditModePatterns, read_observed
+from comity.node.client.audit_mode_file import AuditModePatterns, read_audit_mode_patterns
 from comity.node.clock import DAY_S
-from comity.node.core.coalitions import certificate_end
-from comity.node.core.control_records import controls, placed_controls, write_control
+from comity.node.core.coalitions import get_certificate_expiry
+from comity.node.core.control_records import iter_control_records, list_control_records, write_control_record
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
+from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
 from comity.node.node_dir.node_directory import NodeDirectory, read_governed_file
 from comity.node.node_dir.private_files import write_file
 from comity.node.node_dir.restore_history import read_restores
@@ -40,26 +40,30 @@ class SignedAuditMode:
         self.followed: object = None
 
     def __call__(self) -> AuditModePatterns:
-        return AuditModePatterns(self.signed.patterns, self.wish()) if self.signed.patterns else self.signed
+        return (
+            AuditModePatterns(self.signed.patterns, self.read_requested_patterns())
+            if self.signed.patterns
+            else self.signed
+        )
 
-    def wish(self) -> AuditModePatterns:
+    def read_requested_patterns(self) -> AuditModePatterns:
         """The patterns in the file; none if it is damaged, because policy is the safe choice."""
         try:
-            return read_observed(self.home.path)
+            return read_audit_mode_patterns(self.home.path)
         except ConfigError as exc:
             log.warning("observed_unreadable", detail=str(exc))
             return AuditModePatterns()
 
 
-def why_cannot_sign(core: CoalitionCore) -> str:
+def explain_signing_blocker(core: CoalitionCore) -> str:
     """Why the node cannot sign a change of control in a coalition; empty if it can."""
-    if core.is_set_back:
+    if core.is_disk_reverted:
         return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.renewing}`)"
-    is_certified = core.log.origin and core.clock.now() < (certificate_end(core) or 0)
+    is_certified = core.log.origin and core.clock.now() < (get_certificate_expiry(core) or 0)
     return "" if is_certified else f"its key has no valid certificate in coalition {core.name}"
 
 
-def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:
+def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:
     """Sign the wish in each coalition whose log states something else. Call this outside of a batch.
 
     Args:
@@ -68,7 +72,7 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
         return
-    wish, cores = mode.wish(), core.coalitions.present()
+    wish, cores = mode.read_requested_patterns(), core.coalitions.list_active_cores()
     today = core.clock.now() // DAY_S
     state = (wish, today, [(core.holdings.epoch.number, len(core.policies)) for core in cores])
     if governed is None and state == mode.followed:
@@ -76,16 +80,20 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     noted = read_governed_file(mode.home)
     if state != mode.followed or mode.signed != wish:
         earlier = AuditModePatterns(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
-        if core.coalitions.out or not all(map(_can_state, cores)):
+        if core.coalitions.out or not all(map(_can_sign_audit_mode, cores)):
             # The earlier state stays for as long as each log states it.
             signed = (
-                earlier if all(_is_stated(coalition, earlier) for coalition in cores) else AuditModePatterns()
+                earlier if all(_is_logged(coalition, earlier) for coalition in cores) else AuditModePatterns()
             )
         else:
             signed, home = wish, mode.home
             is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
-            for coalition in filter(_can_state, core.coalitions):
-                _sign(coalition, wish, is_first=is_first and not controls(coalition.store, "audit_mode"))
+            for coalition in filter(_can_sign_audit_mode, core.coalitions):
+                _sign_audit_mode(
+                    coalition,
+                    wish,
+                    is_first=is_first and not list_control_records(coalition.store, "audit_mode"),
+                )
         for kept in (coalition.callbacks.read_audit_mode for coalition in core.coalitions):
             if isinstance(kept, SignedAuditMode):
                 kept.signed, kept.followed = signed, state
@@ -98,36 +106,41 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
             log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
 
 
-def _can_state(core: CoalitionCore) -> bool:
-    return bool(core.policies) and not why_cannot_sign(core)
+def _can_sign_audit_mode(core: CoalitionCore) -> bool:
+    return bool(core.policies) and not explain_signing_blocker(core)
 
 
-def _statement(core: CoalitionCore, observed: AuditModePatterns) -> AuditModeScope:
-    return AuditModeScope(*observed.under({rule.pattern for p in core.policies for rule in p.policy.assets}))
+def _build_statement(core: CoalitionCore, observed: AuditModePatterns) -> AuditModeScope:
+    return AuditModeScope(
+        *observed.split_by_policy_coverage({rule.pattern for p in core.policies for rule in p.policy.assets})
+    )
 
 
-def _is_stated(core: CoalitionCore, observed: AuditModePatterns) -> bool:
-    *_, last = AuditModeScope(), *audit_modes(body.parameters for body in controls(core.store, "audit_mode"))
+def _is_logged(core: CoalitionCore, observed: AuditModePatterns) -> bool:
+    *_, last = (
+        AuditModeScope(),
+        *parse_audit_mode_records(body.parameters for body in list_control_records(core.store, "audit_mode")),
+    )
     # The policies of a new epoch may arrive after it.
-    return last == _statement(core, observed) if core.policies else last != AuditModeScope()
+    return last == _build_statement(core, observed) if core.policies else last != AuditModeScope()
 
 
-def _is_due_again(core: CoalitionCore, wish: AuditModePatterns) -> bool:
+def _needs_daily_signature(core: CoalitionCore, wish: AuditModePatterns) -> bool:
     """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
-    if _statement(core, wish) == AuditModeScope():
+    if _build_statement(core, wish) == AuditModeScope():
         return False
     today = core.clock.now() // DAY_S
-    return all(at // DAY_S != today for _, at, _ in placed_controls(core.store, "audit_mode"))
+    return all(at // DAY_S != today for _, at, _ in iter_control_records(core.store, "audit_mode"))
 
 
-def _sign(core: CoalitionCore, wish: AuditModePatterns, *, is_first: bool) -> None:
+def _sign_audit_mode(core: CoalitionCore, wish: AuditModePatterns, *, is_first: bool) -> None:
     """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
-    if not is_first and _is_stated(core, wish) and not _is_due_again(core, wish):
+    if not is_first and _is_logged(core, wish) and not _needs_daily_signature(core, wish):
         return
-    store, now, newest = core.store, core.clock.now(), core.log.newest()
+    store, now, newest = core.store, core.clock.now(), core.log.get_latest_checkpoint()
     # A clock that was set back must not shorten the time in audit mode.
-    latest = max(now, newest.at if newest else 0, *(row.updated for row in store.observations()))
+    latest = max(now, newest.at if newest else 0, *(row.updated for row in store.list_observations()))
     beside = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})
-    with store.batch(durable=True):
-        for part in _statement(core, wish).parts():
-            write_control(store, core.identity.author, now, "audit_mode", {**part, **beside})
+    with store.open_batch(durable=True):
+        for part in _build_statement(core, wish).to_record_parameters():
+            write_control_record(store, core.identity.author, now, "audit_mode", {**part, **beside})

@@ -26,14 +26,14 @@ from typing import IO, Final
 import msgspec
 
 from comity import __version__
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.node_dir.config import Config, read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
-from comity.node.node_dir.sealing_secrets import files_for_backup, keep_backed_up
-from comity.node.retention_rules import FILES, fate_of
+from comity.node.node_dir.sealing_secrets import build_sealing_backup_files, install_backed_up_secrets
+from comity.node.retention_rules import FILES, find_file_retention_rule
 from comity.node.signing.context import now
-from comity.node.store.snapshot import require_sound, snapshot
+from comity.node.store.snapshot import check_store_integrity, write_store_snapshot
 from comity.protocol.errors import ConfigError
 
 MANIFEST: Final = "backup.json"
@@ -102,9 +102,9 @@ def write_backup(
         StoreError: the store cannot be read, or is damaged.
     """
     home, config = NodeDirectory(home.path), read_config(home.config)
-    if not home.places():
+    if not home.list_coalitions_including_damaged():
         raise ConfigError(f"{home.path} doesn't belong to any coalition yet, so there is nothing to back up.")
-    for place in home.places():
+    for place in home.list_coalitions_including_damaged():
         if not place.coalition.exists():
             raise ConfigError(
                 f"{place.coalition} is missing, so a node restored from this backup would lose that"
@@ -115,44 +115,44 @@ def write_backup(
     if target.exists():
         _require_readable_coalitions(home, target)
     require_no_device(target)
-    begun, sealing = now(), files_for_backup(home, renew=new_secret)
-    with _folder_beside(target) as folder, _translated(target, "written"):
+    begun, sealing = now(), build_sealing_backup_files(home, renew=new_secret)
+    with _create_temp_sibling_directory(target) as folder, _translate_os_errors(target, "written"):
         # Copy the files first: a running node may change them meanwhile.
-        small = {name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _small_files(home, config)}
+        small = {name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _iter_small_files(home, config)}
         for name, data in (small | sealing).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(data)
-        for name, database in _databases(home, config):
+        for name, database in _list_databases(home, config):
             told("copying the store")
-            snapshot(database, folder / name)
+            write_store_snapshot(database, folder / name)
             told("verifying the copy")
-            require_sound(folder / name)
+            check_store_integrity(folder / name)
         told("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
         # An index is on disk before a record names it, and never changes.
-        paths |= _files_with_fate(home, "large")
+        paths |= _find_files_by_backup_rule(home, "large")
         manifest = Manifest(
             comity_backup=FORMAT,
             made=begun,
             version=__version__,
             member=config.member,
             node=config.node,
-            files={name: _entry(paths[name]) for name in sorted(paths)},
+            files={name: _compute_file_entry(paths[name]) for name in sorted(paths)},
         )
         _write_archive(folder / MANIFEST, manifest, paths)
         (folder / MANIFEST).replace(target)
         sync_folder(target.parent)
     # A job may back up a home that it can only read. The home then has no secret, and seals nothing.
     if new_secret or os.access(home.keys, os.W_OK):
-        keep_backed_up(home, sealing)
+        install_backed_up_secrets(home, sealing)
     return manifest
 
 
 def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
     """The earlier backup may hold the last sound copy of a coalition file."""
-    for place in home.coalitions():
+    for place in home.list_coalitions():
         try:
-            read_coalition(place.coalition)
+            read_coalition_file(place.coalition)
         except ConfigError as exc:
             raise ConfigError(
                 f"The existing backup {target} was not overwritten, because a coalition file is corrupted:"
@@ -160,39 +160,41 @@ def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
             ) from exc
 
 
-def _files_with_fate(home: NodeDirectory, backup: str) -> dict[str, Path]:
+def _find_files_by_backup_rule(home: NodeDirectory, backup: str) -> dict[str, Path]:
     """The files of a home that have one fate in a backup, by their names."""
-    with _translated(home.path, "read"):
-        paths = [path for file in FILES if file.backup == backup for path in file.present(home.path)]
+    with _translate_os_errors(home.path, "read"):
+        paths = [
+            path for file in FILES if file.backup == backup for path in file.list_existing_files(home.path)
+        ]
     return {path.relative_to(home.path).as_posix(): path for path in paths}
 
 
-def _fate_in_backup(name: str) -> str:
-    fate = fate_of(name)
+def _get_backup_rule(name: str) -> str:
+    fate = find_file_retention_rule(name)
     return fate.backup if fate is not None else "left out"
 
 
-def _databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
+def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
     """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
-    stores = {place.store.name: place.store_at(config.store) for place in home.coalitions()}
+    stores = {place.store.name: place.resolve_store_path(config.store) for place in home.list_coalitions()}
     others = {
         name: path
-        for name, path in _files_with_fate(home, "database").items()
+        for name, path in _find_files_by_backup_rule(home, "database").items()
         if not name.startswith("store")
     }
     return [(name, path) for name, path in (others | stores).items() if path.exists()]
 
 
-def _small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:
+def _iter_small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:
     """The files that a backup copies, by their names in it. The settings say where two secrets are."""
-    yield from _files_with_fate(home, "copied").items()
+    yield from _find_files_by_backup_rule(home, "copied").items()
     for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
         if secret:
             yield name, home.path / secret
 
 
-def _entry(path: Path) -> FileEntry:
-    with _translated(path, "read"), path.open("rb") as file:
+def _compute_file_entry(path: Path) -> FileEntry:
+    with _translate_os_errors(path, "read"), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256")
         return FileEntry(file.tell(), digest.hexdigest())
 
@@ -206,15 +208,15 @@ def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> N
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
     with os.fdopen(descriptor, "wb") as out:
         with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
-            _add(archive, MANIFEST, len(listing), manifest.made, io.BytesIO(listing))
+            _add_to_archive(archive, MANIFEST, len(listing), manifest.made, io.BytesIO(listing))
             for name, entry in manifest.files.items():
                 with paths[name].open("rb") as file:
-                    _add(archive, name, entry.bytes, manifest.made, file)
+                    _add_to_archive(archive, name, entry.bytes, manifest.made, file)
         out.flush()
         os.fsync(descriptor)
 
 
-def _add(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[bytes]) -> None:
+def _add_to_archive(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[bytes]) -> None:
     header = tarfile.TarInfo(name)
     header.size, header.mode, header.mtime = size, OWNER_ONLY, at
     archive.addfile(header, source)
@@ -232,12 +234,12 @@ def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = la
         ConfigError: the file is not a backup, or it was changed or cut off since it was made.
         StoreError: the store in it is damaged.
     """
-    with _translated(source, "read"), source.open("rb") as file:
+    with _translate_os_errors(source, "read"), source.open("rb") as file:
         try:
             with tarfile.open(fileobj=file, mode="r:") as archive:
-                manifest = _manifest(source, archive.next(), archive)
+                manifest = _read_manifest(source, archive.next(), archive)
                 told("unpacking")
-                _unpack(source, archive, manifest, home)
+                _extract_and_verify_files(source, archive, manifest, home)
         except (tarfile.TarError, ValueError, OverflowError, MemoryError) as exc:
             # For impossible numbers, `tarfile` raises Python's own errors.
             raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
@@ -257,22 +259,22 @@ def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = la
     )
     if kept != config:
         write_config(home.config, kept, replace=True)
-    for name in (name for name in manifest.files if _fate_in_backup(name) == "database"):
+    for name in (name for name in manifest.files if _get_backup_rule(name) == "database"):
         told("verifying the store")
-        require_sound(home.path / name)
+        check_store_integrity(home.path / name)
     return manifest
 
 
-def sealing_secrets_in(source: Path) -> list[bytes]:
+def read_sealing_secrets(source: Path) -> list[bytes]:
     """The secrets for sealed versions in a backup. Nothing is unpacked.
 
     Raises:
         ConfigError: the file is not a backup.
     """
-    with _translated(source, "read"), source.open("rb") as file:
+    with _translate_os_errors(source, "read"), source.open("rb") as file:
         try:
             with tarfile.open(fileobj=file, mode="r:") as archive:
-                listed = _manifest(source, archive.next(), archive).files
+                listed = _read_manifest(source, archive.next(), archive).files
                 names = [name for name in listed if re.fullmatch(r"keys/sealing-.*", name)]
                 return [
                     held.read(CHUNK_BYTES) for held in map(archive.extractfile, names) if held is not None
@@ -281,7 +283,7 @@ def sealing_secrets_in(source: Path) -> list[bytes]:
             raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
 
 
-def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:
+def _read_manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:
     """Read the list of files in a backup, and check it before anything is written."""
     held = (
         archive.extractfile(first) if first is not None and first.isreg() and first.name == MANIFEST else None
@@ -302,7 +304,7 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
             f"{source} is not a node backup. None of its {len(manifest.files)} files is node.toml."
         )
     for name, entry in manifest.files.items():
-        backup = _fate_in_backup(name)
+        backup = _get_backup_rule(name)
         if backup == "left out" or (backup == "copied" and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
                 f"{source} is not a valid node backup. It contains an unexpected or oversized file,"
@@ -311,7 +313,9 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
     return manifest
 
 
-def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: NodeDirectory) -> None:
+def _extract_and_verify_files(
+    source: Path, archive: tarfile.TarFile, manifest: Manifest, home: NodeDirectory
+) -> None:
     missing = dict(manifest.files)
     while (header := archive.next()) is not None:
         entry = missing.pop(header.name, None)
@@ -320,7 +324,7 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: No
             raise ConfigError(f"{source}: {header.name!r:.80} doesn't match the backup's manifest")
         path = home.path / header.name
         digest = hashlib.sha256()
-        with _translated(path, "written"):
+        with _translate_os_errors(path, "written"):
             for folder in reversed(Path(header.name).parents):
                 (home.path / folder).mkdir(mode=0o700, exist_ok=True)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
@@ -337,25 +341,25 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: No
 
 
 @contextmanager
-def restoring(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
+def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
     """Yield a temporary home to fill. It moves to `target` if all goes well, and is removed after an error.
 
     Raises:
         ConfigError: `target` exists and is not empty, its path is too long, or it cannot be written.
     """
-    if target.path.exists() and (not target.path.is_dir() or not target.is_free()):
+    if target.path.exists() and (not target.path.is_dir() or not target.is_unused()):
         raise ConfigError(
             f"{target.path} already exists and is not empty. Rename it, or restore into a new directory."
         )
-    target.require_short()
+    target.require_short_socket_path()
     # The user of a service owns its empty directory, but cannot write beside it. It may also be a mount point.
     is_own = target.path.exists() and target.path.stat().st_uid == os.geteuid()
-    with _folder_beside(target.path / "restoring" if is_own else target.path) as folder:
+    with _create_temp_sibling_directory(target.path / "restoring" if is_own else target.path) as folder:
         home = NodeDirectory(folder / "home")
         home.path.mkdir(mode=0o700)
-        home.make_folders()
+        home.create_subdirectories()
         yield home
-        with _translated(target.path, "written"):
+        with _translate_os_errors(target.path, "written"):
             if is_own:
                 target.path.chmod(0o700)
                 # The settings come last: no node starts without them.
@@ -369,10 +373,10 @@ def restoring(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
 
 
 @contextmanager
-def _folder_beside(path: Path) -> Generator[Path, None, None]:
+def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
     """Yield a new folder for the owner alone, beside `path` on the same file system. It is removed at the end."""
     folder = path.absolute().with_name(f".{path.name}.{secrets.token_hex(4)}")
-    with _translated(path, "written"):
+    with _translate_os_errors(path, "written"):
         folder.mkdir(mode=0o700)
     try:
         yield folder
@@ -381,7 +385,7 @@ def _folder_beside(path: Path) -> Generator[Path, None, None]:
 
 
 @contextmanager
-def _translated(path: Path, doing: str) -> Generator[None, None, None]:
+def _translate_os_errors(path: Path, doing: str) -> Generator[None, None, None]:
     """Turn errors of the file system into `ConfigError`. This module does so only here."""
     try:
         yield

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.roots import format_roots
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import (
@@ -17,15 +17,15 @@ from comity.node.coalition.coalition_file import (
     CoalitionFile,
     MemberEntry,
     NodeEntry,
-    read_coalition,
-    write_coalition,
+    read_coalition_file,
+    write_coalition_file,
 )
-from comity.node.coalition.epoch_signing import certificate_for, epoch_of
-from comity.node.coalition.next_epoch_drafts import card_with_new_key
-from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
+from comity.node.coalition.epoch_signing import decode_epoch, find_node_certificate
+from comity.node.coalition.next_epoch_drafts import update_card_key
+from comity.node.coalition.node_addresses import get_published_addresses, select_addresses_to_store
 from comity.node.core.core import CoalitionCore
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import PUBLIC, translated, write_file
+from comity.node.node_dir.private_files import PUBLIC, translate_os_errors, write_file
 from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -38,26 +38,28 @@ def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
     Raises:
         ConfigError: the coalition is not founded, or a file cannot be written.
     """
-    folder = home.roots_of(0).parent
-    with translated(folder, "made"):
+    folder = home.get_epoch_roots_path(0).parent
+    with translate_os_errors(folder, "made"):
         for directory in (home.further, home.folder, folder) if home.within else (folder,):
             directory.mkdir(mode=0o700, exist_ok=True)
-    texts = {home.roots_of(number): file.roots(number) for number in range(len(file.epochs))}
-    for path, roots in (texts | {home.roots: file.roots()}).items():
+    texts = {
+        home.get_epoch_roots_path(number): file.build_roots(number) for number in range(len(file.epochs))
+    }
+    for path, roots in (texts | {home.roots: file.build_roots()}).items():
         text = format_roots(roots).encode()
         # Roots of earlier epochs never change, and each write waits for the disk.
         if not path.is_file() or path.read_bytes() != text:
             write_file(path, text, mode=PUBLIC)
 
 
-def keep_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
+def save_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
     """Write the roots and the coalition file of a home. The coalition file is last: it makes the home a member.
 
     Raises:
         ConfigError: as `write_roots` and `write_coalition`.
     """
     write_roots(home, file)
-    write_coalition(home.coalition, file)
+    write_coalition_file(home.coalition, file)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,28 +80,28 @@ class GovernanceRecords:
     addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
 
     @classmethod
-    def by(cls, core: CoalitionCore) -> GovernanceRecords | None:
+    def from_core(cls, core: CoalitionCore) -> GovernanceRecords | None:
         """Read the records from a core. None while the newest epoch's taxonomy or policies are missing.
 
         Runs in the worker's thread.
         """
         holdings = core.holdings
-        if holdings.missing_bodies():
+        if holdings.list_missing_governance_digests():
             return None
         bodies: dict[bytes, SignedRecord] = {}
         for state in holdings.epochs.values():
-            bodies |= {record.id: record for record in holdings.governing(state.body)}
+            bodies |= {record.id: record for record in holdings.list_governing_records(state.body)}
         certificates = [
             record
             for member in holdings.epoch.members
-            for record in core.store.of_kind("node_certificate", coalition=core.coalition, member=member)
+            for record in core.store.find_by_kind("node_certificate", coalition=core.coalition, member=member)
         ]
         commits = tuple(commit for state in holdings.epochs.values() for commit in state.commits)
         records = (tuple(bodies.values()), tuple(certificates), commits)
-        return cls(holdings.epoch_records(), *records, stated_addresses(core))
+        return cls(holdings.list_epoch_records(), *records, get_published_addresses(core))
 
 
-def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
+def merge_governance_records(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
     """Return a coalition file with the newer epochs that a node has learned, and with nodes and keys that it lacks.
 
     Drafts take the keys of nodes from the file, and a node takes part in ballots only under a key that it has.
@@ -116,82 +118,91 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
             )
     if len(epochs) < len(file.epochs) or not epochs:
         return file
-    newest = epoch_of(epochs[-1])
+    newest = decode_epoch(epochs[-1])
     listed = {entry.id: entry for entry in file.members}
     records = {record.id: record for record in file.records}
     if len(epochs) > len(file.epochs):
         records |= {record.id: record for record in (*epochs, *learned.bodies, *learned.commits)}
         present = {member.id for member in newest.members}
-        former = {member.id for record in epochs for member in epoch_of(record).members} - present
+        former = {member.id for record in epochs for member in decode_epoch(record).members} - present
         listed = {member: entry for member, entry in listed.items() if member not in former}
     for member in newest.members:
         entry = listed.get(member.id)
         if entry is not None and entry.nodes:
-            keys = {key_id(key) for key in member.keys}
+            keys = {compute_key_id(key) for key in member.keys}
             signed = [record for record in learned.certificates if record.header.key in keys]
-            certificates = [c for c in _newest_certificates(member, signed) if _is_renewed(file, entry, c)]
+            certificates = [
+                c for c in _select_latest_certificates(member, signed) if _is_renewed(file, entry, c)
+            ]
         else:
-            certificates = _newest_certificates(member, learned.certificates)
-        nodes = _with_keys(entry.nodes if entry is not None else (), tuple(map(_node, certificates)))
+            certificates = _select_latest_certificates(member, learned.certificates)
+        nodes = _apply_renewed_keys(
+            entry.nodes if entry is not None else (), tuple(map(_to_node_entry, certificates))
+        )
         records |= {record.id: record for record in certificates}
         reached = (
-            replace(n, addresses=kept_addresses(n.addresses, learned.addresses.get(n.node))) for n in nodes
+            replace(n, addresses=select_addresses_to_store(n.addresses, learned.addresses.get(n.node)))
+            for n in nodes
         )
         listed[member.id] = MemberEntry(member.id, member.keys, member.namespaces, tuple(reached))
     draft = file.draft if file.draft is not None and file.draft.header.number >= len(epochs) else None
     return CoalitionFile(file.name, file.made, tuple(listed.values()), tuple(records.values()), draft)
 
 
-def _newest_certificates(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
+def _select_latest_certificates(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
     """Return the newest certificate of each node of a member, for at most `NODES_MAX` nodes."""
     newest: dict[str, SignedRecord] = {}
     for record in certificates:
         held = newest.get(record.header.name)
-        if record.header.member == member.id and (held is None or _age(held) < _age(record)):
+        if record.header.member == member.id and (
+            held is None or _get_issue_order(held) < _get_issue_order(record)
+        ):
             newest[record.header.name] = record
     return list(newest.values())[:NODES_MAX]
 
 
-def _age(certificate: SignedRecord) -> tuple[int, int]:
+def _get_issue_order(certificate: SignedRecord) -> tuple[int, int]:
     return certificate.header.at, certificate.header.number
 
 
 def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedRecord) -> bool:
     """Whether a certificate gives a node of the file other keys than the file does, and is newer."""
-    new = _node(certificate)
+    new = _to_node_entry(certificate)
     for node in entry.nodes:
         if node.node == new.node and (node.key, node.transport_key) != (new.key, new.transport_key):
-            before = certificate_for(file.records, node.node, node.key)
-            return before is None or _age(before) < _age(certificate)
+            before = find_node_certificate(file.records, node.node, node.key)
+            return before is None or _get_issue_order(before) < _get_issue_order(certificate)
     return False
 
 
-def _with_keys(nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]) -> tuple[NodeEntry, ...]:
+def _apply_renewed_keys(
+    nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]
+) -> tuple[NodeEntry, ...]:
     """The nodes of a member with their new keys; the new ones if there was none."""
     newer = {node.node: node for node in renewed}
     return tuple(replace(newer.get(n.node, n), addresses=n.addresses) for n in nodes) or renewed
 
 
-def _node(certificate: SignedRecord) -> NodeEntry:
+def _to_node_entry(certificate: SignedRecord) -> NodeEntry:
     body = decode_body(certificate)
     if not isinstance(body, NodeCertificate):
         raise ConfigError(f"Record {certificate.id.hex()[:16]} is not a node certificate.")
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 
-def bring_up_to_date(home: NodeDirectory, learned: GovernanceRecords) -> bool:
+def update_coalition_files(home: NodeDirectory, learned: GovernanceRecords) -> bool:
     """Write what a node has learned into its home. Return whether anything was new.
 
     Raises:
         ConfigError: the coalition file or the card is unreadable or cannot be written, or the file has another chain.
     """
-    file = read_coalition(home.coalition)
-    newer = continued(file, learned)
-    if newer == file and home.roots_of(len(file.epochs) - 1).exists():
+    file = read_coalition_file(home.coalition)
+    newer = merge_governance_records(file, learned)
+    if newer == file and home.get_epoch_roots_path(len(file.epochs) - 1).exists():
         return False
-    keep_coalition(home, newer)
+    save_coalition(home, newer)
     card = read_card(home.card)
     # The newest epoch may give the organization another key.
-    if (present := card_with_new_key(file, newer, card)) != card:
+    if (present := update_card_key(file, newer, card)) != card:
         write_card(home.card, present)
     return True

@@ -28,19 +28,19 @@ from comity.node.client.step_schemas import (
     WithheldData,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.core.invalidation import checks_of, pass_on
-from comity.node.derived_state.versions import verdicts_on, work_on
+from comity.node.core.crossings import list_linked_intents
+from comity.node.core.invalidation import group_check_results, propagate_invalidation
+from comity.node.derived_state.versions import list_intent_execution_records, list_writer_verifications
 from comity.node.intents.deciding import decisions, intent_submission
 from comity.node.intents.execution import materializations, starts
-from comity.node.intents.execution.verifications import checked
-from comity.node.messages.coded_reasons import cause_form
+from comity.node.intents.execution.verifications import record_check_result
+from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, PartitionGroup, Start
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, decode_body
 from comity.protocol.serialization.kinds import KIND_OF
-from comity.protocol.serialization.name_escaping import column_as_written
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 log = structlog.get_logger("comity.node")
 
@@ -58,37 +58,41 @@ class _CoalitionStep:
     @cached_property
     def records(self) -> list[VerifiedRecord[Start | MaterializationRecord]]:
         """The own starts and actuations under all permits of the intent, the oldest first."""
-        return work_on(self.core, self.intent.id)
+        return list_intent_execution_records(self.core, self.intent.id)
 
     @cached_property
     def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
         """The starts by asset, partition and run, the oldest first."""
         by_output: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
-        for start in only(Start, self.records):
+        for start in filter_by_body_type(Start, self.records):
             body = start.body
-            listed = (item.partition for group in self.groups(body.asset) for item in group.items)
+            listed = (
+                item.partition for group in self.get_partition_groups(body.asset) for item in group.items
+            )
             for partition in filter(body.covers, listed) if body.last else (body.partition,):
                 by_output[body.asset, partition, body.run.run].append(start)
         return dict(by_output)
 
-    def groups(self, asset: str) -> list[PartitionGroup]:
+    def get_partition_groups(self, asset: str) -> list[PartitionGroup]:
         return [group for group in self.intent.body.classes if group.asset == asset]
 
-    def lacks(self, asset: str, partition: str) -> bool:
+    def is_version_missing(self, asset: str, partition: str) -> bool:
         """Whether the coalition decides on an output, and has no promoted version of it."""
-        places = ((group, group.index_of(partition)) for group in self.groups(asset))
+        places = (
+            (group, group.find_partition_index(partition)) for group in self.get_partition_groups(asset)
+        )
         generations = (group.items[index].generation for group, index in places if index is not None)
         slots = ((self.intent.member, asset, partition, generation) for generation in generations)
-        return any(not self.core.holdings.promoted_in(slot) for slot in slots)
+        return any(not self.core.holdings.get_committed_version_ids(slot) for slot in slots)
 
 
-def repair_twins(core: CoalitionCore) -> None:
+def repair_coalition_stores(core: CoalitionCore) -> None:
     """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
-    cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
+    cores = list(core.coalitions) if core.coalitions.has_multiple and not core.is_disk_reverted else []
     steps: dict[frozenset[bytes], list[_CoalitionStep]] = {}
     for coalition in cores:
-        _try_repair(coalition, "intent", partial(_end_undecided, coalition))
-        _try_repair(coalition, "start", partial(steps.update, _unfinished_steps(coalition)))
+        _try_repair(coalition, "intent", partial(_withdraw_stranded_intents, coalition))
+        _try_repair(coalition, "start", partial(steps.update, _iter_unfinished_steps(coalition)))
     for shares in steps.values():
         for source, other in permutations(shares, 2):
             _try_repair(other.core, "actuation", partial(_repair_versions, source, other))
@@ -107,56 +111,64 @@ def _try_repair(core: CoalitionCore, kind: str, repair: Callable[[], object]) ->
         log.warning("twin_missing", name=core.name, kind=kind, detail=str(exc))
 
 
-def _log_twin(core: CoalitionCore, kind: str, asset: str) -> None:
+def _log_repair(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _newest_own_records(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
+def _load_recent_own_records(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
     """The newest own records of a kind. They are not verified again."""
-    records = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
+    records = core.store.find_by_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
     return [DecodedRecord(record, decode_body(record, form)) for record in records if record.body_bytes]
 
 
-def _end_undecided(core: CoalitionCore) -> None:
+def _withdraw_stranded_intents(core: CoalitionCore) -> None:
     """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
-    for tracked in core.requester.under_way():
+    for tracked in core.requester.list_active_intents():
         intent = tracked.intent.id
-        others = [(other, i, other.store.intent(i)) for other, i in together(core, intent) if i != intent]
+        others = [
+            (other, i, other.store.get_intent(i))
+            for other, i in list_linked_intents(core, intent)
+            if i != intent
+        ]
         if tracked.standing not in UNDECIDED or not others:
             continue
         if any(row is None for *_, row in others):
             # A coalition that is not open may have the intent.
             if not core.coalitions.out:
-                intent_submission.withdraw(core, intent)
-        elif any(intent_submission.is_begun(other, i) for other, i, _ in others):
-            intent_submission.withdraw(core, intent)
+                intent_submission.withdraw_intent(core, intent)
+        elif any(intent_submission.has_work_started(other, i) for other, i, _ in others):
+            intent_submission.withdraw_intent(core, intent)
         elif all(row is not None and row.status in ("refused", "withdrawn") for *_, row in others):
-            decisions.answer(core, intent)
+            decisions.resolve_step_decision(core, intent)
 
 
-def _unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_CoalitionStep]]]:
+def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_CoalitionStep]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
     written = [
         (r.body.intent, r.body.asset, r.body.partition)
-        for r in _newest_own_records(core, MaterializationRecord)
+        for r in _load_recent_own_records(core, MaterializationRecord)
     ]
     begun = [
         (r.body.intent, r.body.asset, r.body.last or r.body.partition)
-        for r in _newest_own_records(core, Start)
+        for r in _load_recent_own_records(core, Start)
     ]
     for newest in (written, begun):
         outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
         for intent, asset, partition in newest:
             outputs[intent].add((asset, partition))
         for intent, places in islice(outputs.items(), NEWEST_MAX):
-            linked = together(core, intent)
+            linked = list_linked_intents(core, intent)
             asked = ((other, other.holdings.get(i, Intent)) for other, i in linked if len(linked) > 1)
             shares = [_CoalitionStep(other, record) for other, record in asked if record is not None]
-            if len(shares) > 1 and any(share.lacks(*place) for share in shares for place in places):
+            if len(shares) > 1 and any(
+                share.is_version_missing(*place) for share in shares for place in places
+            ):
                 yield frozenset(i for _, i in linked), shares
 
 
-def _start_in(other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord) -> str:
+def _find_counterpart_start(
+    other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord
+) -> str:
     """The start in another coalition under which a twin is recorded, as `actuations` chooses it."""
     started = source.core.holdings.get(version.start, Start)
     twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
@@ -172,25 +184,32 @@ def _start_in(other: _CoalitionStep, source: _CoalitionStep, version: Materializ
 def _repair_versions(source: _CoalitionStep, other: _CoalitionStep) -> None:
     promoted = (
         record
-        for record in only(MaterializationRecord, source.records)
+        for record in filter_by_body_type(MaterializationRecord, source.records)
         if record.header.outcome == "promoted"
     )
-    missing = [record for record in promoted if other.lacks(record.body.asset, record.body.partition)]
+    missing = [
+        record for record in promoted if other.is_version_missing(record.body.asset, record.body.partition)
+    ]
     # An intent lists each asset after those that it is made from.
     order = [group.asset for group in source.intent.body.classes]
     for asset in sorted({version.body.asset for version in missing}, key=order.index):
         versions = [version for version in missing if version.body.asset == asset]
-        withheld = _withheld(source, asset)
-        forms = [_form_of(v.body, other, _start_in(other, source, v.body)) for v in versions]
-        materializations.record_twins(
+        withheld = _load_withheld_rows(source, asset)
+        forms = [
+            _build_materialization_request(v.body, other, _find_counterpart_start(other, source, v.body))
+            for v in versions
+        ]
+        materializations.record_counterpart_materializations(
             other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
         )
-        _log_twin(other.core, "actuation", asset)
+        _log_repair(other.core, "actuation", asset)
         for version in versions:
-            pass_on(source.core, version)
+            propagate_invalidation(source.core, version)
 
 
-def _form_of(version: MaterializationRecord, other: _CoalitionStep, start: str) -> MaterializationRequest:
+def _build_materialization_request(
+    version: MaterializationRecord, other: _CoalitionStep, start: str
+) -> MaterializationRequest:
     content = version.content
     return MaterializationRequest(
         other.intent.id.hex(),
@@ -201,7 +220,7 @@ def _form_of(version: MaterializationRecord, other: _CoalitionStep, start: str) 
         content.media_type,
         version.partition,
         content.rows,
-        columns=list(map(column_as_written, content.columns)),
+        columns=list(map(unescape_column_name, content.columns)),
         duration_ms=version.metering.duration_ms,
         bound_by=content.bound_by or "",
         subjects=(version.subjects or b"").hex(),
@@ -214,11 +233,11 @@ def _form_of(version: MaterializationRecord, other: _CoalitionStep, start: str) 
     )
 
 
-def _withheld(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData]]:
+def _load_withheld_rows(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData]]:
     """The rows that obligations took from the versions of an asset under an intent, by partition."""
     forms: defaultdict[str, list[WithheldData]] = defaultdict(list)
     for skip in count(0, QUERY_ROWS_MAX):
-        page = source.core.store.withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
+        page = source.core.store.list_withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
         for row in (row for _, row in page if row.intent == source.intent.id):
             forms[row.partition].append(WithheldData(row.obligation, row.column, row.rows, list(row.values)))
         if not page or page[-1][0] < source.intent.header.at:
@@ -227,31 +246,36 @@ def _withheld(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData
 
 
 def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
-    def staged(
+    def list_staged_records(
         share: _CoalitionStep,
     ) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[MaterializationRecord]]]:
         records = (
             record
-            for record in only(MaterializationRecord, share.records)
+            for record in filter_by_body_type(MaterializationRecord, share.records)
             if record.header.outcome == "staged"
         )
         return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in records]
 
-    held = Counter(key for key, _ in staged(other))
-    for key, record in staged(source):
+    held = Counter(key for key, _ in list_staged_records(other))
+    for key, record in list_staged_records(source):
         held[key] -= 1
-        verdict = next(iter(verdicts_on(source.core, record)), None)
-        if held[key] >= 0 or verdict is None or not other.lacks(*key[:2]):
+        verdict = next(iter(list_writer_verifications(source.core, record)), None)
+        if held[key] >= 0 or verdict is None or not other.is_version_missing(*key[:2]):
             continue
-        form = _form_of(record.body, other, _start_in(other, source, record.body))
+        form = _build_materialization_request(
+            record.body, other, _find_counterpart_start(other, source, record.body)
+        )
         content = form.intent, form.start, form.asset, form.digest, form.size, form.media_type
-        causes, has_passed = list(map(cause_form, verdict.body.checks)), verdict.header.outcome == "passed"
-        materializations.discard_twin(
+        causes, has_passed = (
+            list(map(convert_cause_to_reason, verdict.body.checks)),
+            verdict.header.outcome == "passed",
+        )
+        materializations.record_counterpart_discard(
             other.core,
             DiscardRequest(*content, causes, form.partition, form.rows, passed=has_passed),
             salted=form.salted,
         )
-        _log_twin(other.core, "actuation", form.asset)
+        _log_repair(other.core, "actuation", form.asset)
 
 
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
@@ -261,38 +285,40 @@ def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
     for (asset, partition, run), begun in first.starts.items():
         twins = other.starts.get((asset, partition, run), [])
         is_behind = len(twins) < len(begun) and all(twin.header.at <= begun[-1].header.at for twin in twins)
-        if is_behind and begun[-1].id not in ended and other.lacks(asset, partition):
+        if is_behind and begun[-1].id not in ended and other.is_version_missing(asset, partition):
             missing[asset, run].append(partition)
     runs = sorted({run for *_, run in first.starts})
     for (asset, run), (partition, *also) in missing.items():
-        starts.start_twin(
+        starts.replicate_start(
             other.core, StartRequest(other.intent.id.hex(), asset, partition, run, runs, also=also)
         )
-        _log_twin(other.core, "start", asset)
+        _log_repair(other.core, "start", asset)
 
 
 def _repair_checks(core: CoalitionCore) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
     results = (
-        record.header for record in _newest_own_records(core, Observation) if record.body.claim == ASSET_CHECK
+        record.header
+        for record in _load_recent_own_records(core, Observation)
+        if record.body.claim == ASSET_CHECK
     )
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
         record = core.holdings.get(version, MaterializationRecord)
         if record is None:
             continue
-        for other, twin in core.coalitions.twins(core, record):
-            there = checks_of(other, twin)
-            for check, observations in checks_of(core, record).items():
-                if (last := _newest_unmatched_result(observations, there.get(check, []))) is not None:
+        for other, twin in core.coalitions.find_counterpart_records(core, record):
+            there = group_check_results(other, twin)
+            for check, observations in group_check_results(core, record).items():
+                if (last := _find_latest_unmatched_result(observations, there.get(check, []))) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
                     place, passed = twin.body.partition, last.header.outcome == "passed"
-                    checked(
+                    record_check_result(
                         other, CheckRequest(twin.body.asset, twin.id.hex(), check, passed, place, severity)
                     )
-                    _log_twin(other, "observation", twin.body.asset)
+                    _log_repair(other, "observation", twin.body.asset)
 
 
-def _newest_unmatched_result(
+def _find_latest_unmatched_result(
     results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
     """The newest result of which the twin has fewer, unless the twin has a later result."""

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.coalition.file_verification import verified
-from comity.node.coalition.memberships import taken_part_in, unreadable
-from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, config_in
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.file_verification import verify_coalition_file
+from comity.node.coalition.memberships import find_unreadable_coalitions, list_active_memberships
+from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, parse_config
 from comity.node.node_dir.keystore import load_key
 from comity.node.node_dir.node_directory import NODE_KEY, ROLES, TRANSPORT_KEY, NodeDirectory
 from comity.node.node_dir.oidc_client import OidcProvider, ProviderError
@@ -22,15 +22,15 @@ from comity.node.node_dir.private_files import read_toml
 from comity.node.node_dir.secret_files import read_bearer_token, read_secret
 from comity.node.node_dir.tokens import read_tokens
 from comity.node.node_dir.worker_certificates import (
-    hosts_in,
-    load_into,
-    server_certificate,
-    trusted_by_workers,
+    encode_worker_ca_certificate,
+    get_certificate_hosts,
+    load_certificate_into_context,
+    load_server_certificate,
 )
-from comity.node.signing.known_names import names_of_file
+from comity.node.signing.known_names import extract_names_from_coalition_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.toml_document import TomlDocument, nearest
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.toml_document import TomlDocument, suggest_closest_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,61 +47,64 @@ class ConfigCheckResult:
     warnings: tuple[str, ...] = ()
 
 
-def check_home(home: NodeDirectory) -> ConfigCheckResult:
+def check_node_directory(home: NodeDirectory) -> ConfigCheckResult:
     """Check the files of a home.
 
     Raises:
         ConfigError: something is wrong. The message says what to do, and names file, line and key if there are any.
     """
     home.require_private()
-    _require_files(home)
+    _require_node_directory_files(home)
     document = read_toml(home.config, CONFIG_BYTES_MAX)
-    config = config_in(document)
+    config = parse_config(document)
     for name in (NODE_KEY, TRANSPORT_KEY):
-        load_key(home.key(name))
+        load_key(home.get_key_path(name))
     read_tokens(home)
     read_secret(home.path, config.notify_secret_file)
     read_bearer_token(home.path, config.openlineage_token_file)
-    warnings = (*_worker_warnings(home, config, document), *_login_warnings(home, config, document))
-    folder = config.store_path(home.path).parent
+    warnings = (
+        *_check_worker_certificate(home, config, document),
+        *_check_login_provider(home, config, document),
+    )
+    folder = config.get_store_path(home.path).parent
     if not folder.is_dir():
-        raise document.error(("store",), f"the directory {folder} does not exist")
-    _compare_card(home, config, document)
-    if not home.coalitions():
+        raise document.build_error(("store",), f"the directory {folder} does not exist")
+    _validate_card(home, config, document)
+    if not home.list_coalitions():
         return ConfigCheckResult(config, None, warnings)
-    if errors := unreadable(home):
+    if errors := find_unreadable_coalitions(home):
         raise next(iter(errors.values()))
     files: list[CoalitionFile] = []
-    for membership in taken_part_in(home):
+    for membership in list_active_memberships(home):
         try:
-            verified(membership.file)
+            verify_coalition_file(membership.file)
         except ConfigError as exc:
             raise ConfigError(f"{membership.home.coalition}: {exc}") from exc
         files.append(membership.file)
-    _compare_members(files, config, document)
+    _validate_members(files, config, document)
     # The settings are for all coalitions, so it is enough that one knows a name.
-    purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
+    purposes = [tuple(_check_purpose(file, config, document)) for file in files]
     return ConfigCheckResult(
-        config, files[0], (*min(purposes, key=len), *_peer_warnings(files, document), *warnings)
+        config, files[0], (*min(purposes, key=len), *_check_peers(files, document), *warnings)
     )
 
 
-def _require_files(home: NodeDirectory) -> None:
+def _require_node_directory_files(home: NodeDirectory) -> None:
     remedies = {home.config: "To create a node directory, run `comity node init`."}
     for name in (NODE_KEY, TRANSPORT_KEY):
-        remedies[home.key(name)] = "To generate a new key for the node, run `comity key lost node`."
+        remedies[home.get_key_path(name)] = "To generate a new key for the node, run `comity key lost node`."
     for path, remedy in remedies.items():
         if not path.exists():
             raise ConfigError(f"{path} does not exist. {remedy}")
     for role in ROLES:
-        if not home.token(role).exists():
+        if not home.get_token_path(role).exists():
             raise ConfigError(
-                f"{home.token(role)} does not exist. The node creates this file at startup, so start the"
+                f"{home.get_token_path(role)} does not exist. The node creates this file at startup, so start the"
                 " node, or restart it if it is running."
             )
 
 
-def _compare_card(home: NodeDirectory, config: Config, document: TomlDocument) -> None:
+def _validate_card(home: NodeDirectory, config: Config, document: TomlDocument) -> None:
     """Check that the card names the same member and node as the settings: the certificate is made from the card."""
     if not home.card.exists():
         # The card may have been moved away. The home needs it only for the next signature.
@@ -109,26 +112,26 @@ def _compare_card(home: NodeDirectory, config: Config, document: TomlDocument) -
     card = read_card(home.card)
     for key, setting, on_card in (("member", config.member, card.member), ("node", config.node, card.node)):
         if setting != on_card:
-            raise document.error(
+            raise document.build_error(
                 (key,), f"{setting} doesn't match the node's card.toml; did you mean {on_card}?"
             )
 
 
-def _compare_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
+def _validate_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
     """Check that the settings name members of the coalition, and do not list the node itself as a peer."""
     newest = (file.epochs[-1] if file.epochs else file.draft for file in files)
-    members = [member.id for epoch in newest if epoch is not None for member in epoch_of(epoch).members]
+    members = [member.id for epoch in newest if epoch is not None for member in decode_epoch(epoch).members]
     if config.member not in members:
-        raise document.unknown_value(("member",), "coalition member", config.member, members)
+        raise document.build_unknown_value_error(("member",), "coalition member", config.member, members)
     for peer in config.peers:
         key = ("peers", peer)
         if peer == config.node:
-            raise document.error(key, "this is the node's own ID. List only other nodes under [peers].")
-        if member_of(peer) not in members:
-            raise document.unknown_value(key, "coalition member", member_of(peer), members)
+            raise document.build_error(key, "this is the node's own ID. List only other nodes under [peers].")
+        if get_member_id(peer) not in members:
+            raise document.build_unknown_value_error(key, "coalition member", get_member_id(peer), members)
 
 
-def _worker_warnings(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
+def _check_worker_certificate(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
     """Check the organization's own certificate for workers, and warn if it is not valid for the names in the settings.
 
     Raises:
@@ -137,35 +140,42 @@ def _worker_warnings(home: NodeDirectory, config: Config, document: TomlDocument
     if not config.workers_certificate_file:
         return ()
     files = (home.path / config.workers_certificate_file, home.path / config.workers_key_file)
-    load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
-    trusted_by_workers(home, config, 0)
-    missing = sorted(set(config.workers_names) - hosts_in(server_certificate(home, config)))
+    load_certificate_into_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
+    encode_worker_ca_certificate(home, config, 0)
+    missing = sorted(set(config.workers_names) - get_certificate_hosts(load_server_certificate(home, config)))
     problem = f"the certificate {files[0]} is not valid for {', '.join(missing)}"
-    return (str(document.error(("workers", "names"), problem)),) if missing else ()
+    return (str(document.build_error(("workers", "names"), problem)),) if missing else ()
 
 
-def _login_warnings(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
+def _check_login_provider(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
     """Ask the provider, if the settings name one. Raises: ConfigError: the client secret or `joserfc` is missing."""
     try:
         if config.login_issuer:
-            OidcProvider(home.path, config).try_client()
+            OidcProvider(home.path, config).check_client_config()
     except ProviderError as exc:
-        return (str(document.error(("login", "issuer"), str(exc))),)
+        return (str(document.build_error(("login", "issuer"), str(exc))),)
     return ()
 
 
-def _purpose_warnings(file: CoalitionFile, config: Config, document: TomlDocument) -> list[str]:
-    known = names_of_file(file)
+def _check_purpose(file: CoalitionFile, config: Config, document: TomlDocument) -> list[str]:
+    known = extract_names_from_coalition_file(file)
     if known is None or not config.purpose:
         return []
-    return [str(document.error(("purpose",), text)) for text in known.purpose_warnings([config.purpose])]
+    return [
+        str(document.build_error(("purpose",), text))
+        for text in known.list_purpose_warnings([config.purpose])
+    ]
 
 
-def _peer_warnings(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:
+def _check_peers(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:
     """Warn of peers that the coalition file does not list: they are misspelt, or certified after it was written."""
     listed = [node.node for file in files for entry in file.members for node in entry.nodes]
     return [
-        str(document.error(("peers", peer), f"this peer is not in coalition.toml; {nearest(peer, listed)}"))
+        str(
+            document.build_error(
+                ("peers", peer), f"this peer is not in coalition.toml; {suggest_closest_name(peer, listed)}"
+            )
+        )
         for peer in document.values.get("peers", {})
         if peer not in listed
     ]

@@ -8,11 +8,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from comity.node.maintenance.restores import note_restore
+from comity.node.maintenance.restores import record_restore
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.restore_history import read_restores
-from comity.node.store.snapshot import reading
+from comity.node.store.snapshot import open_read_only
 from comity.protocol.errors import StoreError
 
 _STOPPED: Final = """
@@ -28,28 +28,30 @@ SELECT origin, key, (
 record was witnessed, or written before the store was found to be a copy."""
 
 
-def _stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, bytes, int]]:
+def _read_stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, bytes, int]]:
     logs: list[tuple[str, bytes, int]] = []
-    for place in home.coalitions():
+    for place in home.list_coalitions():
         # The store may be missing, or of a release without logs.
-        with suppress(StoreError), reading(place.store_at(config.store)) as connection:
+        with suppress(StoreError), open_read_only(place.resolve_store_path(config.store)) as connection:
             logs += connection.execute(_STOPPED)
     return logs
 
 
-def is_set_back(home: NodeDirectory, config: Config, key: bytes) -> bool:
+def is_key_stopped_by_revert(home: NodeDirectory, config: Config, key: bytes) -> bool:
     """Whether a node's key, given by its id, must sign nothing more. The node may run, and need not."""
-    return any(signer == key for _, signer, _ in _stopped_logs(home, config))
+    return any(signer == key for _, signer, _ in _read_stopped_logs(home, config))
 
 
-def note_set_back(home: NodeDirectory, config: Config, key: bytes) -> bool:
+def record_revert_as_restore(home: NodeDirectory, config: Config, key: bytes) -> bool:
     """Note a restore if a key, given by its id, replaces one that has stopped. Returns whether the note is new.
 
     Raises:
         ConfigError: as `note_restore`.
     """
     noted = {origin for restore in read_restores(home) for origin in restore.set_back}
-    new = {log: at for log, signer, at in _stopped_logs(home, config) if signer != key and log not in noted}
+    new = {
+        log: at for log, signer, at in _read_stopped_logs(home, config) if signer != key and log not in noted
+    }
     if new:
-        note_restore(home, min(new.values()), tuple(new))
+        record_restore(home, min(new.values()), tuple(new))
     return bool(new)

@@ -97,45 +97,47 @@ class DoctorContext:
     is_up: bool = False
 
     @property
-    def store(self) -> Path | None:
-        return self.home.store_at(self.config.store) if self.config is not None else None
+    def store_path(self) -> Path | None:
+        return self.home.resolve_store_path(self.config.store) if self.config is not None else None
 
     @property
-    def runs(self) -> bool:
+    def is_responding(self) -> bool:
         """Whether the home's node answers."""
         return "status" in self.answers
 
     @property
-    def start(self) -> str:
+    def start_command(self) -> str:
         """The command that starts the node. A node that runs has to end first."""
-        start = f"comity node start --home {self.home.word}"
-        return f"stop the node, then run: {start}" if self.runs or self.is_up else start
+        start = f"comity node start --home {self.home.quoted_path}"
+        return f"stop the node, then run: {start}" if self.is_responding or self.is_up else start
 
     @property
-    def join(self) -> str:
-        return f"comity coalition join FILE --home {self.home.word}"
+    def join_command(self) -> str:
+        return f"comity coalition join FILE --home {self.home.quoted_path}"
 
     @property
-    def renew(self) -> str:
+    def renew_command(self) -> str:
         """The command that gives the node a new key and certificate."""
         named = "" if self.home.devices.exists() else " --organization-key FILE"
-        return f"comity key renew --home {self.home.word}{named}"
+        return f"comity key renew --home {self.home.quoted_path}{named}"
 
 
 Check: TypeAlias = Callable[[DoctorContext], Iterable[DoctorFinding]]
 
 
-def ok(check: str, sentence: str, about: str = "") -> DoctorFinding:
+def build_ok_finding(check: str, sentence: str, about: str = "") -> DoctorFinding:
     return DoctorFinding(check, "ok", sentence, about)
 
 
-def warning(check: str, sentence: str, command: str = "", about: str = "") -> DoctorFinding:
+def build_warning_finding(check: str, sentence: str, command: str = "", about: str = "") -> DoctorFinding:
     return DoctorFinding(check, "warning", sentence, about, command)
 
 
-def wrong(check: str, problem: str | Exception, command: str = "", about: str = "") -> DoctorFinding:
+def build_error_finding(
+    check: str, problem: str | Exception, command: str = "", about: str = ""
+) -> DoctorFinding:
     return DoctorFinding(check, "wrong", str(problem), about, command)
 
 
-def not_tried(check: str, because: str) -> DoctorFinding:
+def build_skipped_finding(check: str, because: str) -> DoctorFinding:
     return DoctorFinding(check, "not tried", because)

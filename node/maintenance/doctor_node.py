@@ -9,31 +9,31 @@ import base64
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
 from comity.node.client.node_errors import NodeStartingError
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.clock import HOUR_S
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
-    not_tried,
-    ok,
-    warning,
-    wrong,
+    build_error_finding,
+    build_ok_finding,
+    build_skipped_finding,
+    build_warning_finding,
 )
-from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
-from comity.node.messages.escaping import word
+from comity.node.maintenance.doctor_machine import is_store_reverted, read_latest_epoch
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NODE_KEY
-from comity.node.os_utils.process_lock import has_process
+from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 TIMEOUT_S: Final = 10.0
 """A node that needs more seconds to report its state is too busy to be of use."""
@@ -42,34 +42,34 @@ SLOW_S: Final = 2
 UNWITNESSED_S_MAX: Final = HOUR_S
 """Witnesses cosign within two minutes. An hour leaves room for their maintenance. The shipped alert waits as long."""
 _ROUTES: Final[dict[str, Callable[[NodeClient], Any]]] = {
-    "coalition": NodeClient.coalition,
-    "credentials": NodeClient.credentials,
-    "waiting": NodeClient.waiting,
-    "owner_policies": NodeClient.owner_policies,
+    "coalition": NodeClient.get_coalition,
+    "credentials": NodeClient.list_credentials,
+    "waiting": NodeClient.list_waiting_intents,
+    "owner_policies": NodeClient.list_owner_policies,
 }
 _DOWN: Final = "Requires a running node."
 _SILENT: Final = "The node is running but not responding."
 
 
-def _client(examined: DoctorContext) -> NodeClient:
+def _create_client(examined: DoctorContext) -> NodeClient:
     home = examined.home
-    coalition = read_coalition(home.coalition).coalition if home.has_several else None
-    return NodeClient.of_home(home.path, "reader", TIMEOUT_S).within((coalition or b"").hex())
+    coalition = read_coalition_file(home.coalition).coalition if home.has_multiple_coalitions else None
+    return NodeClient.from_directory(home.path, "reader", TIMEOUT_S).with_coalition((coalition or b"").hex())
 
 
-def answering(examined: DoctorContext) -> list[DoctorFinding]:
+def check_node_responds(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the node answers on its socket, and keep its answers for other checks."""
-    examined.is_up = has_process(examined.home.path)
+    examined.is_up = is_node_process_running(examined.home.path)
     began = examined.clock.now()
     try:
-        client = _client(examined)
-        reported = client.status()
+        client = _create_client(examined)
+        reported = client.get_status()
         answered = examined.clock.now()
         examined.asked = began, answered
         # If an answer is missing, the checks that need the node are not tried.
         examined.answers |= {"status": reported} | {name: ask(client) for name, ask in _ROUTES.items()}
     except NodeStartingError as exc:
-        return [warning("node", exc.message, "comity node status --until quorum")]
+        return [build_warning_finding("node", exc.message, "comity node status --until quorum")]
     except NodeNotRunningError:
         left = (
             " (its stale socket will be removed at the next start)" if examined.home.socket.exists() else ""
@@ -78,92 +78,101 @@ def answering(examined: DoctorContext) -> list[DoctorFinding]:
             f"The node is not running{left}. If it is managed as a service or container, start it that way."
             " Otherwise, run:"
         )
-        return [warning("node", text, examined.start)]
+        return [build_warning_finding("node", text, examined.start_command)]
     except NodeError as exc:
         examined.is_up = True
-        return [wrong("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")]
+        return [build_error_finding("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")]
     except ConfigError as exc:
-        return [wrong("node", exc, examined.start)]
+        return [build_error_finding("node", exc, examined.start_command)]
     status = examined.answers["status"]
     if answered - began > SLOW_S:
         what = (
             f"The node took {answered - began} seconds to respond. Either the node or this machine is under"
             " heavy load."
         )
-        return [warning("node", what, "uptime")]
+        return [build_warning_finding("node", what, "uptime")]
     if not status["governance_complete"]:
         what = (
             "The node is running, but it can't vote until it has received the coalition's taxonomy and"
             " policies."
         )
-        return [warning("node", what, "comity node status --until quorum")]
+        return [build_warning_finding("node", what, "comity node status --until quorum")]
     if (own_log := status.get("log")) and own_log["set_back"]:
-        return [warning("node", "The node is running but not voting.")]
+        return [build_warning_finding("node", "The node is running but not voting.")]
     if not status["votes"]:
         what = (
             "The node is running. It will start voting once it has caught up on the other members' records."
         )
-        return [warning("node", what, "comity node status --until quorum")]
-    return [ok("node", f"The node has been running since {date_of(status['started'])} and is voting.")]
+        return [build_warning_finding("node", what, "comity node status --until quorum")]
+    return [
+        build_ok_finding(
+            "node",
+            f"The node has been running since {format_utc_timestamp(status['started'])} and is voting.",
+        )
+    ]
 
 
-def epoch(examined: DoctorContext) -> list[DoctorFinding]:
+def check_epoch(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that the coalition file has the epoch that the node decides by."""
     file = examined.file
     if file is None or file.coalition is None:
-        return [not_tried("epoch", "Requires an established coalition.")]
+        return [build_skipped_finding("epoch", "Requires an established coalition.")]
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
-    if examined.runs:
+    if examined.is_responding:
         status = examined.answers["status"]
         held, held_id = int(status["epoch"]), str(examined.answers["coalition"]["epoch_id"])
         if status["coalition"] != file.coalition.hex():
             return [
-                wrong(
+                build_error_finding(
                     "epoch",
                     "The running node and the coalition file belong to different coalitions.",
-                    examined.join,
+                    examined.join_command,
                 )
             ]
     elif examined.is_up:
-        return [not_tried("epoch", _SILENT)]
+        return [build_skipped_finding("epoch", _SILENT)]
     else:
-        path = examined.store
-        stored = newest_epoch(path, file.coalition) if path is not None and path.exists() else None
+        path = examined.store_path
+        stored = read_latest_epoch(path, file.coalition) if path is not None and path.exists() else None
         if stored is None:
-            return [not_tried("epoch", "The store contains no epoch yet, or can't be read.")]
+            return [build_skipped_finding("epoch", "The store contains no epoch yet, or can't be read.")]
         held, held_id = stored[0], stored[1].hex()
     if held == number and held_id != newest.id.hex():
         text = (
             f"The coalition file and the node have different versions of epoch {number}. One of them has"
             " been tampered with."
         )
-        return [wrong("epoch", text, "comity coalition show --full")]
+        return [build_error_finding("epoch", text, "comity coalition show --full")]
     if held < number:
         text = (
             f"The coalition file is at epoch {number}, but the node is at epoch {held}. The node will load"
             " the newer epoch when it next starts."
         )
-        return [warning("epoch", text, examined.start)]
+        return [build_warning_finding("epoch", text, examined.start_command)]
     if held > number:
         text = (
             f"The node is at epoch {held}, but the coalition file is at epoch {number}. The node will update"
             " the file within a minute"
         )
-        command = "" if examined.runs else examined.start
-        return [warning("epoch", f"{text}." if examined.runs else f"{text} of starting.", command)]
+        command = "" if examined.is_responding else examined.start_command
+        return [
+            build_warning_finding(
+                "epoch", f"{text}." if examined.is_responding else f"{text} of starting.", command
+            )
+        ]
     return [
-        ok(
+        build_ok_finding(
             "epoch",
-            f"The coalition file and the {'node' if examined.runs else 'store'} are both at epoch {number}.",
+            f"The coalition file and the {'node' if examined.is_responding else 'store'} are both at epoch {number}.",
         )
     ]
 
 
-def peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Say for each other member whether it is reachable, since when, and at which addresses it is dialled."""
-    if not examined.runs:
-        yield not_tried("peer", _DOWN)
+    if not examined.is_responding:
+        yield build_skipped_finding("peer", _DOWN)
         return
     addresses = {
         member["member"]: [address for node in member["nodes"] for address in node["addresses"]]
@@ -172,74 +181,94 @@ def peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
     for member in examined.answers["status"]["members"]:
         if "two_histories" in (proved := member["misbehaviour"]):
             export = f"comity lineage export {proved['proofs'][0]['id'][:16]} --out proof.bundle"
-            yield warning("peer", proved["two_histories"], export, about=member["member"])
+            yield build_warning_finding("peer", proved["two_histories"], export, about=member["member"])
         if member["self"] and not member["problem"]:
             continue
         name, since = member["member"], member["since"]
         if member["problem"]:
             command = member["cure"] or ("" if member["self"] else "comity node status")
-            yield warning("peer", member["problem"], command, about=name)
+            yield build_warning_finding("peer", member["problem"], command, about=name)
             continue
         if member["connected"]:
             through = f" through the relay {member['relay']}" if member.get("relay") else ""
-            yield ok("peer", f"Reachable{through} since {date_of(since)}.", name)
+            yield build_ok_finding("peer", f"Reachable{through} since {format_utc_timestamp(since)}.", name)
             continue
-        when = f"Unreachable since {date_of(since)}." if since else "Unreachable since this node started."
+        when = (
+            f"Unreachable since {format_utc_timestamp(since)}."
+            if since
+            else "Unreachable since this node started."
+        )
         dialled = [] if member.get("dials_out") else addresses.get(name, [])
         where = (
             f" Its address is {', '.join(dialled)}."
             if dialled
             else " Its node makes only outbound connections."
         )
-        yield warning("peer", when + where, "comity node status", about=name)
+        yield build_warning_finding("peer", when + where, "comity node status", about=name)
     status = examined.answers["status"]
     # If a decision needs every member anyway, a single relay adds no risk.
     is_sound = status["reachable"] == status["quorum"] == len(status["members"]) and not status.get(
         "cannot_meet"
     )
     for sentence in status.get("meeting", ()):
-        yield ok("peer", sentence) if is_sound else warning("peer", sentence, "comity node status")
+        yield (
+            build_ok_finding("peer", sentence)
+            if is_sound
+            else build_warning_finding("peer", sentence, "comity node status")
+        )
 
 
-def quorum(examined: DoctorContext) -> list[DoctorFinding]:
+def check_quorum(examined: DoctorContext) -> list[DoctorFinding]:
     """Check that enough members are reachable to decide something."""
-    if not examined.runs:
-        return [not_tried("quorum", _DOWN)]
+    if not examined.is_responding:
+        return [build_skipped_finding("quorum", _DOWN)]
     status = examined.answers["status"]
     counted = (
         f"Reachable members: {status['reachable']} of {len(status['members'])}. Votes required for a"
         f" decision: {status['quorum']}."
     )
     if status["quorum_reachable"]:
-        return [ok("quorum", counted)]
+        return [build_ok_finding("quorum", counted)]
     if status.get("undecidable"):
         apart = f"{counted} No decisions can be made: {status['undecidable']}"
-        return [wrong("quorum", apart, "comity node status --until quorum")]
+        return [build_error_finding("quorum", apart, "comity node status --until quorum")]
     if not any(member["self"] for member in status["members"]):
         return [
-            not_tried("quorum", "This organization is not a member, so it doesn't take part in decisions.")
+            build_skipped_finding(
+                "quorum", "This organization is not a member, so it doesn't take part in decisions."
+            )
         ]
     text = f"{counted} No decisions can be made"
     if status["reachable"] >= status["quorum"]:
         text += ", because some members' votes are not valid"
-    return [wrong("quorum", f"{text}.", "comity node status --until quorum")]
+    return [build_error_finding("quorum", f"{text}.", "comity node status --until quorum")]
 
 
-def witnessed(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_log_witnesses(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the disk was not set back, and say how far the node's log is witnessed."""
     log = examined.answers.get("status", {}).get("log")
-    path, key = examined.store, examined.keys.get(NODE_KEY)
-    if log["set_back"] if log else not examined.is_up and path and key and is_set_back(path, key_id(key)):
+    path, key = examined.store_path, examined.keys.get(NODE_KEY)
+    if (
+        log["set_back"]
+        if log
+        else not examined.is_up and path and key and is_store_reverted(path, compute_key_id(key))
+    ):
         text = (
             "The disk was reverted to an earlier state, or the store was modified. The node won't sign"
             " anything until it has a new key."
         )
-        yield wrong(
-            "log", text, f"stop the node, then run: {examined.renew}" if examined.is_up else examined.renew
+        yield build_error_finding(
+            "log",
+            text,
+            f"stop the node, then run: {examined.renew_command}"
+            if examined.is_up
+            else examined.renew_command,
         )
         return
     if not log:
-        yield not_tried("log", "The node did not report the status of its log." if examined.runs else _DOWN)
+        yield build_skipped_finding(
+            "log", "The node did not report the status of its log." if examined.is_responding else _DOWN
+        )
         return
     text = log["summary"]
     if not log["witnesses"]:
@@ -247,25 +276,25 @@ def witnessed(examined: DoctorContext) -> Iterator[DoctorFinding]:
             "keep each audit report for use with `comity verify --after`, or add a witness under [witness]"
             " in node.toml"
         )
-        yield ok(
+        yield build_ok_finding(
             "log", f"{text.removesuffix('.')}. To be able to prove that no records were removed, {helps}."
         )
     elif 0 < log["unwitnessed_since"] < examined.clock.now() - UNWITNESSED_S_MAX:
-        yield warning("log", text, "comity node status")
+        yield build_warning_finding("log", text, "comity node status")
     else:
-        yield ok("log", text)
+        yield build_ok_finding("log", text)
     for witness in log["witnesses"]:
         if witness["problem"]:
             text = (
                 f"This witness has cosigned {witness['size']} of {log['size']} records: {witness['problem']}"
             )
-            yield warning("log", text, "comity node status --json", about=witness["witness"])
+            yield build_warning_finding("log", text, "comity node status --json", about=witness["witness"])
 
 
-def credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn of credentials with unknown classes, and of a missing one for automation. The health has their ends."""
-    if not examined.runs:
-        yield not_tried("credentials", _DOWN)
+    if not examined.is_responding:
+        yield build_skipped_finding("credentials", _DOWN)
         return
     member = examined.answers["status"]["member"]
     own = [row for row in examined.answers["credentials"] if row["member"] == member]
@@ -273,18 +302,18 @@ def credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
     # Only the newest credential of a subject, kind and realm is checked: it replaces the older ones.
     newest: dict[tuple[str, str, str], Any] = {}
     for row in sorted(held, key=lambda row: row["not_after"]):
-        newest[row["subject"], row["subject_kind"], _realm(row)] = row
+        newest[row["subject"], row["subject_kind"], _get_credential_environment(row)] = row
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
         text = (
             "Some credentials use authority classes that are not in the active taxonomy:"
             f" {', '.join(unknown)}. Requests that depend on these classes will be refused."
         )
-        yield warning("credentials", text, "comity coalition show")
+        yield build_warning_finding("credentials", text, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
     # (node/derived_state/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
-    for_production = [row for row in automation if _realm(row) == PRODUCTION]
+    for_production = [row for row in automation if _get_credential_environment(row) == PRODUCTION]
     problems = examined.answers["status"].get("problems", ())
     if any(problem["check"] == "credentials" and problem["verdict"] == "wrong" for problem in problems):
         return
@@ -295,27 +324,27 @@ def credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
             f"There is no active automation credential{where}, so runs without a launch ticket can't get a"
             " decision."
         )
-        yield warning("credentials", text, command)
+        yield build_warning_finding("credentials", text, command)
     elif not unknown:
-        yield ok("credentials", f"Active credentials: {len(newest)}. None are due for renewal.")
+        yield build_ok_finding("credentials", f"Active credentials: {len(newest)}. None are due for renewal.")
 
 
-def _realm(credential: Any) -> str:
+def _get_credential_environment(credential: Any) -> str:
     """Return the realm in which the node uses a credential: production if the credential covers it."""
     realms: list[str] = credential["realms"]
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
 
-def owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the organization's owner policy names existing data classes."""
-    if not examined.runs:
-        yield not_tried("owner_policy", _DOWN)
+    if not examined.is_responding:
+        yield build_skipped_finding("owner_policy", _DOWN)
         return
     member = examined.answers["status"]["member"]
     publish = "comity owner-policy publish --consent CONSENT"
     own = next((row for row in examined.answers["owner_policies"] if row["member"] == member), None)
     if own is None:
-        yield ok(
+        yield build_ok_finding(
             "owner_policy",
             "No owner policy is published, so this organization's consent is requested through its vote"
             " each time.",
@@ -326,35 +355,39 @@ def owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
             "The owner policy lists data classes that no active policy assigns to any asset:"
             f" {', '.join(own['classes_unknown'])}"
         )
-        yield warning("owner_policy", text, publish)
+        yield build_warning_finding("owner_policy", text, publish)
     else:
-        yield ok("owner_policy", "All data classes listed in the owner policy exist.")
+        yield build_ok_finding("owner_policy", "All data classes listed in the owner policy exist.")
 
 
-def ends(examined: DoctorContext) -> list[DoctorFinding]:
+def check_expiring_items(examined: DoctorContext) -> list[DoctorFinding]:
     """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
     return [
-        ok("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
-        if examined.runs
-        else not_tried("ends", _DOWN)
+        build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
+        if examined.is_responding
+        else build_skipped_finding("ends", _DOWN)
     ]
 
 
-def outdated(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_assets_under_old_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the assets that were made or copied under an earlier policy, and that the present one does not allow."""
-    if not examined.runs or examined.file is None:
+    if not examined.is_responding or examined.file is None:
         return
-    wanted = epoch_of(examined.file.epochs[-1]).policies
-    bodies = {sha256(r.body_bytes): r.body_bytes for r in examined.file.of_kind("policy") if r.body_bytes}
+    wanted = decode_epoch(examined.file.epochs[-1]).policies
+    bodies = {
+        sha256(r.body_bytes): r.body_bytes
+        for r in examined.file.get_records_by_kind("policy")
+        if r.body_bytes
+    }
     draft = DraftPolicies(
         [base64.b64encode(bodies[digest]).decode() for digest in wanted if digest in bodies]
     )
     try:
-        client = _client(examined)
+        client = _create_client(examined)
         # No decision is that new, so none is judged again.
-        versions = client.try_decisions(DecisionTrialRequest(draft, INT_MAX)).outdated
+        versions = client.reevaluate_decisions(DecisionTrialRequest(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
-        yield not_tried(
+        yield build_skipped_finding(
             "policies", f"Can't check for assets that were written under an earlier policy: {exc}"
         )
         return
@@ -365,51 +398,65 @@ def outdated(examined: DoctorContext) -> Iterator[DoctorFinding]:
                 f" withholds: {', '.join(version.columns)}. Any copies for partners also contain these"
                 " columns until you materialize the asset again."
             )
-            name = word(AssetName.of_id(version.asset).path)
+            name = quote_for_shell(AssetName.from_id(version.asset).path)
             command = f"dagster asset materialize -f definitions.py --select {name}"
             made_by = command if version.orchestrator == "dagster" else ""
-            yield warning("policies", text, made_by, about=version.asset)
+            yield build_warning_finding("policies", text, made_by, about=version.asset)
         if version.members:
             text = (
                 f"{', '.join(version.members)} can read a copy of this asset, which the active policy"
                 " doesn't allow."
             )
-            yield warning("published", f"{text} Delete the copy.", about=version.asset)
+            yield build_warning_finding("published", f"{text} Delete the copy.", about=version.asset)
 
 
-def exports(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_exports(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
-    if not examined.runs:
-        yield not_tried("exports", _DOWN)
+    if not examined.is_responding:
+        yield build_skipped_finding("exports", _DOWN)
         return
     try:
-        listed = _client(examined).exports()
+        listed = _create_client(examined).list_exports()
     except NodeError as exc:
-        yield not_tried("exports", f"Can't list the exports: {exc}")
+        yield build_skipped_finding("exports", f"Can't list the exports: {exc}")
         return
-    review = f"{listed.review} --home {examined.home.word}"
+    review = f"{listed.review} --home {examined.home.quoted_path}"
     closed = (export for export in listed.exports if export.kind != "open")
     if undecided := [export.asset for export in closed if export.is_undecided]:
-        yield warning("exports", f"These exports have undecided columns: {_assets(undecided)}", review)
+        yield build_warning_finding(
+            "exports", f"These exports have undecided columns: {_format_asset_names(undecided)}", review
+        )
     if listed.unclassified:
-        yield warning(
-            "exports", f"These unclassified assets may be exports: {_assets(listed.unclassified)}", review
+        yield build_warning_finding(
+            "exports",
+            f"These unclassified assets may be exports: {_format_asset_names(listed.unclassified)}",
+            review,
         )
     if listed.unread:
         # Most of these are reports for the organization itself.
         text = (
             "These assets contain personal columns and are not read by any governed step:"
-            f" {_assets(listed.unread)}"
+            f" {_format_asset_names(listed.unread)}"
         )
-        yield ok(
+        yield build_ok_finding(
             "exports",
             f'{text}. If any of them is sent outside your organization, set data_class = "outgoing" in its'
             " policy entry.",
         )
 
 
-def _assets(ids: Iterable[str]) -> str:
-    return first_of([AssetName.of_id(asset).written_path for asset in ids])
+def _format_asset_names(ids: Iterable[str]) -> str:
+    return format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in ids])
 
 
-CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, ends, outdated, exports)
+CHECKS: Final = (
+    check_epoch,
+    check_peers,
+    check_quorum,
+    check_log_witnesses,
+    check_credentials,
+    check_owner_policy,
+    check_expiring_items,
+    check_assets_under_old_policy,
+    check_exports,
+)

@@ -13,13 +13,13 @@ from urllib.parse import urlsplit
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
-    not_tried,
-    ok,
-    warning,
-    wrong,
+    build_error_finding,
+    build_ok_finding,
+    build_skipped_finding,
+    build_warning_finding,
 )
 from comity.node.node_dir.oidc_client import OidcProvider, ProviderError
-from comity.node.os_utils.outgoing_http import route_to
+from comity.node.os_utils.outgoing_http import build_http_route
 from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 5.0
@@ -29,55 +29,63 @@ _PATH: Final = "/api/people"
 """Without a session, only the page of a node answers it with `session_ended`."""
 
 
-def page(examined: DoctorContext) -> list[DoctorFinding]:
+def check_web_ui(examined: DoctorContext) -> list[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
     config = examined.config
     if config is None:
-        return [not_tried("page", "Requires valid settings.")]
+        return [build_skipped_finding("page", "Requires valid settings.")]
     if not config.page_listen:
-        return [ok("page", "The web UI is disabled, because `listen` is not set under [page].")]
+        return [build_ok_finding("page", "The web UI is disabled, because `listen` is not set under [page].")]
     if not config.page_address:
-        return [ok("page", f"The web UI is reachable only from this machine, at {config.page_listen}.")]
-    if not examined.runs:
-        return [not_tried("page", "Requires a running node.")]
-    problem = _problem(config.page_address, config.page_listen)
+        return [
+            build_ok_finding(
+                "page", f"The web UI is reachable only from this machine, at {config.page_listen}."
+            )
+        ]
+    if not examined.is_responding:
+        return [build_skipped_finding("page", "Requires a running node.")]
+    problem = _diagnose_web_ui(config.page_address, config.page_listen)
     if problem:
-        command = f"comity config check --home {examined.home.word}"
-        return [warning("page", f"{config.page_address}: {problem}", command)]
-    return [ok("page", f"The web UI is reachable at {config.page_address}")]
+        command = f"comity config check --home {examined.home.quoted_path}"
+        return [build_warning_finding("page", f"{config.page_address}: {problem}", command)]
+    return [build_ok_finding("page", f"The web UI is reachable at {config.page_address}")]
 
 
-def login(examined: DoctorContext) -> list[DoctorFinding]:
+def check_login_provider(examined: DoctorContext) -> list[DoctorFinding]:
     """Ask the provider that the settings name, as the page does."""
     config = examined.config
     if config is None:
-        return [not_tried("login", "Requires valid settings.")]
+        return [build_skipped_finding("login", "Requires valid settings.")]
     if not config.login_issuer:
         return [
-            ok(
+            build_ok_finding(
                 "login",
                 "Users can log in only with links from `comity page`, because `issuer` is not set under"
                 " [login].",
             )
         ]
     try:
-        OidcProvider(examined.home.path, config).try_client()
+        OidcProvider(examined.home.path, config).check_client_config()
     except ConfigError as exc:
-        return [wrong("login", exc)]
+        return [build_error_finding("login", exc)]
     except ProviderError as exc:
-        return [warning("login", f"Users can currently log in only with links from `comity page`: {exc}")]
+        return [
+            build_warning_finding(
+                "login", f"Users can currently log in only with links from `comity page`: {exc}"
+            )
+        ]
     else:
         text = (
             "Users who are disabled at the provider lose access to the web UI within"
             f" {config.login_recheck_s} seconds."
         )
-        return [ok("login", f"The login provider {config.login_issuer} is responding. {text}")]
+        return [build_ok_finding("login", f"The login provider {config.login_issuer} is responding. {text}")]
 
 
-def _problem(address: str, listen: str) -> str:
+def _diagnose_web_ui(address: str, listen: str) -> str:
     """Return why a browser does not reach the page; empty if it does."""
     try:
-        status, refusal = _request_page(address)
+        status, refusal = _probe_web_ui(address)
     except ssl.SSLCertVerificationError as exc:
         return f"this machine doesn't trust the TLS certificate: {exc.verify_message}"
     except socket.gaierror:
@@ -93,13 +101,13 @@ def _problem(address: str, listen: str) -> str:
     return f"the response (HTTP {status}) did not come from this node's web UI"
 
 
-def _request_page(address: str) -> tuple[int, dict[str, Any]]:
+def _probe_web_ui(address: str) -> tuple[int, dict[str, Any]]:
     """Return the status of an answer, and the problem in it; empty if it has none.
 
     Raises:
         OSError, HTTPException, ConfigError: nobody answers.
     """
-    route = route_to(urlsplit(address + _PATH), TIMEOUT_S)
+    route = build_http_route(urlsplit(address + _PATH), TIMEOUT_S)
     try:
         route.connection.request("GET", route.target, headers={"Origin": address})
         answer = route.connection.getresponse()

@@ -11,100 +11,112 @@ from comity.node.client.expiry_schemas import NOTICE_S
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
-    not_tried,
-    ok,
-    warning,
-    wrong,
+    build_error_finding,
+    build_ok_finding,
+    build_skipped_finding,
+    build_warning_finding,
 )
-from comity.node.maintenance.doctor_machine import port_problem
-from comity.node.node_dir.address import host_and_port
-from comity.node.node_dir.worker_certificates import hosts_in, names_of, server_certificate
+from comity.node.maintenance.doctor_machine import check_port_available
+from comity.node.node_dir.address import split_host_port
+from comity.node.node_dir.worker_certificates import (
+    get_certificate_hosts,
+    list_server_hostnames,
+    load_server_certificate,
+)
 from comity.node.node_dir.worker_tokens import list_tokens
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 SHOWN_MAX: Final = 3
 PROCESSES: Final = Path("/proc")
 DAGSTER: Final = b"dagster"
 
 
-def workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
     """Check the port for workers, its certificate, and the files of their tokens."""
     config = examined.config
     if config is None:
-        yield not_tried("workers", "Requires valid settings.")
+        yield build_skipped_finding("workers", "Requires valid settings.")
         return
     if not config.workers_listen:
-        yield ok("workers", "The worker port is disabled, because `listen` is not set under [workers].")
+        yield build_ok_finding(
+            "workers", "The worker port is disabled, because `listen` is not set under [workers]."
+        )
         return
-    problems = [*_port(examined), *_certificate(examined), *_tokens(examined)]
+    problems = [
+        *_check_worker_port(examined),
+        *_check_worker_certificate(examined),
+        *_check_worker_tokens(examined),
+    ]
     yield from problems
     if not problems:
-        yield ok(
+        yield build_ok_finding(
             "workers",
-            f"Workers connect to the node at {names_of(config)[0]} over TLS (listen address:"
+            f"Workers connect to the node at {list_server_hostnames(config)[0]} over TLS (listen address:"
             f" {config.workers_listen}).",
         )
 
 
-def _port(examined: DoctorContext) -> Iterator[DoctorFinding]:
-    if examined.runs or examined.is_up or examined.config is None:
+def _check_worker_port(examined: DoctorContext) -> Iterator[DoctorFinding]:
+    if examined.is_responding or examined.is_up or examined.config is None:
         # A node that runs has the port: it does not start without it.
         return
-    host, number = host_and_port(examined.config.workers_listen)
-    yield from port_problem("workers", "`listen` under [workers]", host, number, about="port")
+    host, number = split_host_port(examined.config.workers_listen)
+    yield from check_port_available("workers", "`listen` under [workers]", host, number, about="port")
 
 
-def _certificate(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def _check_worker_certificate(examined: DoctorContext) -> Iterator[DoctorFinding]:
     config, home = examined.config, examined.home
     if config is None or not (config.workers_certificate_file or home.worker_server.exists()):
         # The node makes its own when it starts.
         return
     try:
-        certificate = server_certificate(home, config)
+        certificate = load_server_certificate(home, config)
     except ConfigError as exc:
-        yield wrong("workers", exc, f"comity config check --home {home.word}", about="certificate")
+        yield build_error_finding(
+            "workers", exc, f"comity config check --home {home.quoted_path}", about="certificate"
+        )
         return
     ends = int(certificate.not_valid_after_utc.timestamp())
     if ends - examined.clock.now() < NOTICE_S:
-        text = f"The certificate expires on {date_of(ends)}. " + (
+        text = f"The certificate expires on {format_utc_timestamp(ends)}. " + (
             f"Replace {config.workers_certificate_file}. The node will reload it within an hour."
             if config.workers_certificate_file
             else "The node renews it automatically while running."
         )
-        yield warning("workers", text, about="certificate")
-    missing = sorted(set(config.workers_names) - hosts_in(certificate))
-    if missing and (config.workers_certificate_file or examined.runs):
+        yield build_warning_finding("workers", text, about="certificate")
+    missing = sorted(set(config.workers_names) - get_certificate_hosts(certificate))
+    if missing and (config.workers_certificate_file or examined.is_responding):
         text = (
             f"The certificate is not valid for {', '.join(missing)}, so workers that connect using that name"
             " will reject it."
         )
-        command = examined.start
+        command = examined.start_command
         if config.workers_certificate_file:
             text += f" Replace {config.workers_certificate_file}. The node will reload it within an hour."
-            command = f"comity config check --home {home.word}"
-        yield wrong("workers", text, command, about="certificate")
+            command = f"comity config check --home {home.quoted_path}"
+        yield build_error_finding("workers", text, command, about="certificate")
 
 
-def _tokens(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def _check_worker_tokens(examined: DoctorContext) -> Iterator[DoctorFinding]:
     try:
         list_tokens(examined.home)
     except ConfigError as exc:
-        yield wrong("workers", exc, about="tokens")
+        yield build_error_finding("workers", exc, about="tokens")
 
 
-def separation(examined: DoctorContext) -> list[DoctorFinding]:
+def check_user_separation(examined: DoctorContext) -> list[DoctorFinding]:
     """Look for processes of Dagster that run as the owner of the keys, or as root, and so can read the keys.
 
     This sees the processes of this machine at this moment, by the word `dagster` in their command line.
     """
     if not (PROCESSES / "self").exists():
-        return [not_tried("separation", "Requires /proc, which is available only on Linux.")]
+        return [build_skipped_finding("separation", "Requires /proc, which is available only on Linux.")]
     owner = examined.home.path.stat().st_uid
-    pids = sorted(_dagster_pids({owner, 0}))
+    pids = sorted(_iter_dagster_pids({owner, 0}))
     if not pids:
         return [
-            ok(
+            build_ok_finding(
                 "separation",
                 "None of the Dagster processes visible on this machine can read the node's keys.",
             )
@@ -115,10 +127,10 @@ def separation(examined: DoctorContext) -> list[DoctorFinding]:
         " read them too. Run Dagster as a separate user with its own worker token (see"
         " docs/operate.md#run-dagster-as-a-separate-user)."
     )
-    return [warning("separation", text, "comity worker issue NAME --asset PATTERN")]
+    return [build_warning_finding("separation", text, "comity worker issue NAME --asset PATTERN")]
 
 
-def _dagster_pids(users: set[int]) -> Iterator[int]:
+def _iter_dagster_pids(users: set[int]) -> Iterator[int]:
     for folder in PROCESSES.glob("[0-9]*"):
         try:
             words = (folder / "cmdline").read_bytes().split(b"\0")
@@ -132,4 +144,4 @@ def _dagster_pids(users: set[int]) -> Iterator[int]:
             yield int(folder.name)
 
 
-CHECKS: Final = (workers, separation)
+CHECKS: Final = (check_workers, check_user_separation)

@@ -13,32 +13,39 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.credentials import widened
-from comity.attestation.authority.signing import key_id
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.credentials import find_widened_field
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.node.client import pool_client
 from comity.node.client.expiry_schemas import ExpiringItem
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.epoch_signing import certify, epoch_of
-from comity.node.maintenance.key_renewal import add_to_file, is_genuine
+from comity.node.coalition.epoch_signing import decode_epoch, sign_node_certificate
+from comity.node.maintenance.key_renewal import add_records_to_coalition_file, has_valid_signature
 from comity.node.node_dir import worker_tokens
-from comity.node.signing.context import BEFORE_S, SigningContext, body_of, credential_body, decoded, now
-from comity.node.signing.counterparts import known_records, revoked_by
-from comity.node.signing.credentials import sequence_number
+from comity.node.signing.context import (
+    BEFORE_S,
+    SigningContext,
+    decode_credential_body,
+    decode_expected_body,
+    now,
+    parse_signed_record,
+)
+from comity.node.signing.counterparts import find_revoked_ids, load_member_records
+from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.governance import Credential, NodeCertificate, OwnerPolicy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def next_end(ending: ExpiringItem) -> int:
+def compute_next_expiry(ending: ExpiringItem) -> int:
     """The end of a successor that lives as many days."""
     life = ending.ends - ending.began
     return now() + (round(life / DAY_S) * DAY_S or life)
 
 
-def signed_successors(
+def sign_renewals(
     hand: SigningContext, author: SigningIdentity, endings: Sequence[ExpiringItem]
 ) -> list[tuple[ExpiringItem, SignedRecord, int]]:
     """Sign for the organization in one coalition. Returns each ending with its successor and the new end.
@@ -47,12 +54,12 @@ def signed_successors(
         ConfigError: the organization has not signed a record, or has revoked it.
     """
     signed: list[tuple[ExpiringItem, SignedRecord, int]] = []
-    certificates = known_records(hand, "node_certificate", author.member)
+    certificates = load_member_records(hand, "node_certificate", author.member)
     node_key, consents = read_card(hand.home.card).node_key, [e for e in endings if e.kind == "consent"]
     for ending in sorted(endings, key=lambda ending: ending.kind != "certificate"):
         if ending.kind == "consent":
             continue
-        record, end = _own_record(hand, ending), next_end(ending)
+        record, end = _decode_own_record(hand, ending), compute_next_expiry(ending)
         body: Any = decode_body(record)
         if ending.is_default and getattr(body, "key", None) != node_key:
             raise ConfigError(
@@ -62,46 +69,52 @@ def signed_successors(
         if ending.is_default and ending.kind == "certificate":
             number = 1 + max(other.header.number for other in (record, *certificates))
             days = round((end - now()) / DAY_S)
-            certificates.append(certify(author, read_card(hand.home.card), now(), days=days, number=number))
+            certificates.append(
+                sign_node_certificate(author, read_card(hand.home.card), now(), days=days, number=number)
+            )
             signed.append(
                 (ending, certificates[-1], decode_body(certificates[-1], NodeCertificate).not_after)
             )
             continue
         if ending.is_default:
-            end = _with_certificate(ending, certificates, body) or end
-        signed.append((ending, _successor(author, record, end), end))
+            end = _find_matching_certificate_expiry(ending, certificates, body) or end
+        signed.append((ending, _sign_successor(author, record, end), end))
     if consents:
-        policy, ends = _extended_consents(author, _own_record(hand, consents[0]), consents)
+        policy, ends = _sign_extended_consents(author, _decode_own_record(hand, consents[0]), consents)
         signed += ((ending, policy, ends[ending.name]) for ending in consents)
     return signed
 
 
-def _own_record(hand: SigningContext, ending: ExpiringItem) -> SignedRecord:
-    record, file = decoded(base64.b64decode(ending.record), ending.what), hand.coalition()
-    member = hand.config().member
-    is_own = (
-        record.header.key in map(key_id, file.keys_of(member)) and record.header.coalition == file.coalition
+def _decode_own_record(hand: SigningContext, ending: ExpiringItem) -> SignedRecord:
+    record, file = (
+        parse_signed_record(base64.b64decode(ending.record), ending.what),
+        hand.read_coalition_file(),
     )
-    if not is_own or not is_genuine(record, _directory(hand)):
+    member = hand.read_config().member
+    is_own = (
+        record.header.key in map(compute_key_id, file.get_member_keys(member))
+        and record.header.coalition == file.coalition
+    )
+    if not is_own or not has_valid_signature(record, _build_key_directory(hand)):
         raise ConfigError(f"None of the current keys of {member} signed {ending.what}.")
-    if record.id in revoked_by(hand, member):
+    if record.id in find_revoked_ids(hand, member):
         raise ConfigError(f"Can't renew {ending.what}, because it has been revoked.")
     return record
 
 
-def _directory(hand: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
+def _build_key_directory(hand: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
     """The members' keys, and those of a credential's chain."""
     if credential is None:
         directory = KeyDirectory()
-        directory.admit_members(epoch_of(hand.coalition().epochs[-1]).members)
+        directory.add_member_keys(decode_epoch(hand.read_coalition_file().epochs[-1]).members)
         return directory
     above = credential.header.authority
-    directory = _directory(hand, hand.record(above.hex()) if above is not None else None)
-    directory.admit(verify(credential, directory))
+    directory = _build_key_directory(hand, hand.load_record(above.hex()) if above is not None else None)
+    directory.add_certified_key(verify_record(credential, directory))
     return directory
 
 
-def _with_certificate(
+def _find_matching_certificate_expiry(
     ending: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
 ) -> int:
     """If the node's credential has lasted as long as a certificate: the end of a later one. Otherwise 0."""
@@ -112,11 +125,14 @@ def _with_certificate(
     return max((end for end in ends if end > max(now(), ending.ends + HOUR_S)), default=0)
 
 
-def _extended_consents(
+def _sign_extended_consents(
     author: SigningIdentity, record: SignedRecord, endings: Sequence[ExpiringItem]
 ) -> tuple[SignedRecord, dict[str, int]]:
     """The owner policy with its rules and its other consents as they are, and the new ends by data class."""
-    body, ends = body_of(record, OwnerPolicy, "an owner policy"), {e.name: next_end(e) for e in endings}
+    body, ends = (
+        decode_expected_body(record, OwnerPolicy, "an owner policy"),
+        {e.name: compute_next_expiry(e) for e in endings},
+    )
     consents = tuple(
         msgspec.structs.replace(consent, until=ends.get(consent.data_class, consent.until))
         for consent in body.consents
@@ -124,10 +140,10 @@ def _extended_consents(
     renewed = msgspec.structs.replace(body, salt=NO_SALT, consents=consents)
     # The next number, so that it never outranks an owner policy that this node lacks.
     number = record.header.number + 1
-    return author.write("owner_policy", renewed, now(), name=record.header.name, number=number), ends
+    return author.create_record("owner_policy", renewed, now(), name=record.header.name, number=number), ends
 
 
-def _successor(author: SigningIdentity, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
+def _sign_successor(author: SigningIdentity, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
     body, header = decode_body(record), record.header
     changes: dict[str, Any] = {"salt": NO_SALT, "not_after": end}
     if hasattr(body, "not_before"):
@@ -136,19 +152,19 @@ def _successor(author: SigningIdentity, record: SignedRecord, end: int, begin: i
     if isinstance(body, Credential):
         # Only a renewal has a subject. `credential issue --previous` leaves it empty.
         changes["previous"], subject = record.id, (record.id,)
-    return author.write(
+    return author.create_record(
         header.kind,
         msgspec.structs.replace(body, **changes),
         now(),
         subject=subject,
         outcome=header.outcome,
         name=header.name,
-        number=max(sequence_number(), header.number + 1) if header.number else 0,
+        number=max(generate_sequence_number(), header.number + 1) if header.number else 0,
         realm=header.realm,
     )
 
 
-def deliver(hand: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
+def deliver_renewals(hand: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
     """Give records to the node. Certificates also go into the coalition file, and so does all for a stopped node.
 
     Raises:
@@ -158,7 +174,9 @@ def deliver(hand: SigningContext, records: Sequence[SignedRecord], *, is_running
     unique = list({record.id: record for record in records}.values())
     for_file = [record for record in unique if record.header.kind == "node_certificate" or not is_running]
     if for_file:
-        add_to_file(hand.home, hand.coalition(), read_card(hand.home.card), for_file)
+        add_records_to_coalition_file(
+            hand.home, hand.read_coalition_file(), read_card(hand.home.card), for_file
+        )
     if is_running:
         for record in unique:
             hand.deliver(record, None)
@@ -171,26 +189,30 @@ def renew_as_holder(hand: SigningContext, ending: ExpiringItem, key: Path) -> tu
         ConfigError: the key is another one, or its credential allows no later end.
         NodeError: the node does not answer, or does not take the record.
     """
-    record = decoded(base64.b64decode(ending.record), ending.what)
-    earlier = hand.record((record.header.authority or b"").hex())
-    signer = credential_body(earlier)
-    rows = (row for row in hand.reader().credentials() if row["state"] == "in force")
+    record = parse_signed_record(base64.b64decode(ending.record), ending.what)
+    earlier = hand.load_record((record.header.authority or b"").hex())
+    signer = decode_credential_body(earlier)
+    rows = (row for row in hand.create_reader_client().list_credentials() if row["state"] == "in force")
     own = [row for row in rows if row["subject"] == signer.subject and row["not_after"] > ending.ends]
     if not own:
         raise ConfigError(
             f"The renewal can't extend past the credential for {signer.subject}, under which the original"
             " record was signed. Renew that credential first."
         )
-    above = hand.credential(max(own, key=lambda row: row["not_after"])["credential"])
-    author, limits = hand.holder(key, above), credential_body(above)
-    if record.header.key != author.signer.key_id or not is_genuine(record, _directory(hand, earlier)):
+    above = hand.load_credential(max(own, key=lambda row: row["not_after"])["credential"])
+    author, limits = hand.load_holder_identity(key, above), decode_credential_body(above)
+    if record.header.key != author.signer.key_id or not has_valid_signature(
+        record, _build_key_directory(hand, earlier)
+    ):
         raise ConfigError(
             f"The original record was not signed with the key {key}. A renewal must be signed with the same"
             " key as the record that it renews."
         )
-    end = min(next_end(ending), limits.not_after)
-    successor = _successor(author, record, end, limits.not_before)
-    if ending.kind == "credential" and (bound := widened(credential_body(successor), limits)):
+    end = min(compute_next_expiry(ending), limits.not_after)
+    successor = _sign_successor(author, record, end, limits.not_before)
+    if ending.kind == "credential" and (
+        bound := find_widened_field(decode_credential_body(successor), limits)
+    ):
         raise ConfigError(
             f"The renewed credential would exceed the current permissions of {signer.subject} ({bound})."
         )
@@ -204,18 +226,18 @@ def renew_offer(hand: SigningContext, ending: ExpiringItem) -> int:
     Raises:
         ConfigError, NodeError: the table is unknown, or no longer fits its terms.
     """
-    client = hand.operator()
-    forms = (offer.form for offer in pool_client.own_offers(client) if offer.table == ending.name)
+    client = hand.create_operator_client()
+    forms = (offer.form for offer in pool_client.list_own_offers(client) if offer.table == ending.name)
     form = next(forms, None)
     if form is None:
         raise ConfigError(
             "This node has no record of the source table for this offer. Offer the table again."
         )
-    return pool_client.offer(client, form).entry.until
+    return pool_client.offer_table(client, form).entry.until
 
 
-def renew_token(hand: SigningContext, ending: ExpiringItem) -> int:
+def renew_worker_token(hand: SigningContext, ending: ExpiringItem) -> int:
     """Let a worker keep its token."""
-    end = next_end(ending)
-    worker_tokens.extend(hand.home, ending.name, now(), end)
+    end = compute_next_expiry(ending)
+    worker_tokens.extend_worker_token(hand.home, ending.name, now(), end)
     return end

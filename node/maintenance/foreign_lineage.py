@@ -10,12 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.signing_devices import KeyReference
 from comity.node.signing.context import SigningContext, now
-from comity.node.store.snapshot import records_of_kind
+from comity.node.store.snapshot import read_records_of_kind
 from comity.protocol.bodies.execution import MaterializationRecord, Observation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -24,7 +24,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 CLAIM: Final = "foreign_lineage"
 
 
-def lineage_notes(
+def sign_lineage_links(
     hand: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
 ) -> list[SignedRecord]:
     """The notes about versions of this organization whose content the old coalition has, and that have none yet.
@@ -33,39 +33,47 @@ def lineage_notes(
         ConfigError: the old home is of the same coalition, or of another organization.
         StoreError: one of the two homes has no store.
     """
-    member, held, before = hand.config().member, hand.coalition(), read_coalition(old.coalition)
+    member, held, before = (
+        hand.read_config().member,
+        hand.read_coalition_file(),
+        read_coalition_file(old.coalition),
+    )
     if before.coalition is None or before.coalition == held.coalition:
         raise ConfigError(
             f"{old.path} belongs to the same coalition as this node, so there is no lineage to import."
         )
     if read_config(old.config).member != member:
         raise ConfigError(f"The node directory {old.path} doesn't belong to {member}.")
-    author = hand.organization(organization_key, held.coalition)
-    known = {_content(r): r for r in reversed(_records(old, "actuation", before.coalition, member))}
-    coalition = hand.coalition_id()
+    author = hand.load_organization_identity(organization_key, held.coalition)
+    known = {
+        _get_content_key(r): r for r in reversed(_read_records(old, "actuation", before.coalition, member))
+    }
+    coalition = hand.read_coalition_id()
     noted = {
         subject
-        for note in _records(hand.home, "observation", coalition, member)
+        for note in _read_records(hand.home, "observation", coalition, member)
         if decode_body(note, Observation).claim == CLAIM
         for subject in note.header.subject
     }
     notes: list[SignedRecord] = []
-    for version in _records(hand.home, "actuation", coalition, member):
-        origin = known.get(_content(version))
+    for version in _read_records(hand.home, "actuation", coalition, member):
+        origin = known.get(_get_content_key(version))
         if origin is None or version.id in noted or version.header.outcome != "promoted":
             continue
         source: dict[str, int | str] = {"coalition": before.coalition.hex(), "actuation": origin.id.hex()}
         body = Observation(salt=NO_SALT, claim=CLAIM, parameters=source)
-        notes.append(author.write("observation", body, now(), subject=(version.id,), outcome="observed"))
+        notes.append(
+            author.create_record("observation", body, now(), subject=(version.id,), outcome="observed")
+        )
     return notes
 
 
-def _records(home: NodeDirectory, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:
-    path = home.store_at(read_config(home.config).store)
-    return records_of_kind(path, kind, coalition=coalition, member=member)
+def _read_records(home: NodeDirectory, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:
+    path = home.resolve_store_path(read_config(home.config).store)
+    return read_records_of_kind(path, kind, coalition=coalition, member=member)
 
 
-def _content(record: SignedRecord) -> tuple[str, str, bytes]:
+def _get_content_key(record: SignedRecord) -> tuple[str, str, bytes]:
     """Asset, partition and digest of a version. Versions that no digest binds are told apart by their id."""
     body = decode_body(record, MaterializationRecord)
     is_bound = body.content.bound_by != "nothing"

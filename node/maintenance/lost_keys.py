@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from comity.node.maintenance.key_renewal import held_credentials, signed_again
+from comity.node.maintenance.key_renewal import list_active_credentials, reissue_record
 from comity.node.node_dir.keystore import load_holder_key
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import SigningContext, credential_body, whole_subject
-from comity.node.signing.counterparts import hands_of
-from comity.node.signing.credentials import revocation_of
+from comity.node.signing.context import SigningContext, decode_credential_body, qualify_subject
+from comity.node.signing.counterparts import list_coalition_contexts
+from comity.node.signing.credentials import sign_record_revocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -56,39 +56,47 @@ def replace_key(
         ConfigError: no credential of the organization in force has this holder, `new` is the lost key, or the
             organization's key is not here.
     """
-    author = hand.organization(organization_key, None)
-    held = [record for within in hands_of(hand) for record in held_credentials(within, author.member)]
-    lost = _credentials_of(held, author.member, whose)
+    author = hand.load_organization_identity(organization_key, None)
+    held = [
+        record
+        for within in list_coalition_contexts(hand)
+        for record in list_active_credentials(within, author.member)
+    ]
+    lost = _find_holder_credentials(held, author.member, whose)
     if not lost:
-        subjects = sorted({credential_body(r).subject for r in held})
+        subjects = sorted({decode_credential_body(r).subject for r in held})
         raise ConfigError(
             f"No active credential of {author.member} matches {whose}. Current credential holders:"
             f" {', '.join(subjects) or 'none'}"
         )
     key = load_holder_key(new) if new is not None else None
-    old_keys = [credential_body(record).key for record in lost]
+    old_keys = [decode_credential_body(record).key for record in lost]
     if key in old_keys:
         raise ConfigError(
             f"{new} is the key that you are replacing. To create a new key, run:",
             command="comity key new FILE",
         )
-    above = {record.id: credential_body(record).subject for record in held}
+    above = {record.id: decode_credential_body(record).subject for record in held}
     rooted = [record for record in lost if record.header.authority is None]
     delegated = {above.get(r.header.authority or b"", "its delegator") for r in lost if r not in rooted}
     authors = {record.id: replace(author, coalition=record.header.coalition) for record in lost}
     return KeyReplacement(
-        revoked=tuple((r, revocation_of(authors[r.id], r, reason, since)) for r in lost),
-        issued=tuple(signed_again(authors[r.id], r, old_keys, key) for r in rooted) if key else (),
+        revoked=tuple((r, sign_record_revocation(authors[r.id], r, reason, since)) for r in lost),
+        issued=tuple(reissue_record(authors[r.id], r, old_keys, key) for r in rooted) if key else (),
         to_delegate=tuple(sorted(delegated)),
     )
 
 
-def _credentials_of(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRecord]:
+def _find_holder_credentials(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRecord]:
     path = Path(whose)
     if path.suffix == ".json" or path.is_file():
         key = load_holder_key(path)
-        return [record for record in held if credential_body(record).key == key]
-    subject = whole_subject(member, whose)
+        return [record for record in held if decode_credential_body(record).key == key]
+    subject = qualify_subject(member, whose)
     # The finder or thief of a key can use all its credentials, also those that name another subject.
-    keys = [credential_body(record).key for record in held if credential_body(record).subject == subject]
-    return [record for record in held if credential_body(record).key in keys]
+    keys = [
+        decode_credential_body(record).key
+        for record in held
+        if decode_credential_body(record).subject == subject
+    ]
+    return [record for record in held if decode_credential_body(record).key in keys]

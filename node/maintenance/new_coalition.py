@@ -16,14 +16,14 @@ from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_signing import CERTIFICATE_DAYS, draft_genesis, sign_draft
 from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.maintenance.coalition_file_sync import keep_coalition
-from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
+from comity.node.maintenance.coalition_file_sync import save_coalition
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
 from comity.node.node_dir.keystore import PassphraseCallback
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import SigningContext, now, passphrase_from
+from comity.node.signing.context import SigningContext, make_passphrase_reader, now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.owner_records import owner_policy_record
+from comity.node.signing.owner_records import sign_owner_policy
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -53,7 +53,7 @@ class CoalitionOptions:
     days: int = CERTIFICATE_DAYS
 
 
-def found_coalition(
+def create_coalition(
     wanted: CoalitionOptions,
     homes: Sequence[tuple[NodeDirectory, NodeDirectoryOptions]],
     passphrase: PassphraseCallback | None = None,
@@ -66,26 +66,28 @@ def found_coalition(
     Raises:
         ConfigError: a home has a node already, a value is not valid, or something cannot be written.
     """
-    ask = passphrase or passphrase_from(None)
-    created = [make_home(home, options, ask) for home, options in homes]
+    ask = passphrase or make_passphrase_reader(None)
+    created = [create_node_directory(home, options, ask) for home, options in homes]
     cards: list[Card] = [card for card, _ in created]
     hands = [SigningContext(home, ask) for home, _ in homes]
     keys = [options.organization_key for _, options in homes]
-    drafter = hands[0].organization(keys[0], None)
+    drafter = hands[0].load_organization_identity(keys[0], None)
     file = draft_genesis(wanted.name, cards, wanted.taxonomy, wanted.policies, drafter, now())
     for hand, key, card in zip(hands, keys, cards, strict=True):
-        file = sign_draft(file, hand.organization(key, file.coalition), card, now(), days=wanted.days)
+        file = sign_draft(
+            file, hand.load_organization_identity(key, file.coalition), card, now(), days=wanted.days
+        )
     for hand, card in zip(hands, cards, strict=True):
         require_joinable(file, card, now())
-        keep_coalition(hand.home, file)
+        save_coalition(hand.home, file)
     for hand, key in zip(hands, keys, strict=True):
-        file = replace(file, records=(*file.records, *authority(hand, wanted, key)))
+        file = replace(file, records=(*file.records, *sign_initial_authority(hand, wanted, key)))
     for hand in hands:
-        keep_coalition(hand.home, file)
+        save_coalition(hand.home, file)
     return file, [note for _, notes in created for note in notes]
 
 
-def authority(
+def sign_initial_authority(
     hand: SigningContext, wanted: CoalitionOptions, organization_key: KeyReference | None = None
 ) -> tuple[SignedRecord, ...]:
     """Sign a member's credential for the automation of its node, and its consent if it gives one.
@@ -104,5 +106,5 @@ def authority(
     credential, _ = sign_credential(hand, wish, organization_key=organization_key)
     if not wanted.consents:
         return (credential,)
-    author = hand.organization(organization_key, hand.coalition_id())
-    return credential, owner_policy_record(author, [f"*=standing:{wanted.days}"], wanted.owner_rules)
+    author = hand.load_organization_identity(organization_key, hand.read_coalition_id())
+    return credential, sign_owner_policy(author, [f"*=standing:{wanted.days}"], wanted.owner_rules)

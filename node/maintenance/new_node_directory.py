@@ -8,28 +8,28 @@ from pathlib import Path
 
 from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
 from comity.node.coalition.cards import Card, read_card, write_card
-from comity.node.maintenance.own_address import card_addresses
-from comity.node.node_dir.address import is_local, listen_address
+from comity.node.maintenance.own_address import parse_card_addresses
+from comity.node.node_dir.address import is_local, parse_listen_address
 from comity.node.node_dir.config import Config, write_config
 from comity.node.node_dir.keystore import (
     PassphraseCallback,
-    companion,
     create_key,
+    get_public_key_path,
     is_encrypted,
     load_key,
-    load_public,
-    write_companion,
+    load_public_key,
+    write_public_key_file,
 )
 from comity.node.node_dir.node_directory import (
     NODE_KEY,
     ORGANIZATION_KEY,
     TRANSPORT_KEY,
     NodeDirectory,
-    write_observed,
+    write_audit_mode_file,
 )
-from comity.node.node_dir.remembered_devices import remember
-from comity.node.node_dir.signing_devices import KeyReference, SigningDevice, key_place
-from comity.node.node_dir.tokens import make_tokens
+from comity.node.node_dir.remembered_devices import remember_device
+from comity.node.node_dir.signing_devices import KeyReference, SigningDevice, resolve_key_reference
+from comity.node.node_dir.tokens import create_missing_tokens
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -60,7 +60,7 @@ class NodeDirectoryOptions:
     require_published_rules: bool = False
 
 
-def require_new(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
+def validate_new_node_directory(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
     """Check that a home can be made, before anything is. Return its settings.
 
     Raises:
@@ -74,10 +74,10 @@ def require_new(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
         wanted.node if wanted.node.startswith("spiffe://") else f"spiffe://{wanted.member}/node/{wanted.node}"
     )
     try:
-        listen = wanted.listen and listen_address(wanted.listen)
+        listen = wanted.listen and parse_listen_address(wanted.listen)
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
-    card_addresses(wanted.addresses)
+    parse_card_addresses(wanted.addresses)
     return Config(
         member=wanted.member,
         node=node,
@@ -87,7 +87,7 @@ def require_new(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
     )
 
 
-def make_home(
+def create_node_directory(
     home: NodeDirectory, wanted: NodeDirectoryOptions, passphrase: PassphraseCallback
 ) -> tuple[Card, list[str]]:
     """Make a home. Return its card, and notes for the user.
@@ -95,46 +95,48 @@ def make_home(
     Raises:
         ConfigError: as `require_new`.
     """
-    config, notes = require_new(home, wanted), list[str]()
+    config, notes = validate_new_node_directory(home, wanted), list[str]()
     addresses = (
-        card_addresses(wanted.addresses) if wanted.addresses else _addresses_from_listen(config.listen, notes)
+        parse_card_addresses(wanted.addresses)
+        if wanted.addresses
+        else _derive_card_addresses(config.listen, notes)
     )
     if addresses and is_local(config.listen):
         notes.append(
             "The node is reachable only from this machine. To change that, run: comity node start --address"
             " HOST:PORT"
         )
-    place = key_place(wanted.organization_key) if wanted.organization_key is not None else None
+    place = resolve_key_reference(wanted.organization_key) if wanted.organization_key is not None else None
     if isinstance(place, SigningDevice):
         if wanted.encrypt:
             raise ConfigError(
                 "--encrypt applies only to key files, but this key is stored in a signing device. Omit"
                 " --encrypt."
             )
-        place.check()
+        place.check_can_sign()
     home.create()
-    organization = _organization_key(home, place, passphrase, encrypt=wanted.encrypt)
-    node_key = create_key(home.key(NODE_KEY))
-    transport = create_key(home.key(TRANSPORT_KEY))
-    make_tokens(home)
+    organization = _load_or_create_organization_key(home, place, passphrase, encrypt=wanted.encrypt)
+    node_key = create_key(home.get_key_path(NODE_KEY))
+    transport = create_key(home.get_key_path(TRANSPORT_KEY))
+    create_missing_tokens(home)
     card = Card(
         member=wanted.member,
         namespaces=tuple(sorted({wanted.member, *wanted.namespaces})),
         organization_key=organization,
         node=config.node,
-        node_key=node_key.public,
-        transport_key=transport.public.value,
+        node_key=node_key.public_key,
+        transport_key=transport.public_key.value,
         addresses=addresses,
     )
     write_card(home.card, card)
     if wanted.observe:
-        write_observed(home, AuditModePatterns((EVERYTHING,)))
+        write_audit_mode_file(home, AuditModePatterns((EVERYTHING,)))
     # The settings are written last: a home that has them is complete.
     write_config(home.config, config)
     return read_card(home.card), notes
 
 
-def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
+def _derive_card_addresses(listen: str, notes: list[str]) -> tuple[str, ...]:
     """Return `listen` for the card, or nothing if it has no fixed port or names no single host; a note says which."""
     _, kind, host, _, port = listen.split("/")
     if port == "0":
@@ -152,19 +154,19 @@ def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
     return (listen,)
 
 
-def _organization_key(
+def _load_or_create_organization_key(
     home: NodeDirectory, place: Path | SigningDevice | None, passphrase: PassphraseCallback, *, encrypt: bool
 ) -> PublicKey:
     """Return the organization's public key: from the file or the device that is named, or from a new key."""
     if isinstance(place, SigningDevice):
-        remember(home, place)
-        write_companion(home.key(ORGANIZATION_KEY), place.public)
-        return place.public
-    path = place or home.key(ORGANIZATION_KEY)
-    if (path.exists() or place is not None) and companion(path).exists():
+        remember_device(home, place)
+        write_public_key_file(home.get_key_path(ORGANIZATION_KEY), place.public_key)
+        return place.public_key
+    path = place or home.get_key_path(ORGANIZATION_KEY)
+    if (path.exists() or place is not None) and get_public_key_path(path).exists():
         # This needs no passphrase, and the private key may be offline.
-        return load_public(companion(path))
+        return load_public_key(get_public_key_path(path))
     if path.exists():
-        return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public
+        return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public_key
     secret = passphrase(path) if encrypt else None
-    return create_key(path, passphrase=secret).public
+    return create_key(path, passphrase=secret).public_key

@@ -7,28 +7,33 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
-from comity.node.node_dir.address import bind_problem, dial_addresses, is_local, listen_address
+from comity.node.node_dir.address import (
+    find_bind_problem,
+    is_local,
+    parse_dial_addresses,
+    parse_listen_address,
+)
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_toml, write_file
-from comity.node.os_utils.process_lock import has_process
+from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_document import with_value
-from comity.protocol.serialization.toml_values import literal
+from comity.protocol.serialization.toml_document import set_toml_value
+from comity.protocol.serialization.toml_values import format_toml_value
 
 NONE: Final = "none"
 """The value of `--address` for a node that only dials out."""
 _EVERY_INTERFACE: Final = ("0.0.0.0", "::")  # noqa: S104  the operator has published an address
 
 
-def card_addresses(given: Sequence[str]) -> tuple[str, ...]:
+def parse_card_addresses(given: Sequence[str]) -> tuple[str, ...]:
     """The addresses for the card, from the values of `--address`.
 
     Raises:
         ConfigError: a value is not an address.
     """
     try:
-        return () if tuple(given) == (NONE,) else dial_addresses(given)
+        return () if tuple(given) == (NONE,) else parse_dial_addresses(given)
     except ValueError as exc:
         raise ConfigError(
             f"Invalid --address (for a node that makes only outbound connections, pass `{NONE}` on its own):"
@@ -36,7 +41,7 @@ def card_addresses(given: Sequence[str]) -> tuple[str, ...]:
         ) from exc
 
 
-def listen_for(values: Sequence[str]) -> str:
+def derive_listen_address(values: Sequence[str]) -> str:
     """The setting `listen` that fits the values of `--address`: all interfaces at the port of the first address.
 
     A loopback address opens only itself, and `none` opens no port.
@@ -44,7 +49,7 @@ def listen_for(values: Sequence[str]) -> str:
     Raises:
         ConfigError: a value is not an address that partners can dial.
     """
-    addresses = card_addresses(values)
+    addresses = parse_card_addresses(values)
     if any(address.split("/")[2] in _EVERY_INTERFACE for address in addresses):
         raise ConfigError(
             "--address: partners can't connect to 0.0.0.0 or [::]. Specify this machine's hostname instead."
@@ -66,11 +71,13 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
     """
     config, card = read_config(home.config), read_card(home.card)
     try:
-        fitting = listen_for(values) if values else config.listen
-        wanted = Config(config.member, config.node, listen_address(listen) if listen else fitting).listen
+        fitting = derive_listen_address(values) if values else config.listen
+        wanted = Config(
+            config.member, config.node, parse_listen_address(listen) if listen else fitting
+        ).listen
     except ValueError as exc:
         raise ConfigError(f"--listen: {exc}") from exc
-    addresses = card_addresses(values) if values else card.addresses
+    addresses = parse_card_addresses(values) if values else card.addresses
     if (wanted, addresses) == (config.listen, card.addresses):
         return
     if not values and addresses == (config.listen,):
@@ -78,19 +85,19 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
             f"The node's card advertises the current address, {config.listen}, to partners. Specify the new"
             " address with --address as well."
         )
-    if has_process(home.path):
+    if is_node_process_running(home.path):
         raise ConfigError("Can't change the address while the node is running. Stop the node first.")
-    if wanted and (problem := bind_problem(wanted.split("/")[2], int(wanted.split("/")[4]))):
+    if wanted and (problem := find_bind_problem(wanted.split("/")[2], int(wanted.split("/")[4]))):
         raise ConfigError(
             f"The node can't listen on {wanted} ({problem}). Nothing was changed. Choose a different address"
             " with --listen."
         )
     if wanted != config.listen:
-        _write(home.config, CONFIG_BYTES_MAX, "listen", literal(wanted))
+        _update_toml_value(home.config, CONFIG_BYTES_MAX, "listen", format_toml_value(wanted))
     if addresses != card.addresses:
-        _write(home.card, CARD_BYTES_MAX, "addresses", literal(addresses))
+        _update_toml_value(home.card, CARD_BYTES_MAX, "addresses", format_toml_value(addresses))
 
 
-def _write(path: Path, bytes_max: int, key: str, value: str) -> None:
-    text = with_value(read_toml(path, bytes_max), key, value)
+def _update_toml_value(path: Path, bytes_max: int, key: str, value: str) -> None:
+    text = set_toml_value(read_toml(path, bytes_max), key, value)
     write_file(path.resolve(), text.encode(), mode=path.stat().st_mode & 0o777)

@@ -19,10 +19,10 @@ from comity.node.coalition.coalition_file import (
     CoalitionFile,
     MemberEntry,
     NodeEntry,
-    read_coalition,
-    write_coalition,
+    read_coalition_file,
+    write_coalition_file,
 )
-from comity.node.coalition.file_verification import newcomers_of
+from comity.node.coalition.file_verification import get_new_members
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -35,30 +35,34 @@ if TYPE_CHECKING:
 log = structlog.get_logger("comity.node")
 
 
-def proposal_file(home: NodeDirectory, draft: bytes) -> Path:
+def get_proposal_path(home: NodeDirectory, draft: bytes) -> Path:
     return home.proposals / f"{draft.hex()[:16]}.toml"
 
 
-def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
+def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
     """By draft id, the home's `file` with each proposal that follows its last epoch. Runs in the worker's thread."""
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.choosing.drafts if draft.verified.body.previous == newest)
-    return {draft.record.id: _file_with_draft(core, file, draft) for draft in drafts}
+    return {draft.record.id: _build_file_with_draft(core, file, draft) for draft in drafts}
 
 
-def _file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: EpochDraft) -> CoalitionFile:
-    body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
-    records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
+def _build_file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: EpochDraft) -> CoalitionFile:
+    body, signed = draft.verified.body, core.choosing.get_invitee_records(draft.record.id)
+    records = {
+        record.id: record for record in (*file.records, *signed, *core.holdings.list_governing_records(body))
+    }
     listed = {entry.id: entry for entry in file.members}
     for member in body.members:
-        nodes = listed[member.id].nodes if member.id in listed else _nodes(signed, member.id)
+        nodes = (
+            listed[member.id].nodes if member.id in listed else _build_invitee_node_entries(signed, member.id)
+        )
         listed[member.id] = MemberEntry(member.id, member.keys, member.namespaces, nodes)
     return CoalitionFile(
         file.name, draft.started, tuple(listed.values()), tuple(records.values()), draft.record
     )
 
 
-def _nodes(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, ...]:
+def _build_invitee_node_entries(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, ...]:
     """The nodes of a newcomer, each with the keys of its newest certificate. The newcomer may have been here before."""
     nodes: dict[str, NodeEntry] = {}
     for record in sorted(records, key=lambda record: (record.header.at, record.header.number)):
@@ -68,7 +72,7 @@ def _nodes(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, .
     return tuple(nodes.values())
 
 
-def keep_proposals(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
+def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
     """Write the files of all proposals, and delete those of the others. Returns drafts that were signed in their file.
 
     Raises:
@@ -79,19 +83,19 @@ def keep_proposals(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) ->
     home.proposals.mkdir(mode=0o700, exist_ok=True)
     signed: list[SignedRecord] = []
     for draft, file in files.items():
-        path = proposal_file(home, draft)
-        united = _united(_read_if_sound(path), file)
+        path = get_proposal_path(home, draft)
+        united = _merge_with_saved_proposal(_try_read_proposal(path), file)
         if united.draft is not None and file.draft is not None and united.draft != file.draft:
             signed.append(united.draft)
-        if united != _read_if_sound(path):
-            write_coalition(path, united)
-    kept = {proposal_file(home, draft) for draft in files}
+        if united != _try_read_proposal(path):
+            write_coalition_file(path, united)
+    kept = {get_proposal_path(home, draft) for draft in files}
     for path in set(home.proposals.glob("*.toml")) - kept:
         path.unlink(missing_ok=True)
     return signed
 
 
-def _united(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
+def _merge_with_saved_proposal(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
     """The file with the signatures, records and addresses that an earlier copy has beyond it."""
     if known is None or known.draft is None or file.draft is None or known.draft.id != file.draft.id:
         return file
@@ -104,11 +108,11 @@ def _united(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
     return replace(file, members=tuple(members.values()), records=tuple(records.values()), draft=draft)
 
 
-def _read_if_sound(path: Path) -> CoalitionFile | None:
+def _try_read_proposal(path: Path) -> CoalitionFile | None:
     if not path.exists():
         return None
     try:
-        return read_coalition(path)
+        return read_coalition_file(path)
     except ConfigError as exc:
         log.warning("proposal_unreadable", detail=str(exc))
         return None
@@ -117,11 +121,11 @@ def _read_if_sound(path: Path) -> CoalitionFile | None:
 def resume_proposals(core: CoalitionCore, home: NodeDirectory) -> None:
     """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
     for path in sorted(home.proposals.glob("*.toml")):
-        file = _read_if_sound(path)
+        file = _try_read_proposal(path)
         if file is None or file.draft is None:
             continue
-        newcomers = newcomers_of(file)
+        newcomers = get_new_members(file)
         try:
-            core.choosing.take(file.draft, [r for r in file.records if r.header.member in newcomers])
+            core.choosing.add_draft(file.draft, [r for r in file.records if r.header.member in newcomers])
         except (VerificationError, DecodeError) as exc:
             log.info("proposal_over", file=path.name, detail=str(exc))

@@ -29,22 +29,22 @@ from comity.attestation.state_machines.releases import COPY_DECLINED, COPY_WAITS
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.clock import SystemClock
 from comity.node.store.record_removal import StorePruner
-from comity.node.store.rows import log_of
-from comity.protocol.bodies.control_changes import CONTROLS, number_in
+from comity.node.store.rows import get_record_log
+from comity.protocol.bodies.control_changes import CONTROLS, get_int_parameter
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord, Observation
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
-from comity.protocol.decision_inputs.record_dependencies import closure
+from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.body_decoding import DecodedRecord, decoded
+from comity.protocol.serialization.body_decoding import DecodedRecord, try_decode_record
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 SOUND_KEPT: Final = 2
 """Versions of each slot that stay. If the standing version is rolled back later, the one before it takes its place."""
 READ_KEPT_MAX: Final = 65_536
 """Records in memory while the search goes through what depends on what."""
-_STAY: Final = kinds_with("never_pruned")
+_STAY: Final = list_kinds_with_trait("never_pruned")
 _TAKEN_BACK: Final = frozenset({"rolled_back", "quarantined"})
 
 OnPruneProgress = Callable[[str, int], object]
@@ -84,33 +84,36 @@ def open_store(path: Path) -> StorePruner:
     return StorePruner(path)
 
 
-def plan(
+def plan_pruning(
     store: StorePruner, before: int, progress: OnPruneProgress = lambda _text, _done: None
 ) -> PruningPlan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
-    needed = _needed_ids(store, before, progress)
-    newest, now, planned = store.newest_rows(), SystemClock().now(), PruningPlan(before)
-    for done, (row, record) in enumerate(store.records()):
+    needed = _find_needed_record_ids(store, before, progress)
+    newest, now, planned = store.find_latest_rows(), SystemClock().now(), PruningPlan(before)
+    for done, (row, record) in enumerate(store.iter_records()):
         if done % 1_000 == 0:
             progress("looking for old records", done)
         header = record.header
         if not CONTROLS.keys().isdisjoint(header.subject):
             planned.controls.append(record)
             continue
-        if header.at >= before or log_of(record) == "governance":
+        if header.at >= before or get_record_log(record) == "governance":
             continue
         about = {record.id, *header.subject}
         if about & needed:
             planned.stay += header.kind == "intent"
             if record.id in needed and header.kind == "actuation" and header.outcome == "promoted":
-                planned.versions[_asset_of(record)] += 1
+                planned.versions[_read_asset_id(record)] += 1
             continue
         if (
             row in newest
             or header.kind in _STAY
-            or (header.kind == "intent" and _may_launch(store, record, now))
-            or (header.kind == "voucher" and store.said_about(record.id, "revocation", str(header.member)))
-            or (header.kind == "observation" and _still_counts(record, now))
+            or (header.kind == "intent" and _has_usable_launch_ticket(store, record, now))
+            or (
+                header.kind == "voucher"
+                and store.find_records_about_version(record.id, "revocation", str(header.member))
+            )
+            or (header.kind == "observation" and _is_observation_still_needed(record, now))
         ):
             continue
         planned.rows.append(row)
@@ -120,27 +123,33 @@ def plan(
     return planned
 
 
-def carry_out(store: StorePruner, planned: PruningPlan, sign: Callable[[Mapping[str, int]], object]) -> bool:
+def execute_pruning_plan(
+    store: StorePruner, planned: PruningPlan, sign: Callable[[Mapping[str, int]], object]
+) -> bool:
     """Remove the records of a plan. Returns whether the disk got its space back.
 
     Args:
         sign: writes the record `pruned` with some parameters, durably.
     """
     if planned.rows:
-        count, end = store.leaves_among(planned.rows)
+        count, end = store.count_leaves_for_rows(planned.rows)
         keys = store.held.node_keys if store.held is not None else ()
-        signed = (decoded(record, Observation) for record in planned.controls if record.header.key in keys)
+        signed = (
+            try_decode_record(record, Observation) for record in planned.controls if record.header.key in keys
+        )
         own = [control for control in signed if control]
         # A record that is missing without a pruning may have been a change of control.
-        missing = store.missing_from(max([0, *(number_in(c.body.parameters, "position") for c in own)]))
+        missing = store.count_missing_records(
+            max([0, *(get_int_parameter(c.body.parameters, "position") for c in own)])
+        )
         sign({"before": planned.before, "records": count, "position": end, "controls": len(own) + missing})
-        store.note_pruned(planned.before)
+        store.save_prune_cutoff(planned.before)
     store.remove(planned.rows)
     store.remove_orphans()
     return store.compact()
 
 
-def _needed_ids(store: StorePruner, before: int, progress: OnPruneProgress) -> set[bytes]:
+def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPruneProgress) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)
@@ -148,22 +157,22 @@ def _needed_ids(store: StorePruner, before: int, progress: OnPruneProgress) -> s
         record = store.get(record_id)
         # All governance records stay, and depend on no other records. An erased body names no records.
         return (
-            decoded(record, CanonicalStruct)
-            if record is not None and log_of(record) != "governance"
+            try_decode_record(record, CanonicalStruct)
+            if record is not None and get_record_log(record) != "governance"
             else None
         )
 
-    newer = (record.id for _, record in store.records() if record.header.at >= before)
-    standing = (version for head in store.heads() for version in _versions_to_keep(store, head))
+    newer = (record.id for _, record in store.iter_records() if record.header.at >= before)
+    standing = (version for head in store.list_head_ids() for version in _iter_retained_versions(store, head))
     needed: set[bytes] = set()
-    for record_id, _ in closure((*newer, *standing), find):
+    for record_id, _ in iter_transitive_dependencies((*newer, *standing), find):
         needed.add(record_id)
         if len(needed) % 1_000 == 0:
             progress("tracing the lineage of newer versions", len(needed))
     return needed
 
 
-def _versions_to_keep(store: StorePruner, newest: bytes) -> Iterator[bytes]:
+def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:
     """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back.
 
     If one of them waited for approval, go `VERSIONS_BACK_MAX` back: these may still wait, or be the last approved one.
@@ -171,32 +180,35 @@ def _versions_to_keep(store: StorePruner, newest: bytes) -> Iterator[bytes]:
     sound, version, seen, has_results = 0, newest, 0, False
     while version and (sound < SOUND_KEPT or (has_results and seen <= VERSIONS_BACK_MAX)):
         yield version
-        record = decoded(store.get(version), MaterializationRecord)
+        record = try_decode_record(store.get(version), MaterializationRecord)
         if record is None:
             return
-        undoings = store.said_about(version, "actuation", record.member)
+        undoings = store.find_records_about_version(version, "actuation", record.member)
         sound += not any(undoing.header.outcome in _TAKEN_BACK for undoing in undoings)
-        noted = (decoded(r, Observation) for r in store.said_about(version, "observation", record.member))
+        noted = (
+            try_decode_record(r, Observation)
+            for r in store.find_records_about_version(version, "observation", record.member)
+        )
         has_results |= any(note is not None and note.body.claim == COPY_WAITS for note in noted)
         seen += 1
         version = record.body.previous or b""
 
 
-def _may_launch(store: StorePruner, intent: SignedRecord, now: int) -> bool:
+def _has_usable_launch_ticket(store: StorePruner, intent: SignedRecord, now: int) -> bool:
     """Whether an intent is under a launch ticket that can still be used. It shows that the ticket was used."""
-    tickets = (decoded(store.get(subject), LaunchTicket) for subject in intent.header.subject)
+    tickets = (try_decode_record(store.get(subject), LaunchTicket) for subject in intent.header.subject)
     return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
 
 
-def _still_counts(observation: SignedRecord, now: int) -> bool:
+def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
     """Whether an observation is about copies, or is a statement about code that has not ended."""
-    record = decoded(observation, Observation)
+    record = try_decode_record(observation, Observation)
     return record is not None and (
         record.body.claim in (RELEASED_TO, COPY_DECLINED, LOOKED)
         or (record.body.claim in OUTCOMES and now < record.body.not_after)
     )
 
 
-def _asset_of(actuation: SignedRecord) -> str:
-    version = decoded(actuation, MaterializationRecord)
+def _read_asset_id(actuation: SignedRecord) -> str:
+    version = try_decode_record(actuation, MaterializationRecord)
     return version.body.asset if version is not None else ""

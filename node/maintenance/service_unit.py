@@ -27,12 +27,12 @@ def write_service_unit(home: NodeDirectory) -> Path | None:
     if user is None:
         return None
     text = resources.files("comity.node.maintenance").joinpath(UNIT).read_text(encoding="utf-8")
-    folder = _quoted(home.path.absolute())
+    folder = _quote_for_systemd(home.path.absolute())
     program = Path(sys.executable).with_name("comity")
     for before, after in (
         ("User=comity\nGroup=comity\n", f"User={user}\n"),
-        ("COMITY_HOME=/var/lib/comity ", f"{_quoted(f'COMITY_HOME={home.path.absolute()}')} "),
-        ("/opt/comity/bin/comity ", f"{_quoted(program).replace('$', '$$')} "),
+        ("COMITY_HOME=/var/lib/comity ", f"{_quote_for_systemd(f'COMITY_HOME={home.path.absolute()}')} "),
+        ("/opt/comity/bin/comity ", f"{_quote_for_systemd(program).replace('$', '$$')} "),
         ("StateDirectory=comity\nStateDirectoryMode=0700\n", f"ReadWritePaths={folder}\n"),
         ("WorkingDirectory=/var/lib/comity\n", ""),
         # The program and the home can be in the home folder of the user.
@@ -65,7 +65,7 @@ def _find_user_name() -> str | None:
         return None
 
 
-def _quoted(value: object) -> str:
+def _quote_for_systemd(value: object) -> str:
     """A word of a unit. A percent sign begins a specifier there."""
     text = str(value).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{text}"'

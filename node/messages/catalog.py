@@ -67,7 +67,7 @@ class CatalogEntry:
 
 
 @cache
-def pages() -> Mapping[str, tuple[CatalogEntry, ...]]:
+def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
     """Each code with its texts, one for each family that has the code, in the order of the families."""
     written = json.loads(Path(__file__).with_name("causes.json").read_bytes())
     listed = [CatalogEntry(**fields) for fields in written]
@@ -78,16 +78,16 @@ def pages() -> Mapping[str, tuple[CatalogEntry, ...]]:
     return by_code
 
 
-def page_for(code: str, *families: Family) -> CatalogEntry | None:
+def find_catalog_entry(code: str, *families: Family) -> CatalogEntry | None:
     """The texts of a code in the first of these families that has it; None for a code of a policy."""
-    listed = {page.family: page for page in pages().get(code, ())}
+    listed = {page.family: page for page in load_catalog().get(code, ())}
     return next((listed[family] for family in families or FAMILIES if family in listed), None)
 
 
-def near(code: str) -> tuple[str, ...]:
+def suggest_similar_codes(code: str) -> tuple[str, ...]:
     """Codes with a similar spelling, and codes that contain the given text."""
     import difflib
 
-    within = [known for known in pages() if code and code in known]
-    close = difflib.get_close_matches(code, list(pages()), n=NEAR_MAX)
+    within = [known for known in load_catalog() if code and code in known]
+    close = difflib.get_close_matches(code, list(load_catalog()), n=NEAR_MAX)
     return tuple(dict.fromkeys([*close, *within]))[:NEAR_MAX]

@@ -11,50 +11,52 @@ import msgspec
 
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.reason_schemas import CodedReason, GovernanceSummary
-from comity.node.messages.escaping import visible_word
-from comity.node.messages.reason_text import cause_sentence, need_sentence, obligation_sentence
+from comity.node.messages.escaping import escape_inline
+from comity.node.messages.reason_text import format_cause, format_need, format_obligation
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.serialization.name_escaping import assets_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_asset_names
 
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 ROWS_BY_MISSING: Final = "rows_by_missing"
 """The only cause that names a rule and is not the reason of that rule: the policy cannot be carried out."""
 
 
-def obligation_form(term: Obligation) -> CodedReason:
+def convert_obligation_to_reason(term: Obligation) -> CodedReason:
     parameters = dict(term.parameters)
     return CodedReason(
-        term.code, parameters, message=assets_as_written(obligation_sentence(term.code, parameters))
+        term.code, parameters, message=unescape_asset_names(format_obligation(term.code, parameters))
     )
 
 
-def need_form(need: Need) -> CodedReason:
+def convert_need_to_reason(need: Need) -> CodedReason:
     parameters = dict(need.parameters)
-    return CodedReason(need.code, parameters, message=assets_as_written(need_sentence(need.code, parameters)))
+    return CodedReason(
+        need.code, parameters, message=unescape_asset_names(format_need(need.code, parameters))
+    )
 
 
-def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> CodedReason:
+def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NONE) -> CodedReason:
     """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
     parameters = dict(cause.parameters)
     sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
-    sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
+    sentence = sentence or unescape_asset_names(format_cause(cause.code, parameters))
     if "column_classes" in parameters:
         sentence = sentence or "a rule does not allow these columns in this asset"
-        sentence = f"{sentence} ({_class_origins_phrase(parameters)})"
+        sentence = f"{sentence} ({_describe_class_origins(parameters)})"
     return CodedReason(cause.code, parameters, cause.rule, sentence)
 
 
-def _class_origins_phrase(parameters: Mapping[str, int | str]) -> str:
+def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
     """Say which classes have followed the columns of a cause, and from which assets."""
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
-    phrase = f"class {', '.join(map(visible_word, classes))}"
-    origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
+    phrase = f"class {', '.join(map(escape_inline, classes))}"
+    origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)
     return f"{phrase}, inherited from {origins or 'its inputs'}"
 
 
-def require_code(what: str, text: str) -> None:
+def require_valid_code(what: str, text: str) -> None:
     """Refuse a text that is not a code, in words for the person who typed it.
 
     Raises:
@@ -68,7 +70,7 @@ def require_code(what: str, text: str) -> None:
         raise RequestRefusedError("form_invalid", error, 422)
 
 
-def cause_of(term: CodedReason) -> Cause:
+def convert_reason_to_cause(term: CodedReason) -> Cause:
     """Convert a reason that a program gives to this node into the cause for a record, with at most eight parameters.
 
     A parameter may be the name of a column, with line breaks and longer than a cause can hold. It is then shortened.
@@ -76,9 +78,9 @@ def cause_of(term: CodedReason) -> Cause:
     Raises:
         Refused: `form_invalid`.
     """
-    require_code("the cause", term.code)
+    require_valid_code("the cause", term.code)
     parameters = {
-        name: column_spelled(value)[:NAME_BYTES_MAX] if isinstance(value, str) else value
+        name: escape_column_name(value)[:NAME_BYTES_MAX] if isinstance(value, str) else value
         for name, value in list(term.parameters.items())[:8]
     }
     raw = {"code": term.code, "rule": term.rule, "parameters": parameters}
@@ -88,7 +90,7 @@ def cause_of(term: CodedReason) -> Cause:
         raise RequestRefusedError("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
 
 
-def governance_form(state: GovernanceState) -> GovernanceSummary:
+def build_governance_summary(state: GovernanceState) -> GovernanceSummary:
     return GovernanceSummary(
         tier=state.tier,
         realm=state.realm,
@@ -97,5 +99,5 @@ def governance_form(state: GovernanceState) -> GovernanceSummary:
         weight=state.weight,
         data_classes=list(state.data_classes),
         authority_classes=list(state.authority_classes),
-        restrictions=[obligation_form(term) for term in state.restrictions],
+        restrictions=[convert_obligation_to_reason(term) for term in state.restrictions],
     )

@@ -8,11 +8,11 @@ from typing import Final
 from comity.attestation.state_machines.releases import ReleaseNeeds
 from comity.node.client.governance_schemas import EVERYBODY
 from comity.node.client.reason_schemas import CodedReason
-from comity.node.messages.escaping import word
-from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.messages.pooled import UNTIL_COLLECTED, suggest_rerunning_query
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.pooling.records import is_answer, is_for_questions
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.pooling.records import is_pooled_query_pattern, is_site_response_asset
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 _UNTIL_COPIED: Final = (
     "this version is not shared with the partner through your node. If you publish it to a bucket or directory, the"
@@ -23,37 +23,42 @@ _UNTIL_COPIED: Final = (
 OUT_OF_DATE_WORDS: Final = "it is out of date because a consent or opt-out list changed after it was created"
 
 
-def until_copied(asset: str, *, is_shared: bool) -> str:
+def describe_pending_copy(asset: str, *, is_shared: bool) -> str:
     if is_shared:
         return (
             "the partner's steps can fetch this version within seconds. If they cannot, run `comity share` to see what"
             " is missing"
         )
-    return UNTIL_COLLECTED if is_answer(asset) else _UNTIL_COPIED
+    return UNTIL_COLLECTED if is_site_response_asset(asset) else _UNTIL_COPIED
 
 
-def making_again(asset: str, state: str) -> str:
+def suggest_rematerialization(asset: str, state: str) -> str:
     """The advice for a version that is `declined` or `outdated`."""
-    if not is_for_questions(asset):
+    if not is_pooled_query_pattern(asset):
         return "Materialize the asset again"
-    if is_answer(asset) and state == "declined":
+    if is_site_response_asset(asset) and state == "declined":
         return "This query remains declined"
-    return asking_again(asset)
+    return suggest_rerunning_query(asset)
 
 
-def copy_ended(
+def explain_canceled_copy(
     body: MaterializationRecord, member: str, state: str, reason: str, *, is_result: bool
 ) -> CodedReason:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = " and get the new version approved" if is_result and not is_answer(body.asset) else ""
-    text = f"{_version(body)} will not be copied: {reason}. {making_again(body.asset, state)}{approved}"
+    approved = (
+        " and get the new version approved" if is_result and not is_site_response_asset(body.asset) else ""
+    )
+    text = (
+        f"{_format_version(body)} will not be copied: {reason}."
+        f" {suggest_rematerialization(body.asset, state)}{approved}"
+    )
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return CodedReason(code, {"asset": body.asset, "member": member}, message=text)
 
 
-def copy_due(asset: str, *, is_result: bool) -> CodedReason:
+def explain_pending_copy(asset: str, *, is_result: bool) -> CodedReason:
     """Why a copy that is cleared is not made yet."""
-    if is_answer(asset):
+    if is_site_response_asset(asset):
         return CodedReason("copy_due", message=UNTIL_COLLECTED)
     if is_result:
         return CodedReason("copy_due", message=f"the copy is approved, but {_UNTIL_COPIED}")
@@ -63,9 +68,9 @@ def copy_due(asset: str, *, is_result: bool) -> CodedReason:
     )
 
 
-def crossing_ended(version: MaterializationRecord, member: str, owner: str) -> CodedReason:
+def explain_missing_transfer_consent(version: MaterializationRecord, member: str, owner: str) -> CodedReason:
     text = (
-        f"{_version(version)} cannot be copied: its owner {owner} does not currently consent to the transfer of"
+        f"{_format_version(version)} cannot be copied: its owner {owner} does not currently consent to the transfer of"
         " its data between coalitions"
     )
     return CodedReason(
@@ -82,8 +87,11 @@ def explain_exclusion(
         source: the owner's restricted asset, or an empty string if this node has lost the owner's lists.
         is_member: whether `member` belongs to the owner's coalition. Otherwise, only `--to '*'` can cover it.
     """
-    recipient = word(member if is_member else EVERYBODY)
-    command = f"comity release approve {word(asset)} --to {recipient} --coalition {word(coalition)}"
+    recipient = quote_for_shell(member if is_member else EVERYBODY)
+    command = (
+        f"comity release approve {quote_for_shell(asset)} --to {recipient} --coalition"
+        f" {quote_for_shell(coalition)}"
+    )
     text = f"{owner} must first run `{command}`, because it restricted who may receive data from {source}"
     if not source:
         text = (
@@ -93,7 +101,7 @@ def explain_exclusion(
     return CodedReason("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
 
 
-def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
+def explain_no_common_coalition(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
     """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
     whom = "your partners" if member == EVERYBODY else member
     message = (
@@ -109,11 +117,13 @@ def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> CodedReaso
     return CodedReason("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
-def _version(body: MaterializationRecord) -> str:
+def _format_version(body: MaterializationRecord) -> str:
     return f"version {body.generation} of {body.asset}" + (f"@{body.partition}" if body.partition else "")
 
 
-def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[CodedReason]:
+def explain_missing_permissions(
+    asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
+) -> Iterator[CodedReason]:
     """The permissions that a copy for a member lacks, and what would help."""
     to = "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
@@ -122,12 +132,12 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
         policy = f"the {coalition} policy" if coalition else "the policy"
         text = f"{policy} does not release {data} to {to}. To allow this, the members can add a `[[releases]]` entry"
         yield CodedReason("copy_not_released", {**about, "data_class": name}, message=text)
-    command = f"comity release approve {word(asset)} --to {word(member)}"
-    command += f" --coalition {word(coalition)}" if coalition else ""
+    command = f"comity release approve {quote_for_shell(asset)} --to {quote_for_shell(member)}"
+    command += f" --coalition {quote_for_shell(coalition)}" if coalition else ""
     for name in lacks.approvals:
         how_often = " for each version" if name in lacks.each_version else ""
         text = (
-            f"sending a copy to {to} requires approval from {with_article(name)}{how_often}. To approve, run"
+            f"sending a copy to {to} requires approval from {add_indefinite_article(name)}{how_often}. To approve, run"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
         yield CodedReason("copy_not_approved", {**about, "class": name}, message=text)

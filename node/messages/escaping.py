@@ -10,7 +10,7 @@ import json
 import re
 from typing import Any, Final, cast
 
-from comity.protocol.serialization.name_escaping import asset_word, assets_as_written
+from comity.protocol.serialization.name_escaping import quote_asset_for_shell, unescape_asset_names
 
 _IGNORABLE: Final = (
     "\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef"
@@ -28,17 +28,17 @@ _PLAIN: Final = re.compile(r"[A-Za-z0-9_./:@+=~-]+")
 _SPACES: Final = re.compile(r"  +")
 
 
-def visible(text: str) -> str:
+def escape_invisible(text: str) -> str:
     r"""Return the text with an escape for every character that cannot be seen: `\x1b`, `\n`, `\u202e`.
 
     These are Unicode's control, format, private, unassigned and surrogate characters, every separator except the space,
     and letters, marks and signs that are drawn as nothing. Visible characters stay as they are, except in ids of
     assets: those are shown as the names that people gave.
     """
-    text = assets_as_written(text)
+    text = unescape_asset_names(text)
     if is_visible(text):
         return text
-    return _DOUBTED.sub(_escaped, text)
+    return _DOUBTED.sub(_escape_character, text)
 
 
 def is_visible(text: str) -> bool:
@@ -46,53 +46,53 @@ def is_visible(text: str) -> bool:
     return text.isprintable() and _UNSEEN.search(text) is None
 
 
-def visible_word(text: str) -> str:
+def escape_inline(text: str) -> str:
     """Return a free text for use within a line: like `visible`, and with escapes for blanks in a row.
 
     Without these escapes, a text could fill a line with blanks.
     """
-    return _SPACES.sub(lambda match: r"\x20" * len(match.group()), visible(text))
+    return _SPACES.sub(lambda match: r"\x20" * len(match.group()), escape_invisible(text))
 
 
-def named(text: str) -> str:
+def quote_if_needed(text: str) -> str:
     """Return a free text for use among others: a plain word as it is, any other text in quotes that show its end."""
     if _PLAIN.fullmatch(text):
         return text
-    shown = visible_word(text).replace('"', '\\"')
+    shown = escape_inline(text).replace('"', '\\"')
     return f'"{shown}"'
 
 
-def word(text: object) -> str:
+def quote_for_shell(text: object) -> str:
     """Return a path or name as one word of a command that is shown to people, for a POSIX shell."""
-    return asset_word(str(text))
+    return quote_asset_for_shell(str(text))
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _escape_character(match: re.Match[str]) -> str:
     character = match[0]
     return character if is_visible(character) else character.encode("unicode_escape").decode("ascii")
 
 
-def _json_escaped(match: re.Match[str]) -> str:
+def _escape_json_character(match: re.Match[str]) -> str:
     character = match[0]
     return character if character == "\n" or is_visible(character) else json.dumps(character)[1:-1]
 
 
-def names_as_written(value: Any) -> Any:
+def restore_asset_names(value: Any) -> Any:
     """Return a JSON value in which assets have the names that people gave them, as in `visible`."""
     if isinstance(value, str):
-        return assets_as_written(value)
+        return unescape_asset_names(value)
     if isinstance(value, dict):
         fields = cast("dict[str, Any]", value)
-        return {assets_as_written(name): names_as_written(field) for name, field in fields.items()}
+        return {unescape_asset_names(name): restore_asset_names(field) for name, field in fields.items()}
     if isinstance(value, list | tuple):
-        return [names_as_written(entry) for entry in cast("list[Any]", value)]
+        return [restore_asset_names(entry) for entry in cast("list[Any]", value)]
     return value
 
 
-def json_line(value: Any, *, indent: int | None = None) -> str:
+def format_safe_json(value: Any, *, indent: int | None = None) -> str:
     """Return JSON that is safe to show: characters that cannot be seen are escaped as in JSON."""
     text = json.dumps(value, ensure_ascii=False, sort_keys=False, indent=indent)
     if indent is None and is_visible(text):
         return text
     # The only line breaks in JSON are those between its lines.
-    return _DOUBTED.sub(_json_escaped, text)
+    return _DOUBTED.sub(_escape_json_character, text)

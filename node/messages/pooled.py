@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE, is_answer
+from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE, is_site_response_asset
 
 PADDED: Final = {
     ANSWER_TYPE: "a site response to a pooled query",
@@ -18,8 +18,8 @@ UNTIL_COLLECTED: Final = (
 )
 
 
-def asking_again(asset: str) -> str:
+def suggest_rerunning_query(asset: str) -> str:
     """The way to a new version of an answer, or of pooled figures."""
-    if is_answer(asset):
+    if is_site_response_asset(asset):
         return "While the site's offer is active, rerunning the query produces a new response"
     return "To get an updated result, rerun the query with `comity pool`"

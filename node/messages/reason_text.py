@@ -10,10 +10,14 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from comity.node.client.reason_schemas import CodedReason, ParameterValue
-from comity.node.messages.catalog import CatalogEntry, page_for
-from comity.node.messages.escaping import visible_word, word
-from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.node.messages.catalog import CatalogEntry, find_catalog_entry
+from comity.node.messages.escaping import escape_inline, quote_for_shell
+from comity.protocol.decision_inputs.value_obligations import (
+    VALUE_OBLIGATIONS,
+    describe_value_obligation,
+    resolve_obligation_columns,
+)
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 Parameters = Mapping[str, ParameterValue]
 
@@ -50,64 +54,68 @@ _REVIEWER: Final = (" from {member}", " with the {class} authority class")
 """A rule may say either, both or neither of these about a review."""
 
 
-def cause_sentence(code: str, parameters: Parameters) -> str:
+def format_cause(code: str, parameters: Parameters) -> str:
     """Return the sentence of a cause. Empty if the code has no sentence, or if the sentence needs other parameters.
 
     If the sentence names no asset, the version and the check that it is about follow in parentheses.
     """
-    page = page_for(code, "cause", "node")
-    sentence = _filled(page.sentence, parameters) if page else ""
-    about = _about(parameters) if page and sentence and "{asset}" not in page.sentence else ""
+    page = find_catalog_entry(code, "cause", "node")
+    sentence = _fill_template(page.sentence, parameters) if page else ""
+    about = (
+        _format_version_and_check(parameters) if page and sentence and "{asset}" not in page.sentence else ""
+    )
     return f"{sentence} ({about})" if about else sentence
 
 
-def _about(parameters: Parameters) -> str:
+def _format_version_and_check(parameters: Parameters) -> str:
     """Return the version and the check that the parameters name."""
-    shown = {name: visible_word(str(value)) for name, value in parameters.items()}
+    shown = {name: escape_inline(str(value)) for name, value in parameters.items()}
     slot = shown.get("asset", "") + (f"@{shown['partition']}" if shown.get("partition") else "")
     generation = f"generation {shown['generation']}" if "generation" in shown else ""
     check = f"check {shown['check']}" if "check" in shown else ""
     return ", ".join(part for part in (slot, generation, check) if part)
 
 
-def need_sentence(code: str, parameters: Parameters) -> str:
+def format_need(code: str, parameters: Parameters) -> str:
     """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
-    page = page_for(code, "need")
-    whose = [_filled(template, parameters) for template in _REVIEWER if code == "code_review"]
+    page = find_catalog_entry(code, "need")
+    whose = [_fill_template(template, parameters) for template in _REVIEWER if code == "code_review"]
     by = f" by someone{''.join(whose)}" if any(whose) else ""
-    return _filled(page.sentence, parameters) + by if page else ""
+    return _fill_template(page.sentence, parameters) + by if page else ""
 
 
-def obligation_sentence(code: str, parameters: Parameters) -> str:
+def format_obligation(code: str, parameters: Parameters) -> str:
     """Return the sentence of an obligation: what the step must do. Empty in the same cases as `cause_sentence`."""
-    page, parameters = page_for(code, "obligation"), with_columns_as_written(parameters)
+    page, parameters = find_catalog_entry(code, "obligation"), restore_column_names(parameters)
     if code in VALUE_OBLIGATIONS:
-        return visible_word(in_words(code, parameters))
+        return escape_inline(describe_value_obligation(code, parameters))
     if code == "min_group_rows" and "columns" in parameters:
-        parameters = {**parameters, "column": " and ".join(columns_of(parameters))}
+        parameters = {**parameters, "column": " and ".join(resolve_obligation_columns(parameters))}
     if code == "min_group_rows" and "distinct" in parameters:
         template = (
             "filter out groups with fewer than {rows} distinct individuals ({distinct}), grouped by {column}"
         )
-        return _filled(template, parameters)
-    return _filled(page.sentence, parameters) if page else ""
+        return _fill_template(template, parameters)
+    return _fill_template(page.sentence, parameters) if page else ""
 
 
-def with_columns_as_written(parameters: Parameters) -> dict[str, int | str]:
+def restore_column_names(parameters: Parameters) -> dict[str, int | str]:
     """The parameters of an obligation, with the names that its columns have in the table."""
     return {
-        name: column_as_written(value) if name in ("column", "distinct") and isinstance(value, str) else value
+        name: unescape_column_name(value)
+        if name in ("column", "distinct") and isinstance(value, str)
+        else value
         for name, value in parameters.items()
     }
 
 
-def deed_for(need: CodedReason, intent: str) -> str:
+def format_remedy(need: CodedReason, intent: str) -> str:
     """How to meet a need, in one line; empty if there is no general way.
 
     A voter has written the parameters. Each becomes one word of the shell, because people copy commands.
     """
-    page = page_for(need.code, "need")
-    deed = _filled(page.deed, {**need.parameters, "intent": intent}, word) if page else ""
+    page = find_catalog_entry(need.code, "need")
+    deed = _fill_template(page.deed, {**need.parameters, "intent": intent}, quote_for_shell) if page else ""
     is_of_command = deed and need.code == "code_review" and need.parameters.get("of") == "command"
     return f"{deed} --file INTENT_FILE --command 'THE COMMAND'" if is_of_command else deed
 
@@ -119,43 +127,43 @@ TO_RECOGNISE: Final = (
 """How to meet the need of a higher tier if the context of the step was measured."""
 
 
-def spelled(term: CodedReason) -> str:
+def describe_reason(term: CodedReason) -> str:
     """A term for people: its sentence with its rule, or its code with the parameters."""
-    return f"{term.message} [{term.rule}]" if term.message and term.rule else term.in_words()
+    return f"{term.message} [{term.rule}]" if term.message and term.rule else term.describe()
 
 
-def with_counting(obligation: CodedReason) -> str:
+def describe_obligation(obligation: CodedReason) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
     if obligation.code == "min_group_rows" and "distinct" not in obligation.parameters:
-        return f"{spelled(obligation)}; the threshold counts rows, not individuals"
-    return spelled(obligation)
+        return f"{describe_reason(obligation)}; the threshold counts rows, not individuals"
+    return describe_reason(obligation)
 
 
-def with_columns(cause: CodedReason) -> str:
+def describe_cause_with_columns(cause: CodedReason) -> str:
     """A cause as in `spelled`, with its columns. The sentence that a policy gives to a rule does not name them."""
     columns = str(cause.parameters.get("columns", ""))
     if not cause.message or not columns:
         # Without a sentence, the parameters are listed.
-        return spelled(cause)
-    return f"{spelled(cause)} (columns {', '.join(map(column_as_written, columns.split(',')))})"
+        return describe_reason(cause)
+    return f"{describe_reason(cause)} (columns {', '.join(map(unescape_column_name, columns.split(',')))})"
 
 
-def example_of(page: CatalogEntry) -> tuple[str, ...]:
+def format_example_lines(page: CatalogEntry) -> tuple[str, ...]:
     """The lines in which commands show a cause or a need of this code; none for other families."""
     parameters = dict(page.example)
     if page.family == "cause":
-        term = CodedReason(page.code, parameters, message=cause_sentence(page.code, parameters))
-        return (f"because {spelled(term)}",)
+        term = CodedReason(page.code, parameters, message=format_cause(page.code, parameters))
+        return (f"because {describe_reason(term)}",)
     if page.family == "need":
-        term = CodedReason(page.code, parameters, message=need_sentence(page.code, parameters))
-        deed = deed_for(term, "INTENT")
-        return (f"needs {spelled(term)}", *((f"  {deed}",) if deed else ()))
+        term = CodedReason(page.code, parameters, message=format_need(page.code, parameters))
+        deed = format_remedy(term, "INTENT")
+        return (f"needs {describe_reason(term)}", *((f"  {deed}",) if deed else ()))
     return ()
 
 
-def _filled(template: str, parameters: Parameters, quoted: Callable[[str], str] = str) -> str:
+def _fill_template(template: str, parameters: Parameters, quoted: Callable[[str], str] = str) -> str:
     try:
         # Parameters are texts and integers of records: a format string is never taken from them.
-        return template.format_map({n: quoted(visible_word(str(value))) for n, value in parameters.items()})
+        return template.format_map({n: quoted(escape_inline(str(value))) for n, value in parameters.items()})
     except (KeyError, IndexError, ValueError):
         return ""

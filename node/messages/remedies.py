@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 
 _OURS: Final = frozenset(
     {"ASSET", "ASSET@PARTITION", "DECISION", "INTENT", "JOB", "PARTITION", "RUN", "TIER"}
@@ -18,7 +18,7 @@ _OF_OUTPUT: Final = "--asset"
 """The option that names the asset to be made. Elsewhere, `ASSET` is the asset that the cause is about."""
 
 
-def completed(
+def fill_command_placeholders(
     commands: Iterable[str], parameters: Mapping[str, Any], asked: Mapping[str, Any] | None = None
 ) -> list[str]:
     """Return the commands that can be filled in, each once.
@@ -27,12 +27,12 @@ def completed(
         commands: commands with placeholders in capitals, as on a code's page.
         asked: the view of the intent that has the cause or the need; None if there is none.
     """
-    known = _placeholder_values(parameters, asked or {})
-    filled = (_filled(command.split(" "), known) for command in commands)
+    known = _collect_placeholder_values(parameters, asked or {})
+    filled = (_substitute_placeholders(command.split(" "), known) for command in commands)
     return list(dict.fromkeys(" ".join(words) for words in filled if _OURS.isdisjoint(words)))
 
 
-def _placeholder_values(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, str]:
+def _collect_placeholder_values(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, str]:
     """Return the values of the placeholders. The value of `--asset` is the asset to be made."""
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
     outputs = [str(output["asset"]) for output in asked.get("assets", ())]
@@ -47,10 +47,10 @@ def _placeholder_values(parameters: Mapping[str, Any], asked: Mapping[str, Any])
         "JOB": str(asked.get("job", "")),
         "TIER": str(parameters.get("tier_to", parameters.get("tier", ""))),
     }
-    return {name: word(value) for name, value in values.items() if value}
+    return {name: quote_for_shell(value) for name, value in values.items() if value}
 
 
-def _filled(words: list[str], known: Mapping[str, str]) -> list[str]:
+def _substitute_placeholders(words: list[str], known: Mapping[str, str]) -> list[str]:
     filled: list[str] = []
     for before, argument in zip(["", *words], words, strict=False):
         if before == "--partition" and argument == "KEY":

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
-from comity.node.messages.escaping import named
+from comity.node.messages.escaping import quote_if_needed
 
 _PLACE: Final = re.compile(r"(?P<said>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>[^`]*)`)?", re.DOTALL)
 _FORM: Final = re.compile(r"not an? [A-Z]\w*: ")
@@ -26,12 +26,15 @@ _NAMES: Final = ("asset", "step", "name", "code", "run")
 """Fields by which people know an entry of a list, the best first."""
 
 
-def _types(union: str) -> str:
+def _describe_types(union: str) -> str:
     return " or ".join(_TYPES.get(name, name) for name in union.split(" | "))
 
 
 _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
-    (r"Expected `(.+)`, got `(.+)`", lambda m: f"expected {_types(m[1])}, but got {_types(m[2])}"),
+    (
+        r"Expected `(.+)`, got `(.+)`",
+        lambda m: f"expected {_describe_types(m[1])}, but got {_describe_types(m[2])}",
+    ),
     (r"Expected `(?:str|array)` of length >= 1", lambda _: "must not be empty"),
     (
         r"Expected `str` of length ([<>])= (\d+)",
@@ -51,7 +54,7 @@ _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
     (r"Object contains unknown field `(.+)`", lambda m: f"unknown field {m[1]}"),
     (
         r"Invalid enum value '?(.*?)'?",
-        lambda m: f"{named(m[1])} is not an allowed value",
+        lambda m: f"{quote_if_needed(m[1])} is not an allowed value",
     ),
     (r"Invalid base64 encoded string", lambda _: "must be valid base64"),
 )
@@ -61,7 +64,7 @@ def _describe_limit(operator: str) -> str:
     return "at most" if operator == "<" else "at least"
 
 
-def misfit(problem: Exception, value: object = None) -> str:
+def describe_validation_error(problem: Exception, value: object = None) -> str:
     """Say which part of a value does not fit, and why.
 
     Args:
@@ -71,32 +74,34 @@ def misfit(problem: Exception, value: object = None) -> str:
     parts = _PLACE.fullmatch(_FORM.sub("", str(problem), count=1))
     error = parts["said"] if parts is not None else str(problem)
     why = next((words(match) for pattern, words in _WORDS if (match := re.fullmatch(pattern, error))), error)
-    place = _place(parts["path"] or "", value) if parts is not None else ""
+    place = _describe_path(parts["path"] or "", value) if parts is not None else ""
     if parts is not None and parts["key"]:
         place = f"a key in {place}"
     return f"{place}: {why}" if place else why
 
 
-def _place(path: str, value: object) -> str:
+def _describe_path(path: str, value: object) -> str:
     """A path in words, the innermost part first: `entry 2 of columns in entry 1 of outputs (released)`."""
     parts: list[str] = []
     field = ""
     for step in _STEP.finditer(path):
         if step[1]:
             field = step[1]
-            value = _part(value, field)
+            value = _get_field(value, field)
             parts.append(field)
             continue
         parts[-1:] = [f"an entry of {field}"]
         if step[2] != "...":
             entries = cast("Sequence[object]", value) if isinstance(value, list | tuple) else ()
             value = entries[int(step[2])] if int(step[2]) < len(entries) else None
-            names = [name for key in _NAMES if (name := _part(value, key)) and isinstance(name, str)]
-            parts[-1] = f"entry {int(step[2]) + 1} of {field}" + (f" ({named(names[0])})" if names else "")
+            names = [name for key in _NAMES if (name := _get_field(value, key)) and isinstance(name, str)]
+            parts[-1] = f"entry {int(step[2]) + 1} of {field}" + (
+                f" ({quote_if_needed(names[0])})" if names else ""
+            )
     return " in ".join(reversed(parts))
 
 
-def _part(value: object, name: str) -> object:
+def _get_field(value: object, name: str) -> object:
     if isinstance(value, dict):
         return cast("dict[str, object]", value).get(name)
     return getattr(value, name, None)

@@ -16,5 +16,5 @@ NOT_REACHED: Final = (
 )
 
 
-def version_state(name: str) -> str:
+def format_version_state(name: str) -> str:
     return _WORDS.get(name, name)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.attestation.evaluation.recognition import VouchedOrigins
     from comity.node.client.version_responses import VouchedData
 
 
-def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
+def build_voucher_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
     return [
         {
             "asset": vouching.asset,
@@ -30,9 +30,9 @@ def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
     ]
 
 
-def vouched_sentence(row: VouchedData) -> str:
+def describe_voucher(row: VouchedData) -> str:
     return (
         f"{row['name']} ({row['coalition'][:16]}, epoch {row['epoch']}) vouched for data in"
-        f" {assets_as_written(row['asset'])} when the permit was issued. The voucher was signed by"
+        f" {unescape_asset_names(row['asset'])} when the permit was issued. The voucher was signed by"
         f" {len(row['signers'])} of {row['members']} members: {', '.join(row['signers'])}"
     )

@@ -34,7 +34,7 @@ _MULTI: Final = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]{1,253})/tcp/(0|[1-9]
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
-def listen_address(text: str) -> str:
+def parse_listen_address(text: str) -> str:
     """The multiaddress to listen at. Port 0 lets the system choose one.
 
     Raises:
@@ -43,7 +43,7 @@ def listen_address(text: str) -> str:
     plain = _PLAIN.fullmatch(text)
     if plain is not None:
         host, port = plain[1] or plain[2], plain[3]
-        kind = _kind_of(host)
+        kind = _get_host_kind(host)
     else:
         multi = _MULTI.fullmatch(text)
         if multi is None:
@@ -51,25 +51,25 @@ def listen_address(text: str) -> str:
         kind, host, port = multi[1], multi[2], multi[3]
     if int(port) > PORT_MAX:
         raise ValueError(f"{text!r}: the port must be at most {PORT_MAX}")
-    if not _is_host(kind, host):
+    if not _is_valid_host(kind, host):
         known = "not a valid IP address or hostname" if plain is not None else f"not a valid {kind} host"
         raise ValueError(f"{text!r}: {host!r} is {known}")
     return f"/{kind}/{host}/tcp/{port}"
 
 
-def dial_address(text: str) -> str:
+def parse_dial_address(text: str) -> str:
     """The multiaddress to dial.
 
     Raises:
         ValueError: not an address, or one without a port.
     """
-    address = listen_address(text)
+    address = parse_listen_address(text)
     if address.endswith("/tcp/0"):
         raise ValueError(f"{text!r}: can't connect to port 0; specify the port that the node listens on")
     return address
 
 
-def dial_addresses(value: object) -> tuple[str, ...]:
+def parse_dial_addresses(value: object) -> tuple[str, ...]:
     """The multiaddresses of one node, from a list in a file.
 
     Raises:
@@ -78,7 +78,7 @@ def dial_addresses(value: object) -> tuple[str, ...]:
     listed = msgspec.convert(value, tuple[str, ...])
     if len(listed) > ADDRESSES_MAX:
         raise ValueError(f"too many addresses ({len(listed)})")
-    return tuple(map(dial_address, listed))
+    return tuple(map(parse_dial_address, listed))
 
 
 def is_local(address: str) -> bool:
@@ -87,13 +87,13 @@ def is_local(address: str) -> bool:
     return host.lower() == "localhost" or _is_loopback(host)
 
 
-def loopback_address(text: str) -> str:
+def validate_loopback_address(text: str) -> str:
     """Return the same `host:port` if only this machine reaches the address.
 
     Raises:
         ValueError: it is not an address, or other machines may reach it.
     """
-    host, port = host_and_port(text)
+    host, port = split_host_port(text)
     if port > PORT_MAX:
         raise ValueError(f"{text!r} is not a valid address")
     # A host name raises ValueError, too, because it may stand for any machine.
@@ -102,31 +102,31 @@ def loopback_address(text: str) -> str:
     return text
 
 
-def bind_address(text: str) -> str:
+def validate_bind_address(text: str) -> str:
     """Return the same `host:port` if a server can listen there: an IP address, and a port that others can know.
 
     Raises:
         ValueError: it is something else.
     """
-    host, port = host_and_port(text)
+    host, port = split_host_port(text)
     ipaddress.ip_address(host)
     if not 1 <= port <= PORT_MAX:
         raise ValueError(f"{text!r}: the port must be between 1 and {PORT_MAX}")
     return text
 
 
-def host_name(text: str) -> str:
+def normalize_hostname(text: str) -> str:
     """A host name in lower case, or an IP address in its usual form.
 
     Raises:
         ValueError: it is neither.
     """
-    if not _is_host(_kind_of(text), text):
+    if not _is_valid_host(_get_host_kind(text), text):
         raise ValueError(f"{text!r:.80} is not a valid hostname or IP address")
-    return str(ipaddress.ip_address(text)) if _kind_of(text) != "dns" else text.lower()
+    return str(ipaddress.ip_address(text)) if _get_host_kind(text) != "dns" else text.lower()
 
 
-def page_origin(text: str) -> str:
+def parse_web_ui_origin(text: str) -> str:
     """The address at which people open the web page through a proxy, as browsers name its origin.
 
     Raises:
@@ -138,7 +138,7 @@ def page_origin(text: str) -> str:
         raise ValueError(
             f"{text!r:.80}: the web UI must use https, because browsers can't sign records without TLS"
         )
-    if parts.scheme != "https" or parts.port == 0 or not _is_host(_kind_of(host), host):
+    if parts.scheme != "https" or parts.port == 0 or not _is_valid_host(_get_host_kind(host), host):
         raise ValueError(f"{text!r:.80} is not a valid https:// URL")
     if parts.path not in ("", "/") or parts.username is not None or parts.query or parts.fragment:
         raise ValueError(
@@ -149,7 +149,7 @@ def page_origin(text: str) -> str:
     return f"https://{name}" + ("" if parts.port in (None, _HTTPS) else f":{parts.port}")
 
 
-def webhook_url(text: str) -> str:
+def validate_webhook_url(text: str) -> str:
     """Return the same URL if the node may send messages to it. It may hold a secret, so no error quotes it.
 
     Raises:
@@ -179,7 +179,7 @@ def _is_loopback(host: str) -> bool:
         return False
 
 
-def host_and_port(text: str) -> tuple[str, int]:
+def split_host_port(text: str) -> tuple[str, int]:
     """Split a `host:port` that was checked before.
 
     Raises:
@@ -191,7 +191,7 @@ def host_and_port(text: str) -> tuple[str, int]:
     return plain[1] or plain[2], int(plain[3])
 
 
-def bind_problem(host: str, number: int) -> str | None:
+def find_bind_problem(host: str, number: int) -> str | None:
     """Return why nothing can listen at this address, or None. The port is taken to find out, and released at once."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
@@ -207,16 +207,16 @@ def bind_problem(host: str, number: int) -> str | None:
     return None
 
 
-def _kind_of(host: str) -> str:
+def _get_host_kind(host: str) -> str:
     try:
         return f"ip{ipaddress.ip_address(host).version}"
     except ValueError:
         return "dns"
 
 
-def _is_host(kind: str, host: str) -> bool:
+def _is_valid_host(kind: str, host: str) -> bool:
     if not kind.startswith("dns"):
-        return _kind_of(host) == kind
+        return _get_host_kind(host) == kind
     labels = host.split(".")
     # A last label of digits is an IPv4 address that somebody mistyped.
     return all(_HOST_LABEL.fullmatch(label) for label in labels) and not labels[-1].isdigit()

@@ -28,27 +28,32 @@ from comity.node.node_dir.address import (
     LOOPBACK_FORM,
     PAGE_FORM,
     WEBHOOK_FORM,
-    bind_address,
-    dial_addresses,
-    host_and_port,
-    host_name,
-    listen_address,
-    loopback_address,
-    page_origin,
-    webhook_url,
+    normalize_hostname,
+    parse_dial_addresses,
+    parse_listen_address,
+    parse_web_ui_origin,
+    split_host_port,
+    validate_bind_address,
+    validate_loopback_address,
+    validate_webhook_url,
 )
 from comity.node.node_dir.private_files import read_toml, write_file
-from comity.protocol.serialization.identifiers import Code, MemberId, SpiffeId, member_of
+from comity.protocol.serialization.identifiers import Code, MemberId, SpiffeId, get_member_id
 from comity.protocol.serialization.toml_document import (
     SETTINGS,
     Field,
     InconsistentConfigError,
     TomlDocument,
     TomlFormat,
-    fields_of,
+    get_toml_fields,
     parse_toml,
 )
-from comity.protocol.serialization.toml_values import DIGEST, digest_of, literal, quote
+from comity.protocol.serialization.toml_values import (
+    DIGEST,
+    format_toml_value,
+    parse_hex_digest,
+    quote_toml_string,
+)
 
 CONFIG_BYTES_MAX: Final = 65_536
 """Settings written by hand, with addresses of every peer."""
@@ -74,37 +79,37 @@ LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
 LogFormat: TypeAlias = Literal["auto", "json", "words"]
 
 
-def _path(value: Any) -> Path:
+def _parse_path(value: Any) -> Path:
     text = msgspec.convert(value, str)
     if not 1 <= len(text.encode()) <= PATH_BYTES_MAX or "\0" in text:
         raise ValueError("the path is empty, too long, or contains a null character")
     return Path(text)
 
 
-def _or_empty(read: Callable[[str], object]) -> Callable[[Any], str]:
+def _allow_empty(read: Callable[[str], object]) -> Callable[[Any], str]:
     """Read text that may be empty, which turns something off."""
     return lambda value: "" if value == "" else str(read(msgspec.convert(value, str)))
 
 
-@_or_empty
-def _code(text: str) -> str:
+@_allow_empty
+def _parse_code_name(text: str) -> str:
     return msgspec.convert(text, Code)
 
 
-def _list_reader(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
+def _build_list_parser(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
     """Read a list of at most `NAMES_MAX` strings."""
 
-    def read_all(value: Any) -> tuple[str, ...]:
+    def parse_list(value: Any) -> tuple[str, ...]:
         listed = msgspec.convert(value, tuple[str, ...])
         if len(listed) > NAMES_MAX:
             raise ValueError(f"too many {what} ({len(listed)})")
         return tuple(str(read(text)) for text in listed)
 
-    return read_all
+    return parse_list
 
 
-def _listen(value: Any) -> str:
-    address = _or_empty(listen_address)(value)
+def _parse_listen_setting(value: Any) -> str:
+    address = _allow_empty(parse_listen_address)(value)
     if address.startswith("/dns"):
         raise ValueError(
             f"{value!r}: use an IP address of this machine (or 0.0.0.0 for all interfaces) instead of a"
@@ -113,18 +118,18 @@ def _listen(value: Any) -> str:
     return address
 
 
-def _addresses(value: Any) -> tuple[str, ...]:
+def _parse_peer_addresses(value: Any) -> tuple[str, ...]:
     if value == []:
         raise ValueError("the list of addresses is empty")
-    return dial_addresses(value)
+    return parse_dial_addresses(value)
 
 
-def _url(value: Any) -> str:
-    return webhook_url(msgspec.convert(value, str))
+def _parse_url(value: Any) -> str:
+    return validate_webhook_url(msgspec.convert(value, str))
 
 
-@_or_empty
-def _proxy(text: str) -> str:
+@_allow_empty
+def _validate_proxy_url(text: str) -> str:
     if re.fullmatch(r"http://([\w.%+~-]+@)?([\w.-]{1,253}|\[[0-9a-fA-F:]+\]):\d{1,5}/?", text, re.ASCII):
         with suppress(ValueError):
             if urlsplit(text).port:
@@ -133,13 +138,13 @@ def _proxy(text: str) -> str:
     raise ValueError("invalid proxy URL (put any password in `proxy_password_file`, not in the URL)")
 
 
-def _printable_text(text: str) -> str:
+def _validate_printable_text(text: str) -> str:
     if not text or not text.isprintable():
         raise ValueError("the value is empty or contains non-printable characters")
     return text
 
 
-def _verifier_key(value: Any) -> str:
+def _parse_verifier_key(value: Any) -> str:
     # Most commands need no cryptography, which is slow to import.
     from comity.attestation.logs.notes import parse_verifier
 
@@ -147,15 +152,15 @@ def _verifier_key(value: Any) -> str:
 
 
 _Flag: TypeAlias = Annotated[bool, TomlFormat("true or false")]
-_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url))]
+_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _allow_empty(validate_webhook_url))]
 
 
 @dataclass(frozen=True, slots=True)
 class ExternalWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
-    key: Annotated[str, TomlFormat("the witness's verifier key", _verifier_key)]
-    url: Annotated[str, TomlFormat(WEBHOOK_FORM, _url)]
+    key: Annotated[str, TomlFormat("the witness's verifier key", _parse_verifier_key)]
+    url: Annotated[str, TomlFormat(WEBHOOK_FORM, _parse_url)]
     monitor: _Url = ""
 
 
@@ -167,12 +172,16 @@ class _ExampleValue:
 
 
 _PATH_FORM: Final = f"at most {PATH_BYTES_MAX} bytes"
-_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _or_empty(_path))]
-_PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _or_empty(_path))]
-_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
+_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _allow_empty(_parse_path))]
+_PemPath: TypeAlias = Annotated[
+    str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _allow_empty(_parse_path))
+]
+_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _allow_empty(validate_loopback_address))]
 _StringList: TypeAlias = Annotated[
     tuple[str, ...],
-    TomlFormat(f"a list of at most {NAMES_MAX} strings", _list_reader(_printable_text, "strings")),
+    TomlFormat(
+        f"a list of at most {NAMES_MAX} strings", _build_list_parser(_validate_printable_text, "strings")
+    ),
 ]
 _WaitSeconds: TypeAlias = Annotated[
     int, msgspec.Meta(ge=0, le=WAIT_S_MAX), TomlFormat(f"an integer from 0 to {WAIT_S_MAX}")
@@ -181,7 +190,8 @@ _Peer: TypeAlias = Annotated[
     SpiffeId, TomlFormat("a node's SPIFFE ID, such as `spiffe://clinic-south.example/node/n1`")
 ]
 _PeerAddresses: TypeAlias = Annotated[
-    tuple[str, ...], TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses in the form {FORM}", _addresses)
+    tuple[str, ...],
+    TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses in the form {FORM}", _parse_peer_addresses),
 ]
 
 
@@ -210,7 +220,7 @@ class Config:
     ]
     listen: Annotated[
         str,
-        TomlFormat(FORM, _listen),
+        TomlFormat(FORM, _parse_listen_setting),
         (
             "The address on which the node listens for other nodes. A node that listens on 127.0.0.1 is"
             " reachable only from this machine."
@@ -219,7 +229,7 @@ class Config:
     ] = "/ip4/127.0.0.1/tcp/4001"
     proxy: Annotated[
         str,
-        TomlFormat("http://HOST:PORT or http://USER@HOST:PORT", _proxy),
+        TomlFormat("http://HOST:PORT or http://USER@HOST:PORT", _validate_proxy_url),
         "The HTTP proxy that the node uses to connect to other nodes, except for hosts listed in NO_PROXY.",
         (
             "If not set, the node connects directly, and falls back to HTTPS_PROXY only if the direct"
@@ -265,7 +275,7 @@ class Config:
     ] = 20_000_000_000
     store: Annotated[
         Path,
-        TomlFormat(f"a file path ({_PATH_FORM})", _path),
+        TomlFormat(f"a file path ({_PATH_FORM})", _parse_path),
         (
             "The database file that stores all records, relative to the node directory. Only one process"
             " can use it at a time."
@@ -295,14 +305,15 @@ class Config:
     purpose: Annotated[
         str,
         TomlFormat(
-            "a purpose name from the coalition's policy (lowercase letters, digits, and underscores)", _code
+            "a purpose name from the coalition's policy (lowercase letters, digits, and underscores)",
+            _parse_code_name,
         ),
         "The default purpose for steps that don't specify one.",
         _ExampleValue("research"),
     ] = ""
     automation: Annotated[
         bytes | None,
-        TomlFormat(f"a credential ID ({DIGEST})", digest_of),
+        TomlFormat(f"a credential ID ({DIGEST})", parse_hex_digest),
         (
             "The credential to use for runs that have no launch ticket from a person or an agent, such as"
             " scheduled runs."
@@ -345,7 +356,7 @@ class Config:
     ] = ""
     page_address: Annotated[
         str,
-        TomlFormat(PAGE_FORM, _or_empty(page_origin)),
+        TomlFormat(PAGE_FORM, _allow_empty(parse_web_ui_origin)),
         (
             "The URL at which your TLS reverse proxy serves the web UI. If not set, the web UI is reachable"
             " only from this machine."
@@ -372,7 +383,7 @@ class Config:
     ] = ""
     login_client_id: Annotated[
         str,
-        TomlFormat("a string", _or_empty(_printable_text)),
+        TomlFormat("a string", _allow_empty(_validate_printable_text)),
         (
             "The web UI's client ID at the provider. Register the web UI's URL, followed by `/login`, as"
             " the client's redirect URI."
@@ -405,7 +416,7 @@ class Config:
     ] = ()
     login_groups_claim: Annotated[
         str,
-        TomlFormat("a claim name", _or_empty(_printable_text)),
+        TomlFormat("a claim name", _allow_empty(_validate_printable_text)),
         "The claim that lists a user's groups, in either the ID token or the provider's UserInfo response.",
         _ExampleValue("groups"),
     ] = "groups"
@@ -455,7 +466,7 @@ class Config:
     ] = ""
     workers_listen: Annotated[
         str,
-        TomlFormat(BIND_FORM, _or_empty(bind_address)),
+        TomlFormat(BIND_FORM, _allow_empty(validate_bind_address)),
         (
             "The address on which the node accepts TLS connections from workers that run on other hosts or"
             " as other users. If not set, the worker port is disabled."
@@ -465,7 +476,8 @@ class Config:
     workers_names: Annotated[
         tuple[str, ...],
         TomlFormat(
-            f"a list of at most {NAMES_MAX} hostnames or IP addresses", _list_reader(host_name, "names")
+            f"a list of at most {NAMES_MAX} hostnames or IP addresses",
+            _build_list_parser(normalize_hostname, "names"),
         ),
         (
             "The hostnames or IP addresses that workers use to reach the node. New workers are configured"
@@ -494,7 +506,10 @@ class Config:
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        TomlFormat(
+            f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)",
+            _build_list_parser(_parse_path, "paths"),
+        ),
         (
             "Paths to the data that agents may query, relative to the node directory. The node never writes"
             " to these paths."
@@ -512,7 +527,7 @@ class Config:
     ] = ()
     agents_results: Annotated[
         str,
-        TomlFormat(f"a directory path ({_PATH_FORM})", _or_empty(_path)),
+        TomlFormat(f"a directory path ({_PATH_FORM})", _allow_empty(_parse_path)),
         (
             "The directory in which tables written by agents are stored. If the node runs under systemd,"
             " add this directory to `ReadWritePaths`."
@@ -556,7 +571,10 @@ class Config:
     ] = 400
     results_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        TomlFormat(
+            f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)",
+            _build_list_parser(_parse_path, "paths"),
+        ),
         (
             "The directories that contain the results that approvers inspect before approving them,"
             " relative to the node directory."
@@ -619,18 +637,18 @@ class Config:
         """Check the values as if a file held them, because a program may have given them."""
         defaults = {setting.name: setting.default for setting in fields(self)}
         given = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
-        text = "".join(f"{name} = {literal(value)}\n" for name, value in given.items())
+        text = "".join(f"{name} = {format_toml_value(value)}\n" for name, value in given.items())
         # Addresses take more bytes than in the file. Without a text, errors name no line.
         document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
-        for name, value in document.read(fields_of(Config)).items():
+        for name, value in document.read(get_toml_fields(Config)).items():
             if value != given[name]:
-                raise document.error((name,), f"the value {given[name]!r} must be written as {value!r}")
-        problem = _disagreement(self)
+                raise document.build_error((name,), f"the value {given[name]!r} must be written as {value!r}")
+        problem = _find_setting_conflict(self)
         if problem is not None:
             raise InconsistentConfigError((problem[0],), problem[1])
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
-    def store_path(self, home: Path) -> Path:
+    def get_store_path(self, home: Path) -> Path:
         """The store of the node's first coalition. `Home.store_at` finds that of each."""
         return home / self.store
 
@@ -646,18 +664,24 @@ _PEERS: Final = "Addresses of other nodes. These override the addresses in coali
 _PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
 
 
-def _key(name: str) -> tuple[str, ...]:
+def _get_toml_key_path(name: str) -> tuple[str, ...]:
     """The place of a field in the file."""
     table, _, key = name.partition("_")
     return (table, key) if table in _TABLES else (name,)
 
 
 @lru_cache
-def _form() -> Mapping[str, Field]:
+def _build_toml_schema() -> Mapping[str, Field]:
     """The keys of the file, with the keys of its tables."""
-    form = {name: spec for name, spec in fields_of(Config).items() if _key(name) == (name,)}
+    form = {
+        name: spec for name, spec in get_toml_fields(Config).items() if _get_toml_key_path(name) == (name,)
+    }
     for table in _TABLES:
-        inner = {_key(name)[1]: spec for name, spec in fields_of(Config).items() if _key(name)[0] == table}
+        inner = {
+            _get_toml_key_path(name)[1]: spec
+            for name, spec in get_toml_fields(Config).items()
+            if _get_toml_key_path(name)[0] == table
+        }
         form[table] = Field(inner)
     return form
 
@@ -681,48 +705,54 @@ class Setting:
     is_required: bool = False
 
 
-def settings() -> Iterator[Setting]:
+def iter_settings() -> Iterator[Setting]:
     """Yield every key, in the order of the file."""
     for setting in fields(Config):
         if setting.name == "peers":
             yield Setting(
-                "peers", '"NODE"', TomlFormat.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
+                "peers",
+                '"NODE"',
+                TomlFormat.from_annotation(_PeerAddresses).wanted,
+                _PEERS,
+                example=_PEERS_EXAMPLE,
             )
             continue
-        known, (*above, key) = fields_of(Config)[setting.name], _key(setting.name)
+        known, (*above, key) = get_toml_fields(Config)[setting.name], _get_toml_key_path(setting.name)
         notes = get_args(known.form)
         example = next((note.value for note in notes if isinstance(note, _ExampleValue)), setting.default)
         yield Setting(
             table="".join(above),
             key=key,
-            form=TomlFormat.of(known.form).wanted,
+            form=TomlFormat.from_annotation(known.form).wanted,
             meaning=" ".join(note for note in notes if isinstance(note, str)),
-            default=literal(setting.default) if setting.default not in (MISSING, None, "", ()) else "",
-            example="" if example == setting.default else literal(example),
+            default=format_toml_value(setting.default)
+            if setting.default not in (MISSING, None, "", ())
+            else "",
+            example="" if example == setting.default else format_toml_value(example),
             is_required=known.required,
         )
 
 
 def read_config(path: Path) -> Config:
     """Raises: ConfigError: the file is missing or not TOML, a key is unknown or missing, or a value is invalid."""
-    return config_in(read_toml(path, CONFIG_BYTES_MAX))
+    return parse_config(read_toml(path, CONFIG_BYTES_MAX))
 
 
-def config_in(document: TomlDocument) -> Config:
+def parse_config(document: TomlDocument) -> Config:
     """Raises: ConfigError: as `read_config`."""
     document.require_kind(SETTINGS)
-    values = document.read(_form())
+    values = document.read(_build_toml_schema())
     for table in _TABLES:
         values |= {f"{table}_{key}": value for key, value in values.pop(table, {}).items()}
     try:
         return Config(**values)
     except InconsistentConfigError as exc:
-        raise document.error(_key(str(exc.key[0])), exc.problem) from exc
+        raise document.build_error(_get_toml_key_path(str(exc.key[0])), exc.problem) from exc
 
 
-def _disagreement(config: Config) -> tuple[str, str] | None:
+def _find_setting_conflict(config: Config) -> tuple[str, str] | None:
     """A field whose value contradicts another field, and the reason."""
-    if member_of(config.node) != config.member:
+    if get_member_id(config.node) != config.member:
         return "node", (
             f"the node ID must be in the domain {config.member}, in the form"
             f" spiffe://{config.member}/node/NAME"
@@ -743,7 +773,7 @@ def _disagreement(config: Config) -> tuple[str, str] | None:
     if len(named) > min(len(set(named)), WITNESSES_MAX):
         return "witness_outside", f"list at most {WITNESSES_MAX} witnesses, with no duplicates"
     listen = config.workers_listen
-    if listen and not config.workers_names and ip_address(host_and_port(listen)[0]).is_unspecified:
+    if listen and not config.workers_names and ip_address(split_host_port(listen)[0]).is_unspecified:
         return (
             "workers_listen",
             (
@@ -755,10 +785,10 @@ def _disagreement(config: Config) -> tuple[str, str] | None:
     given = [name for name in files if getattr(config, name)]
     if given and given != files:
         return given[0], "`certificate_file`, `key_file`, and `ca_file` must be set together"
-    return _login_disagreement(config)
+    return _find_login_setting_conflict(config)
 
 
-def _login_disagreement(config: Config) -> tuple[str, str] | None:
+def _find_login_setting_conflict(config: Config) -> tuple[str, str] | None:
     named = bool(config.login_subjects or config.login_groups)
     if not config.login_issuer:
         return None
@@ -804,29 +834,33 @@ def format_config(config: Config) -> str:
     lines: list[str] = [_HEADING]
     table = ""
     for setting in fields(config):
-        value, notes = getattr(config, setting.name), get_args(fields_of(Config)[setting.name].form)
+        value, notes = getattr(config, setting.name), get_args(get_toml_fields(Config)[setting.name].form)
         if (setting.name, value) == ("wait_default_s", setting.default):
             continue
         if setting.name == "peers":
             lines += [
                 f"# {_PEERS}",
                 "[peers]",
-                *(f"{quote(peer)} = {literal(value[peer])}" for peer in sorted(value)),
+                *(f"{quote_toml_string(peer)} = {format_toml_value(value[peer])}" for peer in sorted(value)),
             ]
             lines += [] if value else [f"# {_PEERS_EXAMPLE}"]
             continue
-        *above, key = _key(setting.name)
+        *above, key = _get_toml_key_path(setting.name)
         if above and above != [table]:
             table = above[0]
             is_set = any(
-                getattr(config, f.name) != f.default for f in fields(config) if _key(f.name)[0] == table
+                getattr(config, f.name) != f.default
+                for f in fields(config)
+                if _get_toml_key_path(f.name)[0] == table
             )
             # An earlier release does not read a file with a table that it does not know.
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
         lines += _wrap_comment(" ".join(note for note in notes if isinstance(note, str)))
         example = next((note.value for note in notes if isinstance(note, _ExampleValue)), None)
         shown = example is not None and value == setting.default
-        lines.append(f"# {key} = {literal(example)}\n" if shown else f"{key} = {literal(value)}\n")
+        lines.append(
+            f"# {key} = {format_toml_value(example)}\n" if shown else f"{key} = {format_toml_value(value)}\n"
+        )
     return "\n".join(lines) + "\n"
 
 

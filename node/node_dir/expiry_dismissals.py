@@ -16,7 +16,7 @@ FILE_BYTES_MAX: Final = 4 * 1_048_576
 """Some 60,000 ids."""
 
 
-def let_end(home: NodeDirectory) -> frozenset[str]:
+def read_expiry_dismissals(home: NodeDirectory) -> frozenset[str]:
     """The ids. A damaged file has none, so the node names these things again."""
     if not home.let_end.exists():
         return frozenset()
@@ -25,6 +25,6 @@ def let_end(home: NodeDirectory) -> frozenset[str]:
     return frozenset()
 
 
-def note_let_end(home: NodeDirectory, ids: Iterable[str]) -> None:
+def add_expiry_dismissals(home: NodeDirectory, ids: Iterable[str]) -> None:
     """Raises: ConfigError: the file cannot be written."""
-    write_file(home.let_end, msgspec.json.encode(sorted(let_end(home).union(ids))))
+    write_file(home.let_end, msgspec.json.encode(sorted(read_expiry_dismissals(home).union(ids))))

@@ -33,9 +33,9 @@ from comity.attestation.authority.signing import (
     ED25519,
     P256,
     SigningKey,
-    holder_key_problem,
-    key_id,
-    key_problem,
+    compute_key_id,
+    find_holder_key_problem,
+    find_key_problem,
 )
 from comity.node.node_dir.private_files import PUBLIC, InsecurePermissionsError, read_file, write_file
 from comity.protocol.bodies.governance import PublicKey
@@ -54,7 +54,7 @@ _PUBLIC_PEM: Final = b"-----BEGIN PUBLIC KEY-----"
 _SALT_KEY_DOMAIN: Final = b"comity salt key v1"
 
 
-def companion(path: Path) -> Path:
+def get_public_key_path(path: Path) -> Path:
     """The public file beside a private one: `node.pem` has `node.pub.json`."""
     return path.with_name(f"{path.name.removesuffix('.pem')}.pub.json")
 
@@ -78,22 +78,26 @@ def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | Non
     protection = NoEncryption() if passphrase is None else BestAvailableEncryption(passphrase)
     data = private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
     write_file(path, data, replace=False)
-    write_companion(path, key.public)
+    write_public_key_file(path, key.public_key)
     return key
 
 
-def write_companion(path: Path, key: PublicKey) -> None:
+def write_public_key_file(path: Path, key: PublicKey) -> None:
     """Write the public file beside a private one, e.g. if it was lost.
 
     Raises:
         ConfigError: it cannot be written.
     """
-    write_file(companion(path), (json.dumps(public_value(key), indent=2) + "\n").encode(), mode=PUBLIC)
+    write_file(
+        get_public_key_path(path),
+        (json.dumps(convert_public_key_to_dict(key), indent=2) + "\n").encode(),
+        mode=PUBLIC,
+    )
 
 
-def public_value(key: PublicKey) -> dict[str, str]:
+def convert_public_key_to_dict(key: PublicKey) -> dict[str, str]:
     """The content of a public companion."""
-    return {"suite": key.suite, "public": key.value.hex(), "key_id": key_id(key).hex()}
+    return {"suite": key.suite, "public": key.value.hex(), "key_id": compute_key_id(key).hex()}
 
 
 def load_key(path: Path, *, passphrase: bytes | None = None) -> SigningKey:
@@ -135,8 +139,8 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
     if not isinstance(private, Ed25519PrivateKey):
         raise ConfigError(f"{path} is not an Ed25519 key.")
     seed = private.private_bytes_raw()
-    beside = companion(path)
-    if beside.exists() and load_public(beside) != SigningKey.from_seed(seed).public:
+    beside = get_public_key_path(path)
+    if beside.exists() and load_public_key(beside) != SigningKey.from_seed(seed).public_key:
         raise ConfigError(f"The public key {beside} doesn't match the private key {path.name}.")
     return seed
 
@@ -150,7 +154,7 @@ def is_encrypted(path: Path) -> bool:
     return _ENCRYPTED.search(read_file(path, KEY_FILE_BYTES_MAX)[0]) is not None
 
 
-def load_public(path: Path) -> PublicKey:
+def load_public_key(path: Path) -> PublicKey:
     """Read a public companion, or a public key in PEM, as key services give it.
 
     Raises:
@@ -159,7 +163,7 @@ def load_public(path: Path) -> PublicKey:
     """
     data, _ = read_file(path, KEY_FILE_BYTES_MAX)
     try:
-        value: Any = _of_pem(path, data) if _PUBLIC_PEM in data else json.loads(data)
+        value: Any = _parse_public_pem(path, data) if _PUBLIC_PEM in data else json.loads(data)
         key = msgspec.convert(
             {"suite": value["suite"], "value": bytes.fromhex(value["public"])}, PublicKey, strict=True
         )
@@ -176,10 +180,10 @@ def load_public(path: Path) -> PublicKey:
             f"{path} is not a valid public key file. Expected a JSON object with `suite`, plus hex-encoded"
             " `public` and `key_id`."
         ) from exc
-    problem = key_problem(key)
+    problem = find_key_problem(key)
     if problem is not None:
         raise ConfigError(f"{path}: {problem}")
-    if stated != key_id(key):
+    if stated != compute_key_id(key):
         raise ConfigError(f"{path}: `key_id` doesn't match the key in `public`")
     return key
 
@@ -190,28 +194,28 @@ def load_holder_key(path: Path) -> PublicKey:
     Raises:
         ConfigError: as `load_public`, or only organizations can have keys of its suite.
     """
-    key = load_public(path)
-    if (problem := holder_key_problem(key)) is not None:
+    key = load_public_key(path)
+    if (problem := find_holder_key_problem(key)) is not None:
         raise ConfigError(f"{path}: {problem}")
     return key
 
 
-def _of_pem(path: Path, data: bytes) -> dict[str, str]:
+def _parse_public_pem(path: Path, data: bytes) -> dict[str, str]:
     key = load_pem_public_key(data)
     if isinstance(key, Ed25519PublicKey):
-        return public_value(PublicKey(suite=ED25519, value=key.public_bytes_raw()))
+        return convert_public_key_to_dict(PublicKey(suite=ED25519, value=key.public_bytes_raw()))
     if isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1):
         point = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
-        return public_value(PublicKey(suite=P256, value=point))
+        return convert_public_key_to_dict(PublicKey(suite=P256, value=point))
     raise ConfigError(f"{path}: unsupported key type. The public key must be a P-256 or Ed25519 key.")
 
 
-def is_public(path: Path) -> bool:
+def is_public_key_file(path: Path) -> bool:
     """Whether a file is meant as a public key."""
     return path.suffix == ".json" or _PUBLIC_PEM in read_file(path, KEY_FILE_BYTES_MAX)[0]
 
 
-def salt_key_of(seed: bytes) -> bytes:
+def derive_salt_key(seed: bytes) -> bytes:
     """The secret from which an author's salts are derived: nobody gets from it to the key, or to other salts.
 
     It follows from the private key. So it needs no file of its own, and an author who says the same again writes the
@@ -220,7 +224,7 @@ def salt_key_of(seed: bytes) -> bytes:
     return hmac.digest(seed, _SALT_KEY_DOMAIN, "sha256")
 
 
-def author_from_key(
+def load_signing_identity(
     path: Path,
     member: str,
     *,
@@ -242,7 +246,7 @@ def author_from_key(
     return SigningIdentity(
         member=member,
         signer=SigningKey.from_seed(seed),
-        salt_key=salt_key_of(seed),
+        salt_key=derive_salt_key(seed),
         authority=authority,
         coalition=coalition,
     )

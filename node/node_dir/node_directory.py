@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.audit_mode_file import OBSERVED_FILE, AuditModePatterns
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import InsecurePermissionsError, write_file
 from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError
@@ -141,60 +141,60 @@ class NodeDirectory:
         return self.further / self.within if self.within else self.path
 
     @property
-    def has_several(self) -> bool:
+    def has_multiple_coalitions(self) -> bool:
         """Whether the home may have further coalitions. False if this user cannot look into it."""
         return os.path.isdir(self.further)  # noqa: PTH112  it raises no error
 
-    def coalitions(self) -> list[NodeDirectory]:
+    def list_coalitions(self) -> list[NodeDirectory]:
         """This home once for each of its coalitions, beginning with the first."""
         further = sorted(path.parent.name for path in self.further.glob(f"*/{COALITION_FILE}"))
         homes = (NodeDirectory(self.path, within) for within in ("", *further))
         return [home for home in homes if home.coalition.exists()]
 
-    def places(self) -> list[NodeDirectory]:
+    def list_coalitions_including_damaged(self) -> list[NodeDirectory]:
         """The same as `coalitions`, with those whose coalition file is lost."""
         further = [NodeDirectory(self.path, path.name) for path in sorted(self.further.glob("*/"))]
-        known = [e for e in further if any(path.exists() for path in (e.coalition, e.reach, e.has_run))]
-        return [NodeDirectory(self.path), *known] if known else self.coalitions()
+        known = [e for e in further if any(path.exists() for path in (e.coalition, e.reach, e.run_marker))]
+        return [NodeDirectory(self.path), *known] if known else self.list_coalitions()
 
-    def store_at(self, configured: Path) -> Path:
+    def resolve_store_path(self, configured: Path) -> Path:
         """The store of the coalition. Those of further coalitions lie beside the one that the settings name."""
         first = self.path / configured
         return first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.within}")
 
     @property
-    def word(self) -> str:
+    def quoted_path(self) -> str:
         """The folder as one word of a command that is shown to people, whatever characters its name has."""
-        return word(self.path)
+        return quote_for_shell(self.path)
 
-    def key(self, name: str) -> Path:
+    def get_key_path(self, name: str) -> Path:
         """The file of a private key, e.g. of `NODE_KEY`. Its public companion lies beside it."""
         return self.keys / f"{name}.pem"
 
-    def ballot_keys(self) -> list[Path]:
+    def list_ballot_key_paths(self) -> list[Path]:
         """The files of the node's earlier private keys."""
         return sorted(self.keys.glob(f"{BALLOT_KEY}*.pem"))
 
-    def token(self, role: str) -> Path:
+    def get_token_path(self, role: str) -> Path:
         return self.tokens / role
 
     @property
     def store(self) -> Path:
-        return self.store_at(Path("store.sqlite3"))
+        return self.resolve_store_path(Path("store.sqlite3"))
 
     @property
-    def has_run(self) -> Path:
+    def run_marker(self) -> Path:
         """Exists if a node has run in the coalition, so that it may have written records."""
         return self.folder / "has-run" if self.within else self.governed
 
-    def roots_of(self, epoch: int) -> Path:
+    def get_epoch_roots_path(self, epoch: int) -> Path:
         """The roots file of an epoch, the newest one or an earlier one."""
         return self.folder / "roots" / f"epoch-{epoch}.toml"
 
-    def worker(self, name: str) -> Path:
+    def get_worker_token_path(self, name: str) -> Path:
         return self.workers / f"{name}.json"
 
-    def subject_index(self, digest: bytes) -> Path:
+    def get_subject_index_path(self, digest: bytes) -> Path:
         """The index of the people about whom a version holds decisions."""
         return self.path / "subjects" / f"{digest.hex()}.index"
 
@@ -205,33 +205,33 @@ class NodeDirectory:
             ConfigError: others may look into the home, its path is too long for a socket, or it cannot be
                 made.
         """
-        self.require_short()
+        self.require_short_socket_path()
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.make_folders()
+            self.create_subdirectories()
         except OSError as exc:
             raise ConfigError(f"Can't create the node directory {self.path}: {exc.strerror}") from exc
         self.require_private()
 
-    def make_folders(self) -> None:
+    def create_subdirectories(self) -> None:
         """Make the folders in the home, and keep them out of git: the home may lie in a repository.
 
         If the home has files of others, such as a project, git still sees those.
         """
-        is_free, folders = self.is_free(), (self.keys, self.tokens, self.logs)
+        is_free, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
         for folder in folders:
             folder.mkdir(mode=0o700, exist_ok=True)
         for folder in (self.path,) if is_free else folders:
             (folder / ".gitignore").write_bytes(_IGNORE)
 
-    def is_free(self) -> bool:
+    def is_unused(self) -> bool:
         """Whether the folder is missing or empty. The `.gitignore` of an earlier home does not count."""
         return not self.path.exists() or all(
             path.name == ".gitignore" and path.is_file() and path.read_bytes() == _IGNORE
             for path in self.path.iterdir()
         )
 
-    def require_short(self) -> None:
+    def require_short_socket_path(self) -> None:
         """Raise a `ConfigError` if the path of the home is too long for its socket."""
         if len(os.fsencode(self.socket.absolute())) > SOCKET_BYTES_MAX:
             raise ConfigError(
@@ -258,7 +258,7 @@ class NodeDirectory:
                 )
 
 
-def find_home(given: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
+def find_node_directory(given: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
     """Return the home that was named, else the one that `COMITY_HOME` names, else `~/.comity`.
 
     Raises:
@@ -272,7 +272,7 @@ def find_home(given: Path | None, environment: Mapping[str, str]) -> NodeDirecto
     return NodeDirectory((given or Path(named or "~/.comity")).expanduser())
 
 
-def write_observed(home: NodeDirectory, observed: AuditModePatterns) -> None:
+def write_audit_mode_file(home: NodeDirectory, observed: AuditModePatterns) -> None:
     """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode_file`).
 
     Raises:

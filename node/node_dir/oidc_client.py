@@ -20,10 +20,10 @@ from urllib.parse import quote, urlencode, urlsplit
 import msgspec
 
 from comity import __version__
-from comity.node.node_dir.address import webhook_url
+from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.config import GOOGLE, Config
 from comity.node.node_dir.secret_files import read_bearer_token
-from comity.node.os_utils.outgoing_http import hang_up, route_to
+from comity.node.os_utils.outgoing_http import build_http_route, shut_down_sockets
 from comity.protocol.errors import ComityError, ConfigError
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ class OidcProvider:
         self.config = config
         self._endpoints: _Endpoints | None = None
 
-    def secret(self) -> str:
+    def read_client_secret(self) -> str:
         """Read the client secret, anew for each request. So a new secret needs no restart.
 
         Raises:
@@ -100,10 +100,10 @@ class OidcProvider:
             )
         return read_bearer_token(self._home, self.config.login_secret_file).decode()
 
-    def discover(self) -> _Endpoints:
+    def discover_endpoints(self) -> _Endpoints:
         """Ask the provider for its endpoints."""
         issuer = self.config.login_issuer
-        listed = _ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
+        listed = _request_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
         if listed.issuer != issuer:
             raise ProviderError(
                 f"The login provider reports its issuer as {listed.issuer!r:.200}. Set `issuer` under"
@@ -112,10 +112,10 @@ class OidcProvider:
         self._endpoints = listed
         return listed
 
-    def login_url(self, asked: dict[str, str]) -> str:
+    def build_login_url(self, asked: dict[str, str]) -> str:
         """Return the URL at which a browser logs in. The provider is asked first, so no browser gets a dead address."""
-        self.secret()
-        listed, config = self.discover(), self.config
+        self.read_client_secret()
+        listed, config = self.discover_endpoints(), self.config
         scopes = dict.fromkeys(("openid", *config.login_scopes))
         if listed.scopes_supported is not None and "offline_access" not in listed.scopes_supported:
             scopes.pop("offline_access", None)
@@ -123,13 +123,13 @@ class OidcProvider:
         if listed.issuer == GOOGLE and "offline_access" in config.login_scopes:
             # Google has its own words for that scope.
             query |= {"access_type": "offline", "prompt": "consent"}
-        url = _checked_url(listed.authorization_endpoint)
+        url = _validate_endpoint_url(listed.authorization_endpoint)
         return f"{url}{'&' if '?' in url else '?'}{urlencode(query | asked)}"
 
-    def try_client(self) -> None:
+    def check_client_config(self) -> None:
         """Check endpoints, keys and client. A provider that knows the client refuses only the made-up code."""
-        self.secret()
-        _ask(self.discover().jwks_uri, dict[str, Any])
+        self.read_client_secret()
+        _request_json(self.discover_endpoints().jwks_uri, dict[str, Any])
         back = (self.config.page_address or f"http://{self.config.page_listen}") + RETURN_PATH
         try:
             self.log_in("comity-checks-its-client", "0" * 43, back, "")
@@ -146,28 +146,34 @@ class OidcProvider:
         """Exchange the code that a browser has brought. Raises: NotAllowedError: as `confirm`."""
         person = OidcUser()
         grant = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
-        self._exchange(person, grant | {"redirect_uri": back}, {"nonce": nonce})
+        self._exchange_grant(person, grant | {"redirect_uri": back}, {"nonce": nonce})
         return person
 
-    def confirm(self, person: OidcUser) -> None:
+    def recheck_access(self, person: OidcUser) -> None:
         """Ask again about a person. Raises: NotAllowedError: the person is not listed, and in no listed group."""
         grant = {"grant_type": "refresh_token", "refresh_token": person.refresh_token}
-        self._exchange(person, grant, {"sub": person.subject})
+        self._exchange_grant(person, grant, {"sub": person.subject})
 
-    def _exchange(self, person: OidcUser, grant: dict[str, str], expected: dict[str, str]) -> None:
-        listed, config, secret = self._endpoints or self.discover(), self.config, self.secret()
+    def _exchange_grant(self, person: OidcUser, grant: dict[str, str], expected: dict[str, str]) -> None:
+        listed, config, secret = (
+            self._endpoints or self.discover_endpoints(),
+            self.config,
+            self.read_client_secret(),
+        )
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         if secret and "client_secret_basic" in listed.token_endpoint_auth_methods_supported:
             client = f"{quote(config.login_client_id, safe='')}:{quote(secret, safe='')}"
             headers["Authorization"] = f"Basic {base64.b64encode(client.encode()).decode()}"
         else:
             grant |= {"client_id": config.login_client_id} | ({"client_secret": secret} if secret else {})
-        tokens = _ask(listed.token_endpoint, _Tokens, headers, urlencode(grant).encode())
+        tokens = _request_json(listed.token_endpoint, _Tokens, headers, urlencode(grant).encode())
         # The old token may be void now, even if a later request fails.
         person.refresh_token = tokens.refresh_token or person.refresh_token
         claims: dict[str, Any] = {}
         if tokens.id_token:
-            claims = self._claims(tokens.id_token, _ask(listed.jwks_uri, dict[str, Any]), expected)
+            claims = self._verify_id_token(
+                tokens.id_token, _request_json(listed.jwks_uri, dict[str, Any]), expected
+            )
             person.subject = claims["sub"]
             person.name = str(claims.get("preferred_username") or claims.get("name") or "")[:200]
         elif not (person.subject and tokens.access_token):
@@ -178,7 +184,7 @@ class OidcProvider:
         pointers: Any = claims.get("_claim_names")
         if config.login_groups and config.login_groups_claim not in claims and listed.userinfo_endpoint:
             bearer = {"Authorization": f"Bearer {tokens.access_token}"}
-            claims = _ask(listed.userinfo_endpoint, dict[str, Any], bearer)
+            claims = _request_json(listed.userinfo_endpoint, dict[str, Any], bearer)
             if claims.get("sub") != person.subject:
                 raise ProviderError(
                     "The login provider's UserInfo response is for a different subject than the ID token."
@@ -196,7 +202,7 @@ class OidcProvider:
                 f"This node's settings don't allow user {person.subject!r:.260} to log in."
             )
 
-    def _claims(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
+    def _verify_id_token(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
         """Check an ID token. The keys are fetched for each token, so new and withdrawn keys count at once."""
         from joserfc import errors, jwk, jws, jwt
 
@@ -217,18 +223,23 @@ class OidcProvider:
         return claims
 
 
-def _checked_url(url: str) -> str:
+def _validate_endpoint_url(url: str) -> str:
     try:
-        return webhook_url(url)
+        return validate_webhook_url(url)
     except ValueError as exc:
         raise ProviderError(f"The login provider lists an invalid endpoint {url!r:.200}: {exc}") from exc
 
 
-def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: bytes | None = None) -> T:
+def _request_json(
+    url: str, kind: type[T], headers: dict[str, str] | None = None, form: bytes | None = None
+) -> T:
     """Send one request, and read its answer as JSON. Redirects are not followed."""
-    route, opened = route_to(urlsplit(_checked_url(url)), TIMEOUT_S), list[socket.socket | None]()
+    route, opened = (
+        build_http_route(urlsplit(_validate_endpoint_url(url)), TIMEOUT_S),
+        list[socket.socket | None](),
+    )
     sent = {"Accept": "application/json", "User-Agent": f"comity/{__version__}", **(headers or {})}
-    timer = threading.Timer(TIMEOUT_S, lambda: hang_up(route.connection.sock, *opened))
+    timer = threading.Timer(TIMEOUT_S, lambda: shut_down_sockets(route.connection.sock, *opened))
     timer.start()
     try:
         route.connection.request("POST" if form else "GET", route.target, form, {**sent, **route.headers})

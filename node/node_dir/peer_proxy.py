@@ -11,38 +11,55 @@ from pathlib import Path
 
 import trio
 
-from comity.gossip.http_proxy import ProxyError, TcpConnector, direct_or_proxied, tunnel
+from comity.gossip.http_proxy import (
+    ProxyError,
+    TcpConnector,
+    connect_directly_or_via_proxy,
+    open_proxy_tunnel,
+)
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.secret_files import read_secret
-from comity.node.os_utils.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
+from comity.node.os_utils.outgoing_http import (
+    Proxy,
+    find_environment_proxy,
+    is_loopback,
+    parse_proxy_url,
+    should_bypass_proxy,
+)
 from comity.protocol.errors import ConfigError
 
 
-def connector(home: Path, config: Config) -> TcpConnector:
+def build_peer_connector(home: Path, config: Config) -> TcpConnector:
     """The function that opens connections to nodes. It reads the password each time, so a new one needs no restart."""
 
-    async def proxied(host: str, port: int) -> trio.SocketStream:
+    async def connect_via_proxy(host: str, port: int) -> trio.SocketStream:
         proxy: Proxy | None
         try:
             if config.proxy:
-                proxy = proxy_at(config.proxy, read_secret(home, config.proxy_password_file, bytes_min=1))
+                proxy = parse_proxy_url(
+                    config.proxy, read_secret(home, config.proxy_password_file, bytes_min=1)
+                )
             else:
-                proxy = proxy_for("https", host, port)
+                proxy = find_environment_proxy("https", host, port)
         except ConfigError as exc:
             raise ProxyError(f"can't use the proxy: {exc}") from None
         if proxy is None:
             raise ProxyError("no proxy is configured")
-        return await tunnel((proxy.host, proxy.port), proxy.headers, host, port)
+        return await open_proxy_tunnel((proxy.host, proxy.port), proxy.headers, host, port)
 
     async def connect(host: str, port: int) -> trio.SocketStream:
         if config.proxy:
             # A node that only dials out may still name a loopback address. A proxy elsewhere would take it for its own.
-            is_own = is_loopback(host.lower()) and not is_loopback(proxy_at(config.proxy).host)
-            way = trio.open_tcp_stream if is_own or is_excepted(host.lower(), port) else proxied
+            is_own = is_loopback(host.lower()) and not is_loopback(parse_proxy_url(config.proxy).host)
+            way = (
+                trio.open_tcp_stream
+                if is_own or should_bypass_proxy(host.lower(), port)
+                else connect_via_proxy
+            )
         else:
             way = (
-                partial(direct_or_proxied, proxied)
-                if _names_proxy(host.lower(), port)
+                partial(connect_directly_or_via_proxy, connect_via_proxy)
+                if _has_environment_proxy(host.lower(), port)
                 else trio.open_tcp_stream
             )
         return await way(host, port)
@@ -50,8 +67,8 @@ def connector(home: Path, config: Config) -> TcpConnector:
     return connect
 
 
-def _names_proxy(host: str, port: int) -> bool:
+def _has_environment_proxy(host: str, port: int) -> bool:
     try:
-        return proxy_for("https", host, port) is not None
+        return find_environment_proxy("https", host, port) is not None
     except ConfigError:
         return True

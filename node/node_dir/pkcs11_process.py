@@ -22,12 +22,12 @@ class _KeyConfigError(Exception):
     """The address or the PIN is wrong."""
 
 
-def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
+def _execute_request(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     path = {name: bytes.fromhex(value) for name, value in asked["path"].items()}
     slots = [
         slot
         for slot in p11.lib(asked["module"]).get_slots(token_present=True)
-        if _token_matches(p11, slot, path)
+        if _matches_token_address(p11, slot, path)
     ]
     if not slots:
         return {"gone": "no matching token was found. Connect the token, or check the key address."}
@@ -42,7 +42,7 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     if asked["message"] is None:
         # Most tokens show a public key without a login.
         with token.open() as session, suppress(_KeyConfigError):
-            return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, wanted))
+            return _export_public_key(p11, _find_single_key(p11, session, kind.PUBLIC_KEY, wanted))
     flags = p11.TokenFlag
     if pin is None and token.flags & flags.PROTECTED_AUTHENTICATION_PATH:
         pin = p11.PROTECTED_AUTH
@@ -54,13 +54,15 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
             " token vendor's tool first."
         )
     with token.open(user_pin=pin) as session:
-        key = _only_key(p11, session, kind.PRIVATE_KEY, wanted)
+        key = _find_single_key(p11, session, kind.PRIVATE_KEY, wanted)
         if asked["message"] is None:
-            return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id}))
+            return _export_public_key(
+                p11, _find_single_key(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id})
+            )
         return {"signature": _sign(p11, key, bytes.fromhex(asked["message"]), asked["pin"]).hex()}
 
 
-def _token_matches(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
+def _matches_token_address(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
     try:
         token = slot.get_token()
     except (p11.TokenNotPresent, p11.TokenNotRecognised):
@@ -72,7 +74,7 @@ def _token_matches(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
     return is_ready and all(path.get(name, value) == value for name, value in has.items())
 
 
-def _only_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
+def _find_single_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
     keys = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
     if len(keys) != 1:
         what = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
@@ -83,7 +85,7 @@ def _only_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
     return keys[0]
 
 
-def _public(p11: Any, key: Any) -> dict[str, Any]:
+def _export_public_key(p11: Any, key: Any) -> dict[str, Any]:
     # Tokens give the point with two bytes of DER in front, or without them.
     if key.key_type == p11.KeyType.EC and key[p11.Attribute.EC_PARAMS] == P256_PARAMETERS:
         point = key[p11.Attribute.EC_POINT][-64:]
@@ -103,7 +105,7 @@ def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
     return bytes(key.sign(message, mechanism=p11.Mechanism.EDDSA, **again))
 
 
-def answered(asked: dict[str, Any]) -> dict[str, Any]:
+def handle_request(asked: dict[str, Any]) -> dict[str, Any]:
     """Do what a request asks for. An error of the token becomes a sentence."""
     try:
         p11: Any = importlib.import_module("pkcs11")
@@ -115,7 +117,7 @@ def answered(asked: dict[str, Any]) -> dict[str, Any]:
             )
         }
     try:
-        return _answer(p11, asked)
+        return _execute_request(p11, asked)
     except _KeyConfigError as exc:
         return {"wrong": str(exc)}
     except (p11.PinIncorrect, p11.PinInvalid, p11.PinLenRange):
@@ -136,4 +138,4 @@ def answered(asked: dict[str, Any]) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(f"\n{json.dumps(answered(json.load(sys.stdin)))}\n")
+    sys.stdout.write(f"\n{json.dumps(handle_request(json.load(sys.stdin)))}\n")

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.client.pool_schemas import OfferRequest
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import read_file, translated, write_file
+from comity.node.node_dir.private_files import read_file, translate_os_errors, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile
 
@@ -28,44 +28,44 @@ class StoredStatistics(msgspec.Struct, frozen=True):
     is_governed: bool = False
 
 
-def keep_form(home: NodeDirectory, offer: bytes, form: OfferRequest) -> None:
-    _write(home.pooling / f"{offer.hex()}.offer", form)
+def save_offer_details(home: NodeDirectory, offer: bytes, form: OfferRequest) -> None:
+    _write_msgpack(home.pooling / f"{offer.hex()}.offer", form)
 
 
-def form_of(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
+def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
     """None if another node of the organization has made the offer, or a restore has lost the file."""
-    return _read(home.pooling / f"{offer.hex()}.offer", OfferRequest)
+    return _read_msgpack(home.pooling / f"{offer.hex()}.offer", OfferRequest)
 
 
-def keep_figures(home: NodeDirectory, version: bytes, kept: StoredStatistics) -> None:
-    _write(home.pooling / f"{version.hex()}.figures", kept)
+def save_statistics(home: NodeDirectory, version: bytes, kept: StoredStatistics) -> None:
+    _write_msgpack(home.pooling / f"{version.hex()}.figures", kept)
 
 
-def figures_of(home: NodeDirectory, version: bytes) -> StoredStatistics | None:
-    return _read(home.pooling / f"{version.hex()}.figures", StoredStatistics)
+def load_statistics(home: NodeDirectory, version: bytes) -> StoredStatistics | None:
+    return _read_msgpack(home.pooling / f"{version.hex()}.figures", StoredStatistics)
 
 
-def files_of_figures(home: NodeDirectory) -> dict[bytes, Path]:
+def list_statistics_files(home: NodeDirectory) -> dict[bytes, Path]:
     return {bytes.fromhex(path.stem): path for path in home.pooling.glob(f"{'[0-9a-f]' * 64}.figures")}
 
 
-def memory_path(home: NodeDirectory, memory: bytes, restored_at: int) -> Path:
+def prepare_response_history_path(home: NodeDirectory, memory: bytes, restored_at: int) -> Path:
     """A disk that was set back has an older memory. The time of the last restore in the name keeps that out of use."""
     _make_folder(home.pooling)
     return home.pooling.absolute() / f"{memory.hex()}-{restored_at}.memory"
 
 
 def _make_folder(folder: Path) -> None:
-    with translated(folder, "made"):
+    with translate_os_errors(folder, "made"):
         folder.mkdir(0o700, exist_ok=True)
 
 
-def _write(path: Path, value: object) -> None:
+def _write_msgpack(path: Path, value: object) -> None:
     _make_folder(path.parent)
     write_file(path, msgspec.msgpack.encode(value))
 
 
-def _read(path: Path, form: type[T]) -> T | None:
+def _read_msgpack(path: Path, form: type[T]) -> T | None:
     with suppress(ConfigError, msgspec.DecodeError):
         return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=form)
     return None

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from comity.node.os_utils.local_files import is_special
+from comity.node.os_utils.local_files import is_special_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 
@@ -26,7 +26,7 @@ class InsecurePermissionsError(ConfigError):
 
 
 @contextmanager
-def translated(path: Path, doing: str) -> Generator[None, None, None]:
+def translate_os_errors(path: Path, doing: str) -> Generator[None, None, None]:
     """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
     try:
         yield
@@ -50,7 +50,7 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
     Raises:
         ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
     """
-    with translated(path, "read"):
+    with translate_os_errors(path, "read"):
         descriptor = os.open(path, _READING)
         with os.fdopen(descriptor, "rb") as file:
             state = os.fstat(descriptor)
@@ -64,7 +64,7 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
     return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
 
 
-def read_private(path: Path, bytes_max: int, what: str) -> bytes:
+def read_private_file(path: Path, bytes_max: int, what: str) -> bytes:
     """Read a file that is for its owner alone. `what` names it in the error.
 
     Raises:
@@ -96,14 +96,14 @@ def write_file(
         ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
     """
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    with translated(path, "written"):
+    with translate_os_errors(path, "written"):
         require_no_device(path)
         descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 os.fchmod(descriptor, mode)
                 if owner is not None and os.geteuid() == 0:
-                    _give_to(descriptor, owner.stat())
+                    _change_owner(descriptor, owner.stat())
                 file.write(data)
                 file.flush()
                 os.fsync(descriptor)
@@ -122,7 +122,7 @@ def require_no_device(path: Path) -> None:
 
     A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
     """
-    if is_special(path):
+    if is_special_file(path):
         raise ConfigError(f"{path} is a device, pipe, or socket, not a regular file.")
 
 
@@ -135,7 +135,7 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _give_to(descriptor: int, wanted: os.stat_result) -> None:
+def _change_owner(descriptor: int, wanted: os.stat_result) -> None:
     """Change a file's owner, if it has another. The systemd unit forbids that call, also to root."""
     now = os.fstat(descriptor)
     if (now.st_uid, now.st_gid) != (wanted.st_uid, wanted.st_gid):

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.local_node import state_folder
-from comity.node.messages.escaping import visible_word
+from comity.node.client.local_node import get_state_root
+from comity.node.messages.escaping import escape_inline
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.node_dir.signing_devices import SigningDevice
@@ -38,7 +38,7 @@ class RememberedDevice(msgspec.Struct, frozen=True):
     folder: str
 
 
-def remembered(home: NodeDirectory) -> dict[PublicKey, RememberedDevice]:
+def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDevice]:
     """Raises: ConfigError: the file is damaged."""
     if not home.devices.exists():
         return {}
@@ -53,21 +53,21 @@ def remembered(home: NodeDirectory) -> dict[PublicKey, RememberedDevice]:
     return {entry.key: entry for entry in entries}
 
 
-def remember(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
+def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
     """Keep an address that the user has given. `place` is the final place of a home that is being restored."""
-    entry = RememberedDevice(device.public, device.address, str(device.folder))
-    entries = remembered(home) | {entry.key: entry}
-    salt_secret(home)
+    entry = RememberedDevice(device.public_key, device.address, str(device.folder))
+    entries = load_remembered_devices(home) | {entry.key: entry}
+    load_or_create_salt_secret(home)
     write_file(home.devices, msgspec.json.format(msgspec.json.encode(list(entries.values()))))
-    _confirm(place or home, entry)
+    _record_confirmation(place or home, entry)
 
 
 def is_confirmed(home: NodeDirectory, entry: RememberedDevice) -> bool:
-    note = _confirmation_file(home, entry)
+    note = _get_confirmation_path(home, entry)
     return note is not None and os.path.exists(note)  # noqa: PTH110  it raises no error
 
 
-def recalled(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
+def get_confirmed_device(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
     """The device at a remembered address. A person at a terminal is asked for an address that is not confirmed.
 
     Raises:
@@ -76,8 +76,8 @@ def recalled(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
     device = SigningDevice(entry.address, Path(entry.folder), entry.key)
     if not is_confirmed(home, entry):
         text = (
-            f"{home.devices} lists the key address {visible_word(entry.address)} (working directory:"
-            f" {visible_word(entry.folder)})"
+            f"{home.devices} lists the key address {escape_inline(entry.address)} (working directory:"
+            f" {escape_inline(entry.folder)})"
         )
         if sys.stdin.isatty():
             sys.stderr.write(
@@ -92,29 +92,29 @@ def recalled(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
                 " with --organization-key or COMITY_ORGANIZATION_KEY, or run the command in a terminal to"
                 " confirm the address."
             )
-        _confirm(home, entry)
+        _record_confirmation(home, entry)
     return device
 
 
-def _confirm(home: NodeDirectory, entry: RememberedDevice) -> None:
+def _record_confirmation(home: NodeDirectory, entry: RememberedDevice) -> None:
     # Without the note, the user is asked each time.
-    if (note := _confirmation_file(home, entry)) is not None:
+    if (note := _get_confirmation_path(home, entry)) is not None:
         with suppress(OSError):
             note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             note.touch()
 
 
-def _confirmation_file(home: NodeDirectory, entry: RememberedDevice) -> Path | None:
+def _get_confirmation_path(home: NodeDirectory, entry: RememberedDevice) -> Path | None:
     """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
     with suppress(ConfigError):
-        folder, place = state_folder().with_name("comity-keys"), home.path.resolve()
+        folder, place = get_state_root().with_name("comity-keys"), home.path.resolve()
         # The path as written counts, too: the node could turn a folder of its own into a link.
         if not any(parent.resolve() == place for parent in (*folder.parents, *folder.resolve().parents)):
             return folder / sha256(os.fsencode(place) + b"\0" + msgspec.json.encode(entry)).hex()
     return None
 
 
-def salt_secret(home: NodeDirectory) -> bytes:
+def load_or_create_salt_secret(home: NodeDirectory) -> bytes:
     """The secret for the salts of records that a device signs. A lost one is made anew: records hold their salts."""
     with suppress(ConfigError):
         if len(secret := read_file(home.salt_secret, SALT_SECRET_BYTES)[0]) == SALT_SECRET_BYTES:

@@ -14,11 +14,11 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.core.restored_credentials import RestoreEntry, RestoreState
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 RESTORES_FILE: Final = "restored.json"
 NOTE_BYTES_MAX: Final = 1_048_576
@@ -36,11 +36,11 @@ def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
         state = path.stat()
     except OSError:
         return ()
-    return _read(path, state.st_mtime_ns, state.st_ino)
+    return _read_restores_cached(path, state.st_mtime_ns, state.st_ino)
 
 
 @lru_cache(maxsize=16)
-def _read(path: Path, written_ns: int, _inode: int) -> Sequence[RestoreEntry]:
+def _read_restores_cached(path: Path, written_ns: int, _inode: int) -> Sequence[RestoreEntry]:
     with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
         restores: Sequence[RestoreEntry] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
         return restores
@@ -50,26 +50,26 @@ def _read(path: Path, written_ns: int, _inode: int) -> Sequence[RestoreEntry]:
 def write_restores(home: NodeDirectory, restores: Sequence[RestoreEntry]) -> None:
     """Raises: ConfigError: the note cannot be written."""
     write_file(home.path / RESTORES_FILE, msgspec.json.encode(restores))
-    _read.cache_clear()
+    _read_restores_cached.cache_clear()
 
 
-def confirm_command(home: NodeDirectory) -> str:
+def format_confirm_command(home: NodeDirectory) -> str:
     """The command that confirms the lists and credentials of a home, from any folder."""
-    return f"comity node restore --confirm --home {word(home.path.absolute())}"
+    return f"comity node restore --confirm --home {quote_for_shell(home.path.absolute())}"
 
 
-def renew_command(home: NodeDirectory) -> str:
+def format_renew_command(home: NodeDirectory) -> str:
     """The command that gives the node of a home a new key, from any folder."""
-    return f"comity key renew --home {word(home.path.absolute())}"
+    return f"comity key renew --home {quote_for_shell(home.path.absolute())}"
 
 
-def follow_restores(restored: RestoreState, home: NodeDirectory) -> None:
+def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
     """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
     if read_restores(home):
-        restored.read, restored.command = partial(read_restores, home), confirm_command(home)
+        restored.read, restored.command = partial(read_restores, home), format_confirm_command(home)
 
 
-def undone(home: NodeDirectory, since: int = 0) -> list[str]:
+def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
     """Sentences about the changes that restores may have undone, for a period that begins at `since`.
 
     A restore from before the period is named, too, unless the operator had confirmed it by then.
@@ -81,24 +81,24 @@ def undone(home: NodeDirectory, since: int = 0) -> list[str]:
         if 0 < confirmed < since:
             continue
         state = (
-            f"The operator confirmed the node's lists and credentials at {date_of(confirmed)}."
+            f"The operator confirmed the node's lists and credentials at {format_utc_timestamp(confirmed)}."
             if confirmed
             else "The operator has not confirmed that the node's lists and credentials are up to date."
         )
-        sentences.append(f"{undone_by(restore)} {state}")
+        sentences.append(f"{describe_restore(restore)} {state}")
     return sentences
 
 
-def undone_by(restore: RestoreEntry) -> str:
+def describe_restore(restore: RestoreEntry) -> str:
     """Say when a home was restored, and which changes that may have undone."""
-    backup = f"a backup taken at {date_of(restore.backup)}" if restore.backup else "a backup"
+    backup = f"a backup taken at {format_utc_timestamp(restore.backup)}" if restore.backup else "a backup"
     if restore.set_back:
         backup = (
             "a disk that was reverted to"
-            f" {f'its state at {date_of(restore.backup)}' if restore.backup else 'an earlier state'}"
+            f" {f'its state at {format_utc_timestamp(restore.backup)}' if restore.backup else 'an earlier state'}"
         )
     return (
-        f"The node was restored at {date_of(restore.at)} from {backup}. Any of the following that happened"
+        f"The node was restored at {format_utc_timestamp(restore.at)} from {backup}. Any of the following that happened"
         " in between have been undone, unless a partner has a record of them: new versions of lists,"
         " revocations, suspensions, invalidations, changes to the settings or to the organization's own"
         " rules, and turning off audit mode."

@@ -18,7 +18,7 @@ from typing import Final
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import secret_id
+from comity.protocol.exchange.sealing import compute_secret_id
 
 SECRET_BYTES: Final = 32
 IDS_BYTES_MAX: Final = 65_536
@@ -26,69 +26,69 @@ IDS_BYTES_MAX: Final = 65_536
 _IDS: Final = "sealing.ids"
 
 
-def _secret_path(home: NodeDirectory, name: bytes) -> Path:
+def _get_secret_path(home: NodeDirectory, name: bytes) -> Path:
     return home.keys / f"sealing-{name.hex()}.secret"
 
 
-def _listed_ids(home: NodeDirectory) -> list[bytes]:
+def _read_secret_ids(home: NodeDirectory) -> list[bytes]:
     path = home.keys / _IDS
     text = read_file(path, IDS_BYTES_MAX)[0].decode(errors="replace") if path.exists() else ""
     return list(map(bytes.fromhex, re.findall(r"\b[0-9a-f]{16}\b", text)))
 
 
-def secret_named(home: NodeDirectory, name: bytes) -> bytes:
+def read_sealing_secret(home: NodeDirectory, name: bytes) -> bytes:
     """Raises: ConfigError: the secret with this id is missing or damaged."""
-    path = _secret_path(home, name)
+    path = _get_secret_path(home, name)
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
-    if secret_id(secret) != name:
+    if compute_secret_id(secret) != name:
         raise ConfigError(
             f"{path} is missing or corrupted. Extract keys/{path.name} from a backup, which is a tar archive."
         )
     return secret
 
 
-def all_secrets(home: NodeDirectory) -> dict[bytes, bytes]:
+def read_all_sealing_secrets(home: NodeDirectory) -> dict[bytes, bytes]:
     """The secrets that a home has, by their ids. Raises: ConfigError: a file cannot be read."""
     held = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
-    return {secret_id(secret): secret for secret in held}
+    return {compute_secret_id(secret): secret for secret in held}
 
 
-def sealing_secret(home: NodeDirectory) -> bytes:
+def read_current_sealing_secret(home: NodeDirectory) -> bytes:
     """The secret that seals new versions.
 
     Raises:
         ConfigError: there is none yet, or as `secret_named`.
     """
-    if not (listed := _listed_ids(home)):
+    if not (listed := _read_secret_ids(home)):
         raise ConfigError(
             "Comity doesn't seal data until the sealing secret has been backed up. To create a backup, run"
-            f" `comity node backup FILE --home {home.word}`."
+            f" `comity node backup FILE --home {home.quoted_path}`."
         )
-    return secret_named(home, listed[-1])
+    return read_sealing_secret(home, listed[-1])
 
 
-def files_for_backup(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
+def build_sealing_backup_files(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
     """The files of all secrets, by their names in the home. A new secret is among them if the home never had one.
 
     Raises:
         ConfigError: as `secret_named`. A backup without that secret could replace the last one that has it.
     """
-    listed = _listed_ids(home)
-    held = {name: secret for name, secret in all_secrets(home).items() if name not in listed}
+    listed = _read_secret_ids(home)
+    held = {name: secret for name, secret in read_all_sealing_secrets(home).items() if name not in listed}
     try:
-        held |= {name: secret_named(home, name) for name in listed}
+        held |= {name: read_sealing_secret(home, name) for name in listed}
     except ConfigError as exc:
         raise ConfigError(
             f"{exc} If the secret is permanently lost, delete its line from keys/{_IDS}."
         ) from exc
     if renew or not listed:
         new = secrets.token_bytes(SECRET_BYTES)
-        held[secret_id(new)] = new
-    files = {f"keys/{_secret_path(home, name).name}": secret for name, secret in held.items()}
+        held[compute_secret_id(new)] = new
+    files = {f"keys/{_get_secret_path(home, name).name}": secret for name, secret in held.items()}
     return files | {f"keys/{_IDS}": "".join(f"{name.hex()}\n" for name in held).encode()}
 
 
-def keep_backed_up(home: NodeDirectory, files: Mapping[str, bytes]) -> None:
+def install_backed_up_secrets(home: NodeDirectory, files: Mapping[str, bytes]) -> None:
     """Give a home the secrets that a backup holds now. Raises: ConfigError: the disk refuses."""
     new = {name: data for name, data in files.items() if not (home.path / name).exists()}
     for name, data in (new | {f"keys/{_IDS}": files[f"keys/{_IDS}"]} if new else {}).items():

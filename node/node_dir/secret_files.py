@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from comity.node.node_dir.private_files import read_private
+from comity.node.node_dir.private_files import read_private_file
 from comity.protocol.errors import ConfigError
 
 SECRET_BYTES_MIN: Final = 32
@@ -37,7 +37,7 @@ def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> byt
     if not file:
         return b""
     path = home / file
-    secret = read_private(path, SECRET_BYTES_MAX, "secret").strip()
+    secret = read_private_file(path, SECRET_BYTES_MAX, "secret").strip()
     if len(secret) < bytes_min:
         raise ConfigError(
             f"The secret in {path} is too short. It must be at least {bytes_min} bytes long. You can"

@@ -24,7 +24,7 @@ log = structlog.get_logger("comity.node")
 
 def read_shares(home: NodeDirectory) -> dict[str, Share]:
     """The shares by asset, including those that were stopped. A damaged note shares nothing."""
-    return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
+    return {share.asset: share for share in _read_json_file(home.shares, list[Share]) or ()}
 
 
 def write_shares(home: NodeDirectory, shares: Iterable[Share]) -> None:
@@ -33,7 +33,7 @@ def write_shares(home: NodeDirectory, shares: Iterable[Share]) -> None:
 
 
 def read_partner_shares(home: NodeDirectory) -> PartnerShares:
-    return _read(home.partner_shares, PartnerShares) or PartnerShares(
+    return _read_json_file(home.partner_shares, PartnerShares) or PartnerShares(
         was_damaged=home.partner_shares.exists()
     )
 
@@ -46,9 +46,9 @@ def write_partner_shares(home: NodeDirectory, shares: PartnerShares) -> None:
     write_file(home.partner_shares, data)
 
 
-def shared_by_partners(home: NodeDirectory, listed: Iterable[str] = ()) -> set[str]:
+def update_partner_shared_assets(home: NodeDirectory, listed: Iterable[str] = ()) -> set[str]:
     """The assets that partners have ever listed as shared, with those that they list now."""
-    known = _read(home.shared_by_partners, set[str]) or set()
+    known = _read_json_file(home.shared_by_partners, set[str]) or set()
     if new := set(listed) - known:
         try:
             write_file(home.shared_by_partners, msgspec.json.encode(sorted(known | new)))
@@ -57,7 +57,7 @@ def shared_by_partners(home: NodeDirectory, listed: Iterable[str] = ()) -> set[s
     return known | new
 
 
-def _read(path: Path, form: type[T]) -> T | None:
+def _read_json_file(path: Path, form: type[T]) -> T | None:
     if not path.exists():
         return None
     try:

@@ -53,17 +53,17 @@ class RetainedFiles:
     generation: int = 0
 
 
-def _name_of(text: str) -> str:
+def _hash_folder_name(text: str) -> str:
     return sha256(text.encode()).hex()[:32]
 
 
-def _entries(folder: Path) -> list[Path]:
+def _list_directory(folder: Path) -> list[Path]:
     with suppress(OSError):
         return sorted(folder.iterdir())
     return []
 
 
-def size_of(path: Path) -> int | None:
+def get_file_size(path: Path) -> int | None:
     """The bytes of a file; None if it is missing."""
     with suppress(OSError):
         return path.stat().st_size
@@ -78,23 +78,23 @@ class SharedFileStore:
         self._lock = threading.RLock()
         self._used: int | None = None
 
-    def folder_of(self, asset: str, partition: str | None = None) -> Path:
-        folder = self._root / _name_of(asset)
-        return folder if partition is None else folder / _name_of(partition)
+    def get_folder(self, asset: str, partition: str | None = None) -> Path:
+        folder = self._root / _hash_folder_name(asset)
+        return folder if partition is None else folder / _hash_folder_name(partition)
 
-    def path_of(self, version: MaterializationRecord) -> Path:
+    def get_version_path(self, version: MaterializationRecord) -> Path:
         digest = (version.shared or version.content).digest.hex()
         name = f"{version.generation}-{digest}{_SEALED if version.seal else ''}"
-        return self.folder_of(version.asset, version.partition) / name
+        return self.get_folder(version.asset, version.partition) / name
 
-    def folders(self, asset: str | None = None) -> list[Path]:
+    def list_folders(self, asset: str | None = None) -> list[Path]:
         """The folders of all assets, or of the partitions of one."""
-        return _entries(self._root if asset is None else self.folder_of(asset))
+        return _list_directory(self._root if asset is None else self.get_folder(asset))
 
-    def bytes_in(self, folder: Path) -> int:
-        return sum(size_of(path) or 0 for path in _files_below(folder))
+    def compute_folder_size(self, folder: Path) -> int:
+        return sum(get_file_size(path) or 0 for path in _walk_files(folder))
 
-    def add_part(
+    def write_chunk(
         self, upload: Upload, offset: int, data: bytes, digest: str = "", *, salted: bool = False
     ) -> None:
         """Keep a part of a file. The last part comes with the version's digest. A repeated part changes nothing.
@@ -102,37 +102,37 @@ class SharedFileStore:
         Raises:
             Refused: `shares_full`; `transfer_broken`: earlier parts are missing, or the file has another digest.
         """
-        folder = self.folder_of(upload.asset, upload.partition)
+        folder = self.get_folder(upload.asset, upload.partition)
         draft, whole = (
             folder / f"{upload.generation}-{upload.start.hex()}.part",
             f"{upload.generation}-{digest}",
         )
         try:
             if digest and any((folder / name).exists() for name in (whole, whole + _SEALED)):
-                self._delete([draft])
+                self._delete_files([draft])
                 return
-            self._append(draft, offset, data)
+            self._append_chunk(draft, offset, data)
             if digest:
-                self._finish(draft, folder / whole, upload, digest, salted=salted)
+                self._finalize_upload(draft, folder / whole, upload, digest, salted=salted)
         except FileNotFoundError:
-            raise _broken("earlier parts of the upload are missing") from None
+            raise _build_transfer_error("earlier parts of the upload are missing") from None
         except OSError as exc:
-            self._delete([draft])
+            self._delete_files([draft])
             self._used = None
             text = f"The node can't store the shared file in {self._root}: {exc.strerror}"
             raise RequestRefusedError(
                 "shares_full", text, hint="Free up space on that disk, then run the step again."
             ) from exc
         except RequestRefusedError:
-            self._delete([draft])
+            self._delete_files([draft])
             raise
 
-    def _append(self, draft: Path, offset: int, data: bytes) -> None:
+    def _append_chunk(self, draft: Path, offset: int, data: bytes) -> None:
         with self._lock:
-            before = size_of(draft) or 0
+            before = get_file_size(draft) or 0
             if before < offset:
-                raise _broken("earlier parts of the upload are missing")
-            self._reserve(draft, offset + len(data) - before)
+                raise _build_transfer_error("earlier parts of the upload are missing")
+            self._reserve_quota(draft, offset + len(data) - before)
             if not offset:
                 for folder in (self._root, draft.parent.parent, draft.parent):
                     with suppress(FileExistsError):
@@ -143,13 +143,17 @@ class SharedFileStore:
                 file.write(data)
                 file.truncate()
 
-    def _reserve(self, draft: Path, more: int) -> None:
+    def _reserve_quota(self, draft: Path, more: int) -> None:
         """Count further bytes. If they exceed the quota, the files of earlier attempts go first."""
         if self._used is None:
-            self._used = self.bytes_in(self._root)
+            self._used = self.compute_folder_size(self._root)
         if self._used + more > self._bytes_max:
-            attempts = (path for path in _entries(draft.parent) if _generation(path) >= _generation(draft))
-            self._delete([path for path in attempts if path != draft])
+            attempts = (
+                path
+                for path in _list_directory(draft.parent)
+                if _parse_generation(path) >= _parse_generation(draft)
+            )
+            self._delete_files([path for path in attempts if path != draft])
         if self._used + more > self._bytes_max:
             raise RequestRefusedError(
                 "shares_full",
@@ -162,36 +166,38 @@ class SharedFileStore:
             )
         self._used += more
 
-    def _finish(self, draft: Path, whole: Path, upload: Upload, digest: str, *, salted: bool) -> None:
+    def _finalize_upload(
+        self, draft: Path, whole: Path, upload: Upload, digest: str, *, salted: bool
+    ) -> None:
         with draft.open("rb") as file:
-            sealed_digest = _digest_if_sealed(file, upload)
-            if (sealed_digest or _digest_in_clear(file, salted=salted)) != digest:
-                raise _broken("its digest doesn't match the one that the step reported")
+            sealed_digest = _read_sealed_digest(file, upload)
+            if (sealed_digest or _compute_unsealed_digest(file, salted=salted)) != digest:
+                raise _build_transfer_error("its digest doesn't match the one that the step reported")
             os.fsync(file.fileno())
         draft.replace(whole.with_name(whole.name + _SEALED) if sealed_digest else whole)
         sync_folder(whole.parent)
 
-    def keep_only(self, wanted: RetainedFiles) -> None:
+    def prune_partition(self, wanted: RetainedFiles) -> None:
         """Delete the other files of a partition. Those of a later generation wait for their record."""
 
-        def stays(path: Path) -> bool:
-            if _generation(path) <= wanted.generation:
+        def should_retain(path: Path) -> bool:
+            if _parse_generation(path) <= wanted.generation:
                 return path.name in wanted.names
             with suppress(OSError):
                 return time.time() - path.stat().st_mtime < UNRECORDED_S
             return True
 
-        self._delete([path for path in _entries(wanted.folder) if not stays(path)])
+        self._delete_files([path for path in _list_directory(wanted.folder) if not should_retain(path)])
 
-    def remove(self, folder: Path) -> None:
+    def remove_asset_folder(self, folder: Path) -> None:
         """Delete the folder of an asset."""
         with self._lock:
-            self._delete(list(_files_below(folder)))
-            for empty in (*_entries(folder), folder):
+            self._delete_files(list(_walk_files(folder)))
+            for empty in (*_list_directory(folder), folder):
                 with suppress(OSError):
                     empty.rmdir()
 
-    def _delete(self, paths: Sequence[Path]) -> None:
+    def _delete_files(self, paths: Sequence[Path]) -> None:
         for path in paths:
             with self._lock, suppress(OSError):
                 size = path.stat().st_size
@@ -210,38 +216,38 @@ def read_range(heading: bytes, paths: Sequence[Path], offset: int, length: int) 
     return b"".join(parts)
 
 
-def _files_below(folder: Path) -> Iterator[Path]:
+def _walk_files(folder: Path) -> Iterator[Path]:
     return (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
 
 
-def _generation(path: Path) -> int:
+def _parse_generation(path: Path) -> int:
     number = path.name.partition("-")[0]
     return int(number) if number.isdecimal() else 0
 
 
-def _broken(why: str) -> RequestRefusedError:
+def _build_transfer_error(why: str) -> RequestRefusedError:
     return RequestRefusedError(
         "transfer_broken", f"The node did not receive the complete file to share with partners: {why}."
     )
 
 
-def _digest_if_sealed(file: BinaryIO, upload: Upload) -> str:
+def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
     """The digest that a file states, if it is sealed under the key of this start. Otherwise it is empty."""
     first = file.read(sealing.HEADING_BYTES_MAX)
     if not first.startswith(sealing.MAGIC):
         return ""
     try:
-        seal = sealing.heading_in(first).seal
+        seal = sealing.parse_sealed_header(first).seal
     except DecodeError:
         return ""
-    if seal[sealing.SECRET_ID_BYTES :] != sealing.salt_of(upload.start, upload.partition):
+    if seal[sealing.SECRET_ID_BYTES :] != sealing.derive_seal_salt(upload.start, upload.partition):
         return ""
     file.seek(-sealing.ENDING.size, os.SEEK_END)
     digest: bytes = sealing.ENDING.unpack(file.read())[0]
     return digest.hex()
 
 
-def _digest_in_clear(file: BinaryIO, *, salted: bool) -> str:
+def _compute_unsealed_digest(file: BinaryIO, *, salted: bool) -> str:
     left, hashing = (
         file.seek(0, os.SEEK_END) - (sealing.CONTENT_SALT_BYTES if salted else 0),
         hashlib.sha256(),
@@ -250,4 +256,4 @@ def _digest_in_clear(file: BinaryIO, *, salted: bool) -> str:
     while part := file.read(max(0, min(left, _HASHED_BYTES))):
         hashing.update(part)
         left -= len(part)
-    return sealing.salted(hashing.hexdigest(), file.read())
+    return sealing.compute_salted_digest(hashing.hexdigest(), file.read())

@@ -27,10 +27,10 @@ from urllib.parse import unquote_to_bytes
 
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from comity.attestation.authority.signing import P256, key_id, low_s, verify_signature
-from comity.node.messages.escaping import visible
-from comity.node.node_dir.keystore import load_public
-from comity.node.node_dir.private_files import read_private
+from comity.attestation.authority.signing import P256, compute_key_id, normalize_to_low_s, verify_signature
+from comity.node.messages.escaping import escape_invisible
+from comity.node.node_dir.keystore import load_public_key
+from comity.node.node_dir.private_files import read_private_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 
@@ -74,7 +74,10 @@ class SigningDevice:
         self._words: list[str] = []
         if scheme.lower() == "pkcs11":
             path, _, query = rest.partition("?")
-            self._path, self._query = _attributes(path, ";", _PATH), _attributes(query, "&", _QUERY)
+            self._path, self._query = (
+                _parse_pkcs11_attributes(path, ";", _PATH),
+                _parse_pkcs11_attributes(query, "&", _QUERY),
+            )
             self.name = f"pkcs11:{path}"
             is_whole = bool(self._query.get("module-path"))
         else:
@@ -88,18 +91,18 @@ class SigningDevice:
                 " `./`."
             )
         if files and public is None:
-            self._public = load_public(self.folder / Path(files[0]).expanduser())
+            self._public = load_public_key(self.folder / Path(files[0]).expanduser())
 
     @property
-    def public(self) -> PublicKey:
+    def public_key(self) -> PublicKey:
         if self._public is None:
-            answer = self._ask_token(None)
+            answer = self._call_pkcs11_helper(None)
             self._public = PublicKey(suite=answer["suite"], value=bytes.fromhex(answer["public"]))
         return self._public
 
     @property
     def key_id(self) -> bytes:
-        return key_id(self.public)
+        return compute_key_id(self.public_key)
 
     def sign(self, message: bytes) -> bytes:
         """Return a signature that verifies.
@@ -111,8 +114,8 @@ class SigningDevice:
         if self._failure is not None:
             raise self._failure
         try:
-            key = self.public
-            for signature in _possible_signatures(self._output_for(message), key):
+            key = self.public_key
+            for signature in _decode_signature_candidates(self._request_signature(message), key):
                 if verify_signature(key, message, signature):
                     return signature
             raise ConfigError(
@@ -124,27 +127,27 @@ class SigningDevice:
             self._failure = exc
             raise
 
-    def check(self) -> None:
+    def check_can_sign(self) -> None:
         """Sign a text that is not a record, to see that the device works before anything is written."""
         self._is_checked = self._is_checked or bool(self.sign(b"comity key check v1"))
 
-    def _output_for(self, message: bytes) -> bytes:
+    def _request_signature(self, message: bytes) -> bytes:
         if not self._words:
-            return bytes.fromhex(self._ask_token(message)["signature"])
+            return bytes.fromhex(self._call_pkcs11_helper(message)["signature"])
         # Some programs need the size of their input in advance, which a pipe does not tell.
         with tempfile.TemporaryFile() as file:
             file.write(message)
             file.seek(0)
-            return self._run(self._words, file)
+            return self._run_subprocess(self._words, file)
 
-    def _ask_token(self, message: bytes | None) -> dict[str, Any]:
+    def _call_pkcs11_helper(self, message: bytes | None) -> dict[str, Any]:
         module = self.folder / os.fsdecode(self._query["module-path"])
         if not module.is_file():
             raise ConfigError(
                 f"{self.name}: the PKCS#11 module {module} does not exist. Install it, or correct"
                 " `module-path`."
             )
-        self._pin = self._pin or self._given_pin()
+        self._pin = self._pin or self._read_configured_pin()
         asked = {
             "module": str(module),
             "path": {name: value.hex() for name, value in self._path.items()},
@@ -152,31 +155,33 @@ class SigningDevice:
             "message": None if message is None else message.hex(),
         }
         words = [sys.executable, "-P", str(Path(__file__).with_name("pkcs11_process.py"))]
-        lines = self._run(words, json.dumps(asked).encode()).splitlines()
+        lines = self._run_subprocess(words, json.dumps(asked).encode()).splitlines()
         answers = (line for line in reversed(lines) if line.startswith(b'{"'))
         answer: dict[str, Any] = json.loads(
             next(answers, b'{"gone": "the PKCS#11 module returned no response"}')
         )
         if "needs_pin" in answer:
-            if not sys.stdin.isatty() or not (typed := getpass.getpass(f"PIN for {visible(self.name)}: ")):
+            if not sys.stdin.isatty() or not (
+                typed := getpass.getpass(f"PIN for {escape_invisible(self.name)}: ")
+            ):
                 raise ConfigError(
                     f"{self.name}: the token requires a PIN. Enter it in a terminal, set {PIN_VARIABLE}, or"
                     " add &pin-source=FILE to the key address."
                 )
             self._pin = typed
-            return self._ask_token(message)
+            return self._call_pkcs11_helper(message)
         for name, error in (("wrong", ConfigError), ("gone", DeviceError)):
             if name in answer:
                 raise error(f"{self.name}: {answer[name]}")
         return answer
 
-    def _given_pin(self) -> str | None:
+    def _read_configured_pin(self) -> str | None:
         if "pin-source" not in self._query:
             return os.environ.get(PIN_VARIABLE) or None
         file = self.folder / re.sub(r"^file:(//)?", "", os.fsdecode(self._query["pin-source"]))
-        return read_private(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
+        return read_private_file(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
 
-    def _run(self, words: list[str], source: IO[bytes] | bytes) -> bytes:
+    def _run_subprocess(self, words: list[str], source: IO[bytes] | bytes) -> bytes:
         """Run a program without a shell, and return its output. Bytes reach it through a pipe, never a file."""
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
             try:
@@ -192,12 +197,12 @@ class SigningDevice:
                 )
             except OSError as exc:
                 raise ConfigError(f"{self.name}: the program could not be started: {exc.strerror}") from exc
-            with process, _ended_as_by_ctrl_c():
+            with process, _treat_termination_as_interrupt():
                 try:
                     if isinstance(source, bytes) and process.stdin is not None:
                         with suppress(BrokenPipeError), process.stdin:
                             process.stdin.write(source)
-                    self._await(process, (out, errors))
+                    self._wait_for_process(process, (out, errors))
                 finally:
                     if process.returncode is None:
                         os.killpg(process.pid, signal.SIGKILL)
@@ -207,13 +212,13 @@ class SigningDevice:
                 raise DeviceError(f"{self.name}: the program exited with status {process.returncode}: {last}")
             return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
 
-    def _await(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
+    def _wait_for_process(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
         limit, begun, is_shown = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
         if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
             raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
         while (waited := time.monotonic() - begun) < int(limit):
             if waited >= SLOW_S and not is_shown:
-                sys.stderr.write(f"comity: waiting up to {limit} s for {visible(self.name)}\n")
+                sys.stderr.write(f"comity: waiting up to {limit} s for {escape_invisible(self.name)}\n")
                 is_shown = True
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.1)
@@ -229,7 +234,7 @@ KeyReference: TypeAlias = Path | str | SigningDevice
 """A key as a caller names it: a text is a file or an address."""
 
 
-def key_place(named: KeyReference) -> Path | SigningDevice:
+def resolve_key_reference(named: KeyReference) -> Path | SigningDevice:
     """The file or the device that is meant. A mistyped address never becomes the name of a new key file."""
     if not isinstance(named, str):
         return named
@@ -238,7 +243,7 @@ def key_place(named: KeyReference) -> Path | SigningDevice:
 
 
 @contextmanager
-def _ended_as_by_ctrl_c() -> Generator[None]:
+def _treat_termination_as_interrupt() -> Generator[None]:
     """Let a command clean up if it is terminated, or loses its terminal, while it waits for a device."""
     ending = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
     numbers = [number for number in ending if signal.getsignal(number) == signal.SIG_DFL]
@@ -251,7 +256,7 @@ def _ended_as_by_ctrl_c() -> Generator[None]:
             signal.signal(number, signal.SIG_DFL)
 
 
-def _attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, bytes]:
+def _parse_pkcs11_attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, bytes]:
     attributes: dict[str, bytes] = {}
     for name, equals, value in (pair.partition("=") for pair in text.split(separator) if pair):
         if "pin-value" in f"{name}={value}":
@@ -268,7 +273,7 @@ def _attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, 
     return attributes
 
 
-def _possible_signatures(output: bytes, key: PublicKey) -> list[bytes]:
+def _decode_signature_candidates(output: bytes, key: PublicKey) -> list[bytes]:
     """The signatures that an output can mean: bytes or base64, also with Vault's prefix; for P-256, DER or `r || s`."""
     signatures = [output]
     with suppress(ValueError):
@@ -278,4 +283,4 @@ def _possible_signatures(output: bytes, key: PublicKey) -> list[bytes]:
     for signature in tuple(signatures):
         with suppress(ValueError, OverflowError):
             signatures.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(signature)))
-    return [low_s(signature) for signature in signatures]
+    return [normalize_to_low_s(signature) for signature in signatures]

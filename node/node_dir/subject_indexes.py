@@ -13,7 +13,7 @@ from collections.abc import Collection
 from typing import Literal
 
 from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX, FilterListValues
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.data_subjects.subject_index import (
     HASH_BYTES,
@@ -22,30 +22,30 @@ from comity.node.data_subjects.subject_index import (
     SPELLING,
     IndexHeader,
     has_subject,
-    heading_of,
-    keyed,
+    hash_subject,
+    parse_index_header,
 )
-from comity.node.node_dir.data_keys import derived_key
+from comity.node.node_dir.data_keys import derive_data_key
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated
+from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translate_os_errors
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
 
-def salt_of(start: str, partition: str) -> str:
+def compute_index_salt(start: str, partition: str) -> str:
     """The salt of the version that is made under a start. Only later versions of a list have it, too."""
-    return sha256(id_in_form(start, "start") + partition.encode()).hex()
+    return sha256(parse_hex_id(start, "start") + partition.encode()).hex()
 
 
-def keep_part(home: NodeDirectory, form: IndexPartRequest) -> bool:
+def write_index_chunk(home: NodeDirectory, form: IndexPartRequest) -> bool:
     """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
 
     Raises:
         Refused: `form_invalid`: the part does not follow the one before, or the index has another digest.
         ConfigError: the disk refuses.
     """
-    digest = id_in_form(form.digest, "digest")
-    path, end = home.subject_index(digest), form.offset + len(form.data)
+    digest = parse_hex_id(form.digest, "digest")
+    path, end = home.get_subject_index_path(digest), form.offset + len(form.data)
     if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
         raise RequestRefusedError(
             "form_invalid",
@@ -56,7 +56,7 @@ def keep_part(home: NodeDirectory, form: IndexPartRequest) -> bool:
     if path.exists():
         return True
     draft = path.with_suffix(".part")
-    with translated(path, "written"):
+    with translate_os_errors(path, "written"):
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
             if form.offset > file.seek(0, os.SEEK_END):
@@ -79,13 +79,13 @@ def keep_part(home: NodeDirectory, form: IndexPartRequest) -> bool:
     return True
 
 
-def require_kept(home: NodeDirectory, digest: str, salts: Collection[str]) -> None:
+def require_index_uploaded(home: NodeDirectory, digest: str, salts: Collection[str]) -> None:
     """Check that the home has the index of a version, before a record names it.
 
     Raises:
         Refused: `form_invalid`: it has not, or the index is that of another version.
     """
-    heading = heading_in(home, id_in_form(digest, "subjects"))
+    heading = read_index_header(home, parse_hex_id(digest, "subjects"))
     if heading is None or heading.salt not in salts:
         raise RequestRefusedError(
             "form_invalid",
@@ -95,20 +95,20 @@ def require_kept(home: NodeDirectory, digest: str, salts: Collection[str]) -> No
         )
 
 
-def search(
+def search_subject_index(
     home: NodeDirectory, digest: bytes, subject: str
 ) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
     """The column of an index, and whether the index has a subject; or why it cannot be searched."""
     try:
         with (
-            home.subject_index(digest).open("rb") as file,
+            home.get_subject_index_path(digest).open("rb") as file,
             mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index,
         ):
-            heading = heading_of(index[:HEADING_BYTES_MAX])
+            heading = parse_index_header(index[:HEADING_BYTES_MAX])
             if heading is None or hashlib.sha256(index).digest() != digest:
                 return "changed"
-            key = derived_key(home, heading.salt)
-            if keyed(key, "").hex() != heading.check:
+            key = derive_data_key(home, heading.salt)
+            if hash_subject(key, "").hex() != heading.check:
                 return "key_missing"
             return heading.column, has_subject(index, key, subject)
     except ConfigError:
@@ -120,28 +120,28 @@ def search(
         return "changed"
 
 
-def column_of(home: NodeDirectory, digest: bytes) -> str:
+def read_index_column(home: NodeDirectory, digest: bytes) -> str:
     """The column whose subjects an index has; empty if the index cannot be read."""
-    return getattr(heading_in(home, digest), "column", "")
+    return getattr(read_index_header(home, digest), "column", "")
 
 
-def heading_in(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
+def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
     """The heading of an index; None if the index cannot be read."""
-    with contextlib.suppress(OSError), home.subject_index(digest).open("rb") as file:
-        return heading_of(file.read(HEADING_BYTES_MAX))
+    with contextlib.suppress(OSError), home.get_subject_index_path(digest).open("rb") as file:
+        return parse_index_header(file.read(HEADING_BYTES_MAX))
     return None
 
 
-def listed(home: NodeDirectory, digest: bytes, *, in_any_spelling: bool) -> FilterListValues:
+def load_filter_list_values(home: NodeDirectory, digest: bytes, *, in_any_spelling: bool) -> FilterListValues:
     """The subjects of an index, for work that leaves out rows by them.
 
     Raises:
         ConfigError: the index is missing, was changed, is too long, was made under another secret, or lacks spellings.
     """
-    data, _ = read_file(home.subject_index(digest), HEADING_BYTES_MAX + 2 * LISTED_MAX * HASH_BYTES)
-    heading = heading_of(data[:HEADING_BYTES_MAX])
-    key = derived_key(home, heading.salt) if heading is not None else b""
-    if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
+    data, _ = read_file(home.get_subject_index_path(digest), HEADING_BYTES_MAX + 2 * LISTED_MAX * HASH_BYTES)
+    heading = parse_index_header(data[:HEADING_BYTES_MAX])
+    key = derive_data_key(home, heading.salt) if heading is not None else b""
+    if heading is None or sha256(data) != digest or hash_subject(key, "").hex() != heading.check:
         raise ConfigError(
             "its index was modified or was built with a different secret, so the person IDs in the list"
             " cannot be looked up"

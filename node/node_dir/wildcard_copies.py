@@ -23,11 +23,11 @@ class WildcardCopy(msgspec.Struct, frozen=True):
     data_classes: tuple[str, ...]
 
     @property
-    def is_elsewhere(self) -> bool:
+    def is_remote(self) -> bool:
         """Whether the copy is in a store, into which the node does not look: only Dagster has the keys."""
         return "://" in self.exchange
 
     @property
-    def removed(self) -> bool:
+    def is_removed(self) -> bool:
         """Whether the copy is gone. If the shared folder cannot be seen from here, the copy may be there."""
-        return not self.is_elsewhere and Path(self.exchange).is_dir() and not Path(self.copy).exists()
+        return not self.is_remote and Path(self.exchange).is_dir() and not Path(self.copy).exists()

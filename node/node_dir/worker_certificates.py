@@ -27,10 +27,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from comity.node.node_dir.address import host_and_port
+from comity.node.node_dir.address import split_host_port
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import read_file, read_private, write_file
+from comity.node.node_dir.private_files import read_file, read_private_file, write_file
 from comity.protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3_650
@@ -53,27 +53,27 @@ class _CertificateAuthority:
     key: ec.EllipticCurvePrivateKey
 
 
-def names_of(config: Config) -> tuple[str, ...]:
+def list_server_hostnames(config: Config) -> tuple[str, ...]:
     """The names and addresses under which workers reach the node, the usual one first."""
-    host = host_and_port(config.workers_listen)[0]
+    host = split_host_port(config.workers_listen)[0]
     named = config.workers_names or ((host,) if not ipaddress.ip_address(host).is_unspecified else ())
     return tuple(dict.fromkeys((*named, *LOOPBACK)))
 
 
-def trusted_by_workers(home: NodeDirectory, config: Config, now: int) -> str:
+def encode_worker_ca_certificate(home: NodeDirectory, config: Config, now: int) -> str:
     """The value of `COMITY_CA`: the certificate that workers trust, in base64 on one line.
 
     Raises:
         ConfigError: a file cannot be read or written, or holds no certificate.
     """
     if config.workers_ca_file:
-        certificate = _certificates(home.path / config.workers_ca_file)[-1]
+        certificate = _load_certificates(home.path / config.workers_ca_file)[-1]
     else:
-        certificate = _authority(home, now).certificate
+        certificate = _load_or_create_ca(home, now).certificate
     return base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()
 
 
-def server_files(home: NodeDirectory, config: Config, now: int) -> tuple[Path, Path]:
+def ensure_server_certificate_files(home: NodeDirectory, config: Config, now: int) -> tuple[Path, Path]:
     """The files of the server certificate and of its key. The node's own certificate is made anew if it ends soon.
 
     Raises:
@@ -82,23 +82,23 @@ def server_files(home: NodeDirectory, config: Config, now: int) -> tuple[Path, P
     if config.workers_certificate_file:
         return home.path / config.workers_certificate_file, home.path / config.workers_key_file
     path = home.worker_server
-    issuer, names = _authority(home, now), names_of(config)
-    if not _is_still_good(path, issuer, names, now):
-        write_file(path, _new_server_pem(issuer, names, now))
+    issuer, names = _load_or_create_ca(home, now), list_server_hostnames(config)
+    if not _is_certificate_current(path, issuer, names, now):
+        write_file(path, _issue_server_pem(issuer, names, now))
     return path, path
 
 
-def server_certificate(home: NodeDirectory, config: Config) -> x509.Certificate:
+def load_server_certificate(home: NodeDirectory, config: Config) -> x509.Certificate:
     """The certificate that the node shows to workers.
 
     Raises:
         ConfigError: there is none, or it cannot be read.
     """
     own = config.workers_certificate_file
-    return _certificates(home.path / own if own else home.worker_server)[0]
+    return _load_certificates(home.path / own if own else home.worker_server)[0]
 
 
-def hosts_in(certificate: x509.Certificate) -> frozenset[str]:
+def get_certificate_hosts(certificate: x509.Certificate) -> frozenset[str]:
     """The names and addresses for which a certificate holds."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -109,14 +109,14 @@ def hosts_in(certificate: x509.Certificate) -> frozenset[str]:
     )
 
 
-def load_into(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
+def load_certificate_into_context(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
     """Show this certificate on new connections.
 
     Raises:
         ConfigError: the files cannot be read, or do not belong together.
     """
     try:
-        context.load_cert_chain(*files, password=_no_password)
+        context.load_cert_chain(*files, password=_reject_password_prompt)
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) and not isinstance(exc, ssl.SSLError) else exc
         raise ConfigError(
@@ -124,22 +124,22 @@ def load_into(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
         ) from exc
 
 
-def _no_password() -> str:
+def _reject_password_prompt() -> str:
     raise ValueError("the key is encrypted, and the node can't prompt for a password")
 
 
-def _certificates(path: Path) -> list[x509.Certificate]:
+def _load_certificates(path: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(read_file(path, FILE_BYTES_MAX)[0])
     except ValueError as exc:
         raise ConfigError(f"{path} doesn't contain a PEM certificate.") from exc
 
 
-def _authority(home: NodeDirectory, now: int) -> _CertificateAuthority:
+def _load_or_create_ca(home: NodeDirectory, now: int) -> _CertificateAuthority:
     path = home.worker_authority
     if not path.exists():
-        _make_authority(path, now)
-    data = read_private(path, FILE_BYTES_MAX, "private key")
+        _create_ca(path, now)
+    data = read_private_file(path, FILE_BYTES_MAX, "private key")
     try:
         key = load_pem_private_key(data, password=None)
         certificate = x509.load_pem_x509_certificate(data)
@@ -155,54 +155,56 @@ def _authority(home: NodeDirectory, now: int) -> _CertificateAuthority:
 _ANEW: Final = "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
 
 
-def _make_authority(path: Path, now: int) -> None:
+def _create_ca(path: Path, now: int) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node, for its workers")])
     certificate = (
-        _builder(name, name, key, now, AUTHORITY_DAYS)
+        _create_certificate_builder(name, name, key, now, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_build_key_usage(signs_certificates=True), critical=True)
         .sign(key, SHA256())
     )
     path.parent.mkdir(mode=0o700, exist_ok=True)
     try:
-        write_file(path, _pem(key, certificate), replace=False)
+        write_file(path, _encode_pem(key, certificate), replace=False)
     except ConfigError:
         # A command and the node may make it at the same time. The first one counts.
         if not path.exists():
             raise
 
 
-def _new_server_pem(issuer: _CertificateAuthority, names: Sequence[str], now: int) -> bytes:
+def _issue_server_pem(issuer: _CertificateAuthority, names: Sequence[str], now: int) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node")])
     authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key())
     certificate = (
-        _builder(subject, issuer.certificate.subject, key, now, SERVER_DAYS)
+        _create_certificate_builder(subject, issuer.certificate.subject, key, now, SERVER_DAYS)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(_build_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        .add_extension(x509.SubjectAlternativeName(list(map(_general_name, names))), critical=False)
+        .add_extension(x509.SubjectAlternativeName(list(map(_to_general_name, names))), critical=False)
         .add_extension(authority, critical=False)
         .sign(issuer.key, SHA256())
     )
-    return _pem(key, certificate)
+    return _encode_pem(key, certificate)
 
 
-def _is_still_good(path: Path, issuer: _CertificateAuthority, names: Sequence[str], now: int) -> bool:
+def _is_certificate_current(
+    path: Path, issuer: _CertificateAuthority, names: Sequence[str], now: int
+) -> bool:
     """Whether the certificate in a file is still good for some time, for all names, and from this authority."""
     if not path.exists():
         return False
     try:
-        certificate = _certificates(path)[0]
+        certificate = _load_certificates(path)[0]
         certificate.verify_directly_issued_by(issuer.certificate)
     except (ConfigError, ValueError, TypeError, InvalidSignature):
         return False
     ends = certificate.not_valid_after_utc - timedelta(days=RENEW_DAYS)
-    return hosts_in(certificate) == frozenset(names) and ends.timestamp() > now
+    return get_certificate_hosts(certificate) == frozenset(names) and ends.timestamp() > now
 
 
-def _builder(
+def _create_certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: int, days: int
 ) -> x509.CertificateBuilder:
     at = datetime.fromtimestamp(now, UTC)
@@ -218,7 +220,7 @@ def _builder(
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _build_key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -232,13 +234,13 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _general_name(name: str) -> x509.GeneralName:
+def _to_general_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         return x509.DNSName(name)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> bytes:
+def _encode_pem(key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> bytes:
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return private + certificate.public_bytes(Encoding.PEM)

@@ -16,9 +16,9 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import read_private, sync_folder, write_file
+from comity.node.node_dir.private_files import read_private_file, sync_folder, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import AssetPattern, Realm, pattern_matches
+from comity.protocol.serialization.identifiers import AssetPattern, Realm, matches_pattern
 
 SECRET_BYTES: Final = 32
 FILE_BYTES_MAX: Final = 65_536
@@ -48,27 +48,29 @@ class WorkerToken(msgspec.Struct, frozen=True):
 
     def covers(self, asset: str) -> bool:
         """Whether the worker may make an asset. `asset` is a whole id."""
-        return any(pattern_matches(pattern, asset) for pattern in self.assets)
+        return any(matches_pattern(pattern, asset) for pattern in self.assets)
 
 
-def issue(home: NodeDirectory, name: str, assets: tuple[str, ...], realm: str, now: int, ends: int) -> str:
+def issue_worker_token(
+    home: NodeDirectory, name: str, assets: tuple[str, ...], realm: str, now: int, ends: int
+) -> str:
     """Make a token, and return it. It cannot be shown again.
 
     Raises:
         ConfigError: the name is taken or not a name, a bound is not what it has to be, or the file cannot be written.
     """
-    _require_name(name)
+    _validate_worker_name(name)
     secret = f"{name}.{secrets.token_urlsafe(SECRET_BYTES)}"
     try:
         token = msgspec.convert(
-            {"name": name, "sha256": _digest(secret.encode()), "assets": assets, "realm": realm}
+            {"name": name, "sha256": _hash_token(secret.encode()), "assets": assets, "realm": realm}
             | {"issued": now, "ends": ends},
             WorkerToken,
         )
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid token scope for worker {name}: {exc}") from exc
     home.workers.mkdir(mode=0o700, exist_ok=True)
-    path = home.worker(name)
+    path = home.get_worker_token_path(name)
     if path.exists():
         raise ConfigError(
             f"Worker {name} already has a token. Choose a different name, or revoke the existing token with:",
@@ -78,28 +80,28 @@ def issue(home: NodeDirectory, name: str, assets: tuple[str, ...], realm: str, n
     return secret
 
 
-def extend(home: NodeDirectory, name: str, now: int, ends: int) -> None:
+def extend_worker_token(home: NodeDirectory, name: str, now: int, ends: int) -> None:
     """Let a token last longer, with the same secret and bounds. Raises: ConfigError: it was revoked meanwhile."""
-    token = msgspec.structs.replace(_read(home, name), issued=now, ends=ends)
-    write_file(home.worker(name), msgspec.json.encode(token))
+    token = msgspec.structs.replace(_read_token_file(home, name), issued=now, ends=ends)
+    write_file(home.get_worker_token_path(name), msgspec.json.encode(token))
 
 
-def revoke(home: NodeDirectory, name: str) -> None:
+def revoke_worker_token(home: NodeDirectory, name: str) -> None:
     """End a token. The node refuses it from its next call on.
 
     Raises:
         ConfigError: there is none with this name.
     """
-    _require_name(name)
+    _validate_worker_name(name)
     try:
-        home.worker(name).unlink()
+        home.get_worker_token_path(name).unlink()
         # Otherwise a loss of power would bring the token back.
         sync_folder(home.workers)
     except FileNotFoundError as exc:
         known = ", ".join(token.name for token in list_tokens(home)) or "none"
         raise ConfigError(f"Unknown worker {name}. Known workers: {known}") from exc
     except OSError as exc:
-        raise ConfigError(f"Can't delete {home.worker(name)}: {exc.strerror}") from exc
+        raise ConfigError(f"Can't delete {home.get_worker_token_path(name)}: {exc.strerror}") from exc
 
 
 def list_tokens(home: NodeDirectory) -> list[WorkerToken]:
@@ -108,35 +110,35 @@ def list_tokens(home: NodeDirectory) -> list[WorkerToken]:
     Raises:
         ConfigError: a file cannot be read, or is not such a token.
     """
-    return [_read(home, path.stem) for path in sorted(home.workers.glob("*.json"))]
+    return [_read_token_file(home, path.stem) for path in sorted(home.workers.glob("*.json"))]
 
 
-def token_of(home: NodeDirectory, given: bytes) -> WorkerToken | None:
+def authenticate_worker_token(home: NodeDirectory, given: bytes) -> WorkerToken | None:
     """The entry of a token that a caller has sent; None if it is unknown or revoked.
 
     Raises:
         ConfigError: its file cannot be read, or is not such a token.
     """
     name = given.partition(b".")[0].decode("ascii", errors="replace")
-    if NAME.fullmatch(name) is None or not home.worker(name).exists():
+    if NAME.fullmatch(name) is None or not home.get_worker_token_path(name).exists():
         return None
-    token = _read(home, name)
-    return token if hmac.compare_digest(_digest(given), token.sha256) else None
+    token = _read_token_file(home, name)
+    return token if hmac.compare_digest(_hash_token(given), token.sha256) else None
 
 
-def _digest(token: bytes) -> str:
+def _hash_token(token: bytes) -> str:
     # The token is as random as a key, so a slow hash would protect nothing.
     return hashlib.sha256(token).hexdigest()
 
 
-def _require_name(name: str) -> None:
+def _validate_worker_name(name: str) -> None:
     if NAME.fullmatch(name) is None:
         raise ConfigError(f"Invalid worker name {name!r:.80}. Use {NAME_WANTED}.")
 
 
-def _read(home: NodeDirectory, name: str) -> WorkerToken:
-    path = home.worker(name)
-    data = read_private(path, FILE_BYTES_MAX, "file")
+def _read_token_file(home: NodeDirectory, name: str) -> WorkerToken:
+    path = home.get_worker_token_path(name)
+    data = read_private_file(path, FILE_BYTES_MAX, "file")
     try:
         return msgspec.json.decode(data, type=WorkerToken)
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:

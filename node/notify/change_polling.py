@@ -16,10 +16,10 @@ import trio
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.held_run_lookup import held_runs
+from comity.node.derived_state.held_run_lookup import list_held_runs
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 STREAMS_MAX: Final = 64
 """Streams of events at one time, of all sessions: each tab has one."""
@@ -29,19 +29,19 @@ NEWEST: Final = 8
 """The newest records of each kind that a look compares: more than arrive in a second that matters to a person."""
 
 
-def stamp(core: CoalitionCore) -> bytes:
+def compute_state_digest(core: CoalitionCore) -> bytes:
     """A digest that differs when something is new that the page shows."""
     parts = [core.holdings.epoch.id]
     # Otherwise a few records that are dated years ahead would remain the newest until then.
     before = core.clock.now() + ASK_AHEAD_S, b""
-    for kind in kinds_with("shown"):
-        newest = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=NEWEST)
+    for kind in list_kinds_with_trait("shown"):
+        newest = core.store.find_by_kind(kind, coalition=core.coalition, before=before, limit=NEWEST)
         parts += [record.id for record in newest]
-    for tracked in core.requester.under_way():
+    for tracked in core.requester.list_active_intents():
         parts.append(f"{tracked.intent.id.hex()} {tracked.standing} {tracked.asks}".encode())
         parts.append(repr(tracked.needs).encode())
     parts += [signature.value for draft in core.choosing.drafts for signature in draft.record.signatures]
-    parts += [f"{held.run} {held.steps}".encode() for held in held_runs(core)]
+    parts += [f"{held.run} {held.steps}".encode() for held in list_held_runs(core)]
     return sha256(b"\n".join(parts))
 
 
@@ -63,19 +63,19 @@ class ChangeWatcher:
                 self._wanted = trio.Event()
                 await self._wanted.wait()
             # A defect in what is only shown must not stop the node.
-            await self._service.unharmed("this node", self._look)
+            await self._service.run_and_log_errors("this node", self._poll)
             await trio.sleep(LOOK_EVERY_S)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         core = self._service.core
-        connected = ",".join(sorted(self._service.connected_nodes())).encode()
-        seen = sha256(await self._service.call(lambda: stamp(core)) + connected)
+        connected = ",".join(sorted(self._service.get_connected_nodes())).encode()
+        seen = sha256(await self._service.call(lambda: compute_state_digest(core)) + connected)
         if seen != self._seen:
             self._seen = seen
             self.changed.set()
             self.changed = trio.Event()
 
-    def require_place(self) -> None:
+    def require_stream_capacity(self) -> None:
         """Raise `Refused` with the code `busy` if `STREAMS_MAX` streams are open."""
         if self._streams >= STREAMS_MAX:
             raise RequestRefusedError(
@@ -83,7 +83,7 @@ class ChangeWatcher:
             )
 
     @contextmanager
-    def watching(self) -> Generator[None]:
+    def subscribe(self) -> Generator[None]:
         """Keep looking as long as this is open."""
         self._streams += 1
         self._wanted.set()
@@ -92,7 +92,7 @@ class ChangeWatcher:
         finally:
             self._streams -= 1
 
-    async def news(self, within_s: float, changed: trio.Event) -> bool:
+    async def wait_for_change(self, within_s: float, changed: trio.Event) -> bool:
         """Wait at most `within_s` seconds for something new. Returns whether there is anything new.
 
         Args:

@@ -22,10 +22,10 @@ class HealthChangeDetector:
         self._told: list[HealthProblem] = []
         self._looked_at = -math.inf
 
-    def is_time(self, moment: float) -> bool:
+    def is_poll_due(self, moment: float) -> bool:
         return moment >= self._looked_at + LOOK_EVERY_S
 
-    def news(self, problems: list[HealthProblem], moment: float) -> list[HealthProblem] | None:
+    def detect_change(self, problems: list[HealthProblem], moment: float) -> list[HealthProblem] | None:
         """All lasting problems if they differ from those that were reported last; otherwise None."""
         keys = [(problem["check"], problem["about"]) for problem in problems]
         self._since, self._looked_at = {key: self._since.get(key, moment) for key in keys}, moment

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.node.client.problems import id_in_form
+from comity.node.client.problems import parse_hex_id
 from comity.node.client.step_schemas import (
     DatasetLocation,
     FailureRequest,
@@ -20,12 +20,12 @@ from comity.node.client.step_schemas import (
     MaterializationResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
+from comity.node.core.crossings import list_linked_intents
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.state_rows import DatasetRow, LineageOutboxRow, StepFailureRow
 from comity.protocol.bodies.execution import MaterializationRecord, Permit, Start
 from comity.protocol.serialization.encoding import pack
-from comity.protocol.serialization.verified import only
+from comity.protocol.serialization.verified import filter_by_body_type
 
 RECORDS_TOGETHER: Final = 32
 """Records after which the position is stored. After a crash, the events of so many records may be sent again."""
@@ -45,30 +45,36 @@ class OutboxPosition:
     failures: int
 
 
-def _outbox(core: CoalitionCore) -> LineageOutboxRow:
+def _get_or_create_outbox(core: CoalitionCore) -> LineageOutboxRow:
     """The outbox of a coalition. A new outbox begins now, and leaves older records out."""
     outbox = core.store.find(LineageOutboxRow, core.coalition)
     if outbox is None:
-        outbox = LineageOutboxRow(core.coalition, core.store.own_log_size(core.coalition, "execution"), 0, 0)
+        outbox = LineageOutboxRow(
+            core.coalition, core.store.get_own_log_size(core.coalition, "execution"), 0, 0
+        )
         core.store.save(outbox)
     return outbox
 
 
-def begin(core: CoalitionCore) -> OutboxPosition:
+def get_sent_position(core: CoalitionCore) -> OutboxPosition:
     """Return the position up to which events were sent."""
-    outbox = _outbox(core)
+    outbox = _get_or_create_outbox(core)
     return OutboxPosition(outbox.records_sent, outbox.failures_sent)
 
 
-def end(core: CoalitionCore) -> OutboxPosition:
-    return OutboxPosition(core.store.own_log_size(core.coalition, "execution"), _outbox(core).failures)
+def get_end_position(core: CoalitionCore) -> OutboxPosition:
+    return OutboxPosition(
+        core.store.get_own_log_size(core.coalition, "execution"), _get_or_create_outbox(core).failures
+    )
 
 
 def mark_sent(core: CoalitionCore, sent: OutboxPosition) -> None:
-    core.store.save(replace(_outbox(core), records_sent=sent.records, failures_sent=sent.failures))
+    core.store.save(
+        replace(_get_or_create_outbox(core), records_sent=sent.records, failures_sent=sent.failures)
+    )
 
 
-def unsent(
+def read_next_unsent(
     core: CoalitionCore, sent: OutboxPosition, last: OutboxPosition
 ) -> tuple[list[bytes] | StepFailureRow, OutboxPosition]:
     """The next failure, or the ids of the next records, up to `last`; and the position after them."""
@@ -79,41 +85,49 @@ def unsent(
     stop = min(
         sent.records + RECORDS_TOGETHER, failure.records_before if failure is not None else last.records
     )
-    ids = core.store.own_log(core.coalition, "execution", sent.records, RECORDS_TOGETHER)
-    later = core.store.own_log(core.coalition, "execution", stop, RECORDS_TOGETHER)
+    ids = core.store.list_own_record_ids(core.coalition, "execution", sent.records, RECORDS_TOGETHER)
+    later = core.store.list_own_record_ids(core.coalition, "execution", stop, RECORDS_TOGETHER)
     # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
     return [record for record in ids if record not in later], OutboxPosition(stop, number)
 
 
-def place_of(core: CoalitionCore, realm: str, asset: str, partition: str) -> DatasetLocation | None:
+def find_dataset_location(
+    core: CoalitionCore, realm: str, asset: str, partition: str
+) -> DatasetLocation | None:
     """The place in which the newest version of a slot was written, if the bridge has told it."""
     dataset = core.coalitions.first.store.find(DatasetRow, realm, asset, partition)
     return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 
 
-def note_places(core: CoalitionCore, form: MaterializationRequest, answer: MaterializationResponse) -> None:
+def save_dataset_locations(
+    core: CoalitionCore, form: MaterializationRequest, answer: MaterializationResponse
+) -> None:
     """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
     first = core.coalitions.first
-    with first.store.batch():
+    with first.store.open_batch():
         for asked, reply in zip((form, *form.also), (answer, *answer.also), strict=False):
             place, record = asked.dataset, bytes.fromhex(reply.actuation)
-            version = core.coalitions.holder(record, core).holdings.get(record, MaterializationRecord)
+            version = core.coalitions.find_core_with_record(record, core).holdings.get(
+                record, MaterializationRecord
+            )
             if version is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
                 slot = (version.header.realm, version.body.asset, version.body.partition)
-                if place_of(core, *slot) != place:
+                if find_dataset_location(core, *slot) != place:
                     first.store.save(DatasetRow(*slot, place.namespace, place.name))
 
 
-def note_failure(core: CoalitionCore, form: FailureRequest) -> FailureResponse:
+def record_step_failure(core: CoalitionCore, form: FailureRequest) -> FailureResponse:
     """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
     codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
     count = 0
-    for coalition, intent in together(core, id_in_form(form.intent, "intent")):
-        permits = [held.id for held in coalition.holdings.about(intent) if isinstance(held.body, Permit)]
+    for coalition, intent in list_linked_intents(core, parse_hex_id(form.intent, "intent")):
+        permits = [
+            held.id for held in coalition.holdings.list_by_subject(intent) if isinstance(held.body, Permit)
+        ]
         begun = [
             start
             for permit in permits
-            for start in only(Start, coalition.holdings.under(permit))
+            for start in filter_by_body_type(Start, coalition.holdings.list_permit_records(permit))
             if (start.member, start.body.run.run) == (coalition.identity.member, form.run[:RUN_CHARS])
         ]
         begun.sort(key=lambda start: (start.header.at, start.body.attempt))
@@ -125,10 +139,10 @@ def note_failure(core: CoalitionCore, form: FailureRequest) -> FailureResponse:
 
 
 def _add_failure(core: CoalitionCore, starts: list[bytes], codes: list[str]) -> None:
-    store, last, now = core.store, end(core), core.clock.now()
-    with store.batch():
+    store, last, now = core.store, get_end_position(core), core.clock.now()
+    with store.open_batch():
         store.save(
             StepFailureRow(core.coalition, last.failures, last.records, now, pack(starts), pack(codes))
         )
-        store.forget(StepFailureRow, core.coalition, last.failures - FAILURES_MAX)
-        store.save(replace(_outbox(core), failures=last.failures + 1))
+        store.delete(StepFailureRow, core.coalition, last.failures - FAILURES_MAX)
+        store.save(replace(_get_or_create_outbox(core), failures=last.failures + 1))

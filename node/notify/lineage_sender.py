@@ -47,34 +47,37 @@ class LineageSender:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send until cancelled. The task has started when the outbox exists."""
         core, call = self._service.core, self._service.call
-        sent = await call(outbox.begin, core)
+        sent = await call(outbox.get_sent_position, core)
         task_status.started()
         while True:
             # The worker notes a place in the same call as its version, so all places up to `last` are stored.
-            last = await call(outbox.end, core)
+            last = await call(outbox.get_end_position, core)
             if sent.records >= last.records and sent.failures >= last.failures:
                 await trio.sleep(LOOK_EVERY_S)
                 continue
-            due, after = await trio.to_thread.run_sync(outbox.unsent, core, sent, last)
+            due, after = await trio.to_thread.run_sync(outbox.read_next_unsent, core, sent, last)
             namespace = f"{core.identity.member}/{core.name}"
-            place, sentences = partial(outbox.place_of, core), await call(core.sentences)
-            maker = RunEventBuilder(core.store, namespace, place, self._realm_of, sentences)
-            events = _encoded(maker, due)
+            place, sentences = (
+                partial(outbox.find_dataset_location, core),
+                await call(core.get_rule_explanations),
+            )
+            maker = RunEventBuilder(core.store, namespace, place, self._get_version_environment, sentences)
+            events = _iter_encoded_events(maker, due)
             while body := await trio.to_thread.run_sync(next, events, b""):
                 await self._deliver(body)
             await call(outbox.mark_sent, core, sent := after)
 
-    def _realm_of(self, slot: VersionSlot) -> str:
+    def _get_version_environment(self, slot: VersionSlot) -> str:
         """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""
         versions = trio.from_thread.run(
-            self._service.call, partial(self._service.core.coalitions.versions_in, slot)
+            self._service.call, partial(self._service.core.coalitions.find_versions_in_slot, slot)
         )
         return versions[0][1].header.realm if versions else PRODUCTION
 
     async def _deliver(self, body: bytes) -> None:
         """Try until the endpoint accepts an event, or refuses it for good."""
         pause, refusals, host = PAUSE_S_MIN, 0, self._endpoint.host
-        while (failure := await self._endpoint.attempt(body)) is not None:
+        while (failure := await self._endpoint.try_post(body)) is not None:
             refusals += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
             if failure.status in _OF_THE_EVENT or refusals >= REFUSALS_MAX:
                 log.warning("lineage_event_dropped", host=host, detail=failure.why)
@@ -84,13 +87,13 @@ class LineageSender:
             pause = min(2 * pause, PAUSE_S_MAX)
 
 
-def _encoded(maker: RunEventBuilder, due: list[bytes] | StepFailureRow) -> Iterator[bytes]:
+def _iter_encoded_events(maker: RunEventBuilder, due: list[bytes] | StepFailureRow) -> Iterator[bytes]:
     sources: dict[bytes, Iterator[Json]]
     if isinstance(due, StepFailureRow):
         starts, codes = msgspec.msgpack.decode(due.starts), msgspec.msgpack.decode(due.codes)
-        sources = {start: maker.of_failure(start, due.at, codes) for start in starts}
+        sources = {start: maker.iter_failure_events(start, due.at, codes) for start in starts}
     else:
-        sources = {record: maker.of_record(record) for record in due}
+        sources = {record: maker.iter_record_events(record) for record in due}
     for record, events in sources.items():
         try:
             yield from map(msgspec.json.encode, events)

@@ -20,15 +20,15 @@ from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.intent_status import is_open, standing_of
+from comity.node.derived_state.intent_status import get_intent_status, is_intent_open
 from comity.node.node_dir.config import Config
 from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.notify.health_changes import HealthChangeDetector
 from comity.node.notify.webhook import Webhook
 from comity.node.views import intents_and_decisions, waiting_list
-from comity.node.views.health import health
-from comity.node.views.intents_and_decisions import intent_row
-from comity.node.views.invalidated_versions import own_wrong, wrong_version
+from comity.node.views.health import list_health_problems
+from comity.node.views.intents_and_decisions import build_intent_summary
+from comity.node.views.invalidated_versions import describe_invalidated_version, list_own_invalidated_versions
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 
 Event: TypeAlias = Literal[
@@ -76,7 +76,7 @@ class NotificationSnapshot:
     wrong_told: Mapping[str, Json] = field(default_factory=dict[str, Json])
 
 
-def situation(
+def capture_snapshot(
     core: CoalitionCore, known: Collection[str], wrong: AbstractSet[str] | None = None
 ) -> NotificationSnapshot:
     """Return everything that can be reported now. A function of the core.
@@ -85,13 +85,13 @@ def situation(
         known: intents that were reported as waiting. Their outcome is looked up.
         wrong: the versions that are already known to be wrong. If None, no version found wrong before now is reported.
     """
-    rows = waiting_list.waiting(core)
-    waiting = {_name_of(row): row for row in rows if row["standing"] != "asking"}
+    rows = waiting_list.list_waiting(core)
+    waiting = {_get_row_key(row): row for row in rows if row["standing"] != "asking"}
     refused: dict[str, Json] = {}
-    for row in core.store.intents(status={"refused"}, limit=REFUSED_MAX):
+    for row in core.store.list_intents(status={"refused"}, limit=REFUSED_MAX):
         record = core.holdings.get(row.intent, Intent)
         if record is not None:
-            refused[row.intent.hex()] = intent_row(core, record)
+            refused[row.intent.hex()] = build_intent_summary(core, record)
     settled: dict[str, Json] = {}
     approved: set[str] = set()
     for name in known:
@@ -100,11 +100,18 @@ def situation(
         record = core.holdings.get(bytes.fromhex(name), Intent)
         if record is None:
             continue
-        if standing_of(core, record) in _SETTLED:
-            settled[name] = intent_row(core, record)
-        elif name not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
+        if get_intent_status(core, record) in _SETTLED:
+            settled[name] = build_intent_summary(core, record)
+        elif (
+            name not in waiting
+            and is_intent_open(core, record)
+            and waiting_list.get_approved_classes(core, record)
+        ):
             approved.add(name)
-    wrong_now = {f"{entry.actuation.hex()} {entry.state}": entry.actuation for entry in own_wrong(core)}
+    wrong_now = {
+        f"{entry.actuation.hex()} {entry.state}": entry.actuation
+        for entry in list_own_invalidated_versions(core)
+    }
     fresh = [key for key in wrong_now if wrong is not None and key not in wrong][:WRONG_MAX]
     return NotificationSnapshot(
         waiting,
@@ -113,30 +120,30 @@ def situation(
         settled,
         frozenset(approved),
         frozenset(wrong_now),
-        {key: _wrong_row(core, wrong_now[key]) for key in fresh},
+        {key: _build_invalid_version_row(core, wrong_now[key]) for key in fresh},
     )
 
 
-def _wrong_row(core: CoalitionCore, version: bytes) -> Json:
+def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
     record = core.holdings.get(version, MaterializationRecord)
-    shown = wrong_version(core, record) if record is not None else None
+    shown = describe_invalidated_version(core, record) if record is not None else None
     intent = core.holdings.get(record.body.intent, Intent) if record is not None else None
     if shown is None or intent is None:
         return None
-    return intent_row(core, intent) | {"causes": shown["causes"], "version": shown}
+    return build_intent_summary(core, intent) | {"causes": shown["causes"], "version": shown}
 
 
-def _causes(core: CoalitionCore, row: Json) -> Json:
+def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
     """The reasons in a row, or those of its decision if the row has none."""
     return (
         row["causes"]
         if "causes" in row
-        else intents_and_decisions.intent(core, bytes.fromhex(row["intent"]))["causes"]
+        else intents_and_decisions.build_intent_details(core, bytes.fromhex(row["intent"]))["causes"]
     )
 
 
-def _name_of(row: Json) -> str:
+def _get_row_key(row: Json) -> str:
     """The key under which a row is remembered: its intent, or the run and step if a held step has no intent."""
     return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}{row.get('version', '')}"
 
@@ -156,7 +163,7 @@ class _LastNotification:
     declined: frozenset[str]
 
 
-def _notification_of(row: Json) -> _LastNotification:
+def _summarize_waiting_row(row: Json) -> _LastNotification:
     lacks = ",".join(sorted(f"{need['code']} {need['message']}" for need in row["needs"]))
     declined = (cause["message"] for cause in row.get("causes", ()) if cause["code"] == "approval_declined")
     return _LastNotification("held" if row["standing"] == "held" else "waits", lacks, frozenset(declined))
@@ -181,15 +188,15 @@ class IntentChangeDetector:
         """The versions that are known to be wrong; None before the first look."""
 
     @property
-    def told(self) -> tuple[str, ...]:
+    def reported_intents(self) -> tuple[str, ...]:
         """The intents that were reported as waiting."""
         return tuple(self._told)
 
-    def news(self, now: NotificationSnapshot) -> list[IntentNotification]:
+    def detect_changes(self, now: NotificationSnapshot) -> list[IntentNotification]:
         """Return what is to be reported, and remember that it was reported."""
         news: list[IntentNotification] = []
         for intent, row in now.waiting.items():
-            latest = _notification_of(row)
+            latest = _summarize_waiting_row(row)
             before = self._told.get(intent)
             if before == latest:
                 continue
@@ -224,13 +231,13 @@ class IntentChangeDetector:
         return news
 
 
-def changes_from_now(core: CoalitionCore) -> IntentChangeDetector:
+def create_change_detector(core: CoalitionCore) -> IntentChangeDetector:
     """Return an `IntentChanges` that begins with the present situation.
 
     A node that starts calls this before anything that waits can be decided. A later first look would find some intents
     decided already, and nobody would hear of that.
     """
-    begun = situation(core, ())
+    begun = capture_snapshot(core, ())
     return IntentChangeDetector((*(intent.hex() for intent in core.waited), *begun.waiting), begun)
 
 
@@ -251,49 +258,53 @@ class Notifier:
     _changes: IntentChangeDetector = field(default_factory=IntentChangeDetector)
     _health: HealthChangeDetector = field(default_factory=HealthChangeDetector)
 
-    async def begin(self) -> None:
+    async def capture_baseline(self) -> None:
         """Record the present situation, before the node does anything."""
 
-        async def look() -> None:
-            self._changes = await self.service.call(changes_from_now, self.service.core)
+        async def create_detector() -> None:
+            self._changes = await self.service.call(create_change_detector, self.service.core)
 
-        await self.service.unharmed("this node", look)
+        await self.service.run_and_log_errors("this node", create_detector)
 
     async def run(self, webhook: Webhook) -> None:
         """Look for news and report it until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(webhook.deliver)
-            with self.watch.watching():
+            with self.watch.subscribe():
                 while True:
                     changed = self.watch.changed
                     # A defect in notifications must not stop the node.
-                    await self.service.unharmed("this node", partial(self._tell, webhook))
-                    await self.watch.news(LOOK_AGAIN_S, changed)
+                    await self.service.run_and_log_errors(
+                        "this node", partial(self._queue_notifications, webhook)
+                    )
+                    await self.watch.wait_for_change(LOOK_AGAIN_S, changed)
 
-    async def _tell(self, webhook: Webhook) -> None:
+    async def _queue_notifications(self, webhook: Webhook) -> None:
         core, changes = self.service.core, self._changes
-        seen = await self.service.call(situation, core, changes.told, changes.wrong)
-        for news in changes.news(seen):
+        seen = await self.service.call(capture_snapshot, core, changes.reported_intents, changes.wrong)
+        for news in changes.detect_changes(seen):
             # Decided intents are looked up only now: their reasons cost more than the rest of a look.
-            causes = await self.service.call(_causes, core, news.row)
-            webhook.put(self._message(news, causes, core.clock.now()), news.row["member"])
-        if not self._health.is_time(trio.current_time()):
+            causes = await self.service.call(_get_row_causes, core, news.row)
+            webhook.enqueue(self._build_message(news, causes, core.clock.now()), news.row["member"])
+        if not self._health.is_poll_due(trio.current_time()):
             return
-        problems = await self.service.call(health, core, self.service.connected(), self.seen())
-        if (lasting := self._health.news(problems, trio.current_time())) is not None:
-            webhook.put(self._health_message(lasting), self.config.member)
+        problems = await self.service.call(
+            list_health_problems, core, self.service.get_connected_members(), self.seen()
+        )
+        if (lasting := self._health.detect_change(problems, trio.current_time())) is not None:
+            webhook.enqueue(self._build_health_message(lasting), self.config.member)
 
-    def _health_message(self, problems: list[HealthProblem]) -> Json:
+    def _build_health_message(self, problems: list[HealthProblem]) -> Json:
         """It has the fields of the other events, too, so that a receiver needs no change."""
         core, member = self.service.core, self.config.member
         row: dict[str, Json] = dict.fromkeys(
             ("intent", "standing", "requester", "purpose", "realm", "run"), ""
         )
         row |= {"member": member, "at": 0, "assets": []}
-        message = self._message(IntentNotification("health", row), [], core.clock.now())
+        message = self._build_message(IntentNotification("health", row), [], core.clock.now())
         return message | {"page": self.page(), "coalition": core.name, "problems": problems}
 
-    def _message(self, news: IntentNotification, causes: Json, now: int) -> Json:
+    def _build_message(self, news: IntentNotification, causes: Json, now: int) -> Json:
         row = news.row
         page = self.page()
         version = row.get("version")

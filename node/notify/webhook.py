@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from comity import __version__
-from comity.node.os_utils.outgoing_http import HttpRoute, hang_up, route_to
+from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256
@@ -60,7 +60,7 @@ class DeliveryFailure:
     """0 if no answer came."""
 
 
-def signature(secret: bytes, at: int, body: bytes) -> str:
+def compute_signature_header(secret: bytes, at: int, body: bytes) -> str:
     """The signature header: the time, and the HMAC-SHA256 by `secret` of the time, a point and the body."""
     code = hmac.new(secret, b"%d." % at + body, hashlib.sha256).hexdigest()
     return f"t={at},v1={code}"
@@ -76,17 +76,17 @@ class HttpEndpoint:
         self.host = self._url.hostname or ""
         """The URL may hold a secret of the receiver's, so only its host is logged."""
 
-    async def attempt(self, body: bytes) -> DeliveryFailure | None:
+    async def try_post(self, body: bytes) -> DeliveryFailure | None:
         """Try once. Returns None if the request was accepted."""
         try:
-            route = route_to(self._url, TIMEOUT_S)
+            route = build_http_route(self._url, TIMEOUT_S)
         except ConfigError as exc:
             return DeliveryFailure(str(exc), is_final=True)
         with trio.move_on_after(TIMEOUT_S):
             return await trio.to_thread.run_sync(
                 self._post, route, body, abandon_on_cancel=True, limiter=self._threads
             )
-        hang_up(route.connection.sock)
+        shut_down_sockets(route.connection.sock)
         return DeliveryFailure(f"the request timed out{route}")
 
     def _post(self, route: HttpRoute, body: bytes) -> DeliveryFailure | None:
@@ -106,7 +106,7 @@ class HttpEndpoint:
             return None
         if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
             return DeliveryFailure(f"rejected with status {status}{route}", is_final=True, status=status)
-        pause_s = retry_after_s(answer.getheader("Retry-After", ""))
+        pause_s = parse_retry_after(answer.getheader("Retry-After", ""))
         return DeliveryFailure(f"status {status}{route}", pause_s=pause_s, status=status)
 
 
@@ -120,13 +120,13 @@ class Webhook:
     """
 
     def __init__(self, url: str, secret: bytes, count: Callable[[str], None]) -> None:
-        self._endpoint = HttpEndpoint(url, self._headers)
+        self._endpoint = HttpEndpoint(url, self._build_signature_headers)
         self._secret = secret
         self._count = count
         self._queue: deque[tuple[str, bytes]] = deque()
         self._filled = trio.Event()
 
-    def put(self, value: Any, member: str = "") -> None:
+    def enqueue(self, value: Any, member: str = "") -> None:
         """Queue a notification about something that `member` asked for. Never waits."""
         if len(self._queue) >= QUEUE_MAX:
             askers = [asker for asker, _ in self._queue]
@@ -140,15 +140,15 @@ class Webhook:
         """Send notifications until cancelled."""
         while True:
             while self._queue:
-                await self._deliver(self._queue.popleft()[1])
+                await self._send_with_retries(self._queue.popleft()[1])
             self._filled = trio.Event()
             await self._filled.wait()
 
-    async def _deliver(self, body: bytes) -> None:
+    async def _send_with_retries(self, body: bytes) -> None:
         pause = PAUSE_S_MIN
         why = ""
         for attempt in range(1, ATTEMPTS_MAX + 1):
-            failure = await self._endpoint.attempt(body)
+            failure = await self._endpoint.try_post(body)
             if failure is None:
                 self._count("sent")
                 log.debug("notification_sent", attempt=attempt)
@@ -163,11 +163,15 @@ class Webhook:
         self._count("failed")
         log.warning("notification_failed", host=self._endpoint.host, detail=why)
 
-    def _headers(self, body: bytes) -> dict[str, str]:
-        return {SIGNATURE_HEADER: signature(self._secret, int(time.time()), body)} if self._secret else {}
+    def _build_signature_headers(self, body: bytes) -> dict[str, str]:
+        return (
+            {SIGNATURE_HEADER: compute_signature_header(self._secret, int(time.time()), body)}
+            if self._secret
+            else {}
+        )
 
 
-def retry_after_s(text: str) -> float:
+def parse_retry_after(text: str) -> float:
     """The pause that a header `Retry-After` asks for, in seconds or as a date; 0 if it asks for none."""
     try:
         asked = float(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - time.time()

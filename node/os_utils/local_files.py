@@ -11,7 +11,7 @@ PART_BYTES: Final = 4 * 1_048_576
 """Bytes that are hashed at once. A file may be larger than memory."""
 
 
-def digest_and_size(file: IO[bytes]) -> tuple[str, int]:
+def compute_digest_and_size(file: IO[bytes]) -> tuple[str, int]:
     """The SHA-256 in hex and the number of the bytes that are left to read. The file may be a pipe."""
     digest, size = hashlib.sha256(), 0
     while part := file.read(PART_BYTES):
@@ -20,7 +20,7 @@ def digest_and_size(file: IO[bytes]) -> tuple[str, int]:
     return digest.hexdigest(), size
 
 
-def is_special(path: Path) -> bool:
+def is_special_file(path: Path) -> bool:
     """Whether a path is a device, a pipe or a socket, or a link to one or to an open file of a process."""
     try:
         # `/dev/stdout` is such a link. Its target may be a file at the moment.

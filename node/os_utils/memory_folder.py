@@ -14,7 +14,7 @@ MEMORY_VARIABLE: Final = "COMITY_MEMORY_DIR"
 _PRIVATE: Final = 0o700
 
 
-def memory_folder(*, make: bool = True) -> Path:
+def prepare_memory_folder(*, make: bool = True) -> Path:
     """This user's folder in memory.
 
     Args:

@@ -33,7 +33,7 @@ class Proxy:
     headers: Mapping[str, str] = field(default_factory=dict[str, str], repr=False)
 
     def __str__(self) -> str:
-        return f"{_bracketed(self.host)}:{self.port}"
+        return f"{_bracket_ipv6_host(self.host)}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class HttpRoute:
         return f" (via the proxy {self.proxy})" if self.proxy is not None else ""
 
 
-def route_to(url: SplitResult, timeout_s: float) -> HttpRoute:
+def build_http_route(url: SplitResult, timeout_s: float) -> HttpRoute:
     """The way to an http or https URL.
 
     Raises:
@@ -58,16 +58,16 @@ def route_to(url: SplitResult, timeout_s: float) -> HttpRoute:
     """
     host, port = url.hostname or "", url.port or _PORTS[url.scheme]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
-    proxy = proxy_for(url.scheme, host, port)
+    proxy = find_environment_proxy(url.scheme, host, port)
     if url.scheme == "https":
         return HttpRoute(_TunnelingHTTPSConnection(host, port, timeout_s, proxy), target, {}, proxy)
     if proxy is None:
         return HttpRoute(http.client.HTTPConnection(host, port, timeout=timeout_s), target, {})
     connection = http.client.HTTPConnection(proxy.host, proxy.port, timeout=timeout_s)
-    return HttpRoute(connection, f"http://{_bracketed(host)}:{port}{target}", proxy.headers, proxy)
+    return HttpRoute(connection, f"http://{_bracket_ipv6_host(host)}:{port}{target}", proxy.headers, proxy)
 
 
-def hang_up(*sockets: socket.socket | None) -> None:
+def shut_down_sockets(*sockets: socket.socket | None) -> None:
     """Shut down sockets, so that the thread that waits for them ends.
 
     The socket's own timeout is not enough: it begins anew with each byte of an endless answer.
@@ -77,7 +77,7 @@ def hang_up(*sockets: socket.socket | None) -> None:
             connection.shutdown(socket.SHUT_RDWR)
 
 
-def proxy_for(scheme: str, host: str, port: int) -> Proxy | None:
+def find_environment_proxy(scheme: str, host: str, port: int) -> Proxy | None:
     """The proxy for a server; None if the server is reached directly.
 
     Raises:
@@ -85,17 +85,17 @@ def proxy_for(scheme: str, host: str, port: int) -> Proxy | None:
     """
     named = urllib.request.getproxies_environment()
     text = named.get(scheme) or named.get("all")
-    if not text or is_loopback(host) or is_excepted(host, port):
+    if not text or is_loopback(host) or should_bypass_proxy(host, port):
         return None
     try:
-        return proxy_at(text)
+        return parse_proxy_url(text)
     except ValueError:
         # The value may hold a password, so it is not shown.
         variable = f"{scheme if named.get(scheme) else 'all'}_proxy".upper()
         raise ConfigError(f"{variable} must be a proxy URL in the format http://HOST:PORT.") from None
 
 
-def proxy_at(text: str, password: bytes = b"") -> Proxy:
+def parse_proxy_url(text: str, password: bytes = b"") -> Proxy:
     """The proxy at `http://USER:PASSWORD@HOST:PORT`. The password may be given separately.
 
     Raises:
@@ -129,7 +129,7 @@ class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
             super().connect()
             return
         self.sock = socket.create_connection((self._proxy.host, self._proxy.port), self.timeout)
-        place = f"{_bracketed(self.host)}:{self.port}"
+        place = f"{_bracket_ipv6_host(self.host)}:{self.port}"
         headers = {"Host": place, **self._proxy.headers}
         lines = [f"CONNECT {place} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         self.sock.sendall("\r\n".join([*lines, "", ""]).encode())
@@ -140,7 +140,7 @@ class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
         self.sock = self._secure.wrap_socket(self.sock, server_hostname=self.host)
 
 
-def is_excepted(host: str, port: int) -> bool:
+def should_bypass_proxy(host: str, port: int) -> bool:
     """Whether NO_PROXY lists a host: itself, a domain above it, its network, or `*`."""
     exceptions = urllib.request.getproxies_environment().get("no", "")
     for exception in exceptions.lower().replace(",", " ").split():
@@ -167,5 +167,5 @@ def is_loopback(host: str) -> bool:
     return (mapped or address).is_loopback
 
 
-def _bracketed(host: str) -> str:
+def _bracket_ipv6_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host

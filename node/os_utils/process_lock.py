@@ -18,7 +18,7 @@ _held: Final[list[int]] = []
 """The locked files of this process. The system unlocks them when the process ends."""
 
 
-def hold_process_lock(file: Path) -> None:
+def acquire_process_lock(file: Path) -> None:
     """Lock the file `LOCK_FILE` of a node's home until this process ends.
 
     The lock is shared: it does not keep a second process from running. The lock of the store does that.
@@ -34,7 +34,7 @@ def hold_process_lock(file: Path) -> None:
     _held.append(descriptor)
 
 
-def has_process(home: Path) -> bool:
+def is_node_process_running(home: Path) -> bool:
     """Whether the process of a node runs for this home. False if that cannot be found out."""
     import fcntl
 
@@ -51,7 +51,7 @@ def has_process(home: Path) -> bool:
     return False
 
 
-def listening_process(path: Path) -> int | None:
+def find_listening_pid(path: Path) -> int | None:
     """The id of the process that listens on a Unix socket; 0 if the system does not tell it; None if none listens."""
     pid = 0
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as tried:
@@ -70,9 +70,9 @@ def listening_process(path: Path) -> int | None:
     return pid
 
 
-def how_to_stop(path: Path) -> str:
+def format_stop_instructions(path: Path) -> str:
     """The commands that stop the process that listens on a Unix socket; empty if none does."""
-    pid = listening_process(path)
+    pid = find_listening_pid(path)
     if pid is None:
         return ""
     # A process outside of this container has no id here.

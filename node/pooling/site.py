@@ -16,18 +16,27 @@ import msgspec
 import structlog
 import trio
 
-from comity.attestation.state_machines.pooling import OfferRecord, QuestionRecord, tables_in_force, why_ended
+from comity.attestation.state_machines.pooling import (
+    OfferRecord,
+    QuestionRecord,
+    explain_why_inactive,
+    get_current_pool_tables,
+)
 from comity.node.agents.runners import POOL, RunnerManager
 from comity.node.client.pool_schemas import OfferChangeRequest, OfferRequest, OwnOffer
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import CheckOfferJob, JobResult, RecordResponseJob, SiteResponseJob
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_EVERY_S, CoalitionService
-from comity.node.derived_state.pooled_queries import own_asset, own_versions, why_not_taken
+from comity.node.derived_state.pooled_queries import (
+    explain_query_declined,
+    get_own_query_asset_id,
+    iter_own_query_versions,
+)
 from comity.node.derived_state.results import VersionRecord
 from comity.node.node_dir import pool_files
 from comity.node.pooling import listings, offers, site_responses
-from comity.node.pooling.listings import failure_of
+from comity.node.pooling.listings import describe_job_failure
 from comity.node.pooling.site_responses import ResponseStatus
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import SiteQueryFrame, SiteResponseFrame
@@ -69,22 +78,24 @@ class Site:
 
     # Offers
 
-    async def offer(self, service: CoalitionService, form: OfferRequest) -> OwnOffer:
+    async def create_offer(self, service: CoalitionService, form: OfferRequest) -> OwnOffer:
         """Sign an offer if its table fits the terms. Raises: Refused: `offer_refused`, with all that does not fit."""
         core = service.core
         async with self._turn:
             form = await service.call(
-                lambda: offers.spelled(form, tables_in_force(core.holdings)[form.table])
+                lambda: offers.normalize_offer_columns(
+                    form, get_current_pool_tables(core.holdings)[form.table]
+                )
             )
-            body, is_new = await service.call(offers.drafted, core, self.home, form)
-            data = await service.call(offers.data_of, core, self.home, form, body)
+            body, is_new = await service.call(offers.draft_offer, core, self.home, form)
+            data = await service.call(offers.resolve_offered_data, core, self.home, form, body)
             try:
-                done = await self._runners.do(
+                done = await self._runners.run_job(
                     POOL, CheckOfferJob(data, body.least_group, new_memory=is_new, new_cut=form.cut)
                 )
                 if done.code or done.misfits:
-                    reasons = done.misfits or [failure_of(done)]
-                    raise offers.refused(
+                    reasons = done.misfits or [describe_job_failure(done)]
+                    raise offers.build_offer_refusal(
                         "\n".join(["The table was not offered.", *reasons, *done.assumptions])
                     )
             except BaseException:
@@ -92,64 +103,68 @@ class Site:
                     with trio.CancelScope(shield=True):
                         await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
-            offer = await service.call(offers.publish, core, self.home, form, body)
+            offer = await service.call(offers.publish_offer, core, self.home, form, body)
         self._stamps[offer.id] = data.stamp
-        return await service.call(listings.own_offer, core, self.home, offer, done)
+        return await service.call(listings.describe_own_offer, core, self.home, offer, done)
 
-    async def change(self, service: CoalitionService, form: OfferChangeRequest) -> OwnOffer:
+    async def update_offer(self, service: CoalitionService, form: OfferChangeRequest) -> OwnOffer:
         """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
         core = service.core
-        offer = await service.call(offers.own_offer, core, form.table)
+        offer = await service.call(offers.find_own_offer, core, form.table)
         if offer is None:
-            raise offers.refused(
+            raise offers.build_offer_refusal(
                 f"Your organization does not offer {form.table}.", "To list your offers, run `comity offer`."
             )
         if form.change == "withdraw":
-            await service.call(offers.withdraw, core, form.table)
-            self._runners.end(POOL)
-            return await service.call(listings.own_offer, core, self.home, offer, JobResult())
+            await service.call(offers.withdraw_offer, core, form.table)
+            self._runners.stop_idle_runner(POOL)
+            return await service.call(listings.describe_own_offer, core, self.home, offer, JobResult())
         async with self._turn:
-            done = await self.check(service, offer)
+            done = await self.check_offered_table(service, offer)
             if not done.lacks_memory:
-                raise offers.refused(
-                    failure_of(done)
+                raise offers.build_offer_refusal(
+                    describe_job_failure(done)
                     or f"The response history for {form.table} is intact, so there is no loss to accept."
                     " Use --accept-loss only if the history is lost, is full, or no longer matches the table."
                 )
-            own_form = (await service.call(offers.data_behind, core, self.home, offer)).form
+            own_form = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).form
             cut = await service.call(core.clock.now) if own_form.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
-            data = await service.call(offers.data_of, core, self.home, own_form, body)
+            data = await service.call(offers.resolve_offered_data, core, self.home, own_form, body)
             # The record comes first: no memory begins anew without it.
-            offer = await service.call(offers.publish, core, self.home, own_form, body)
+            offer = await service.call(offers.publish_offer, core, self.home, own_form, body)
             try:
-                done = await self._runners.do(
+                done = await self._runners.run_job(
                     POOL, CheckOfferJob(data, body.least_group, new_memory=True, new_cut=own_form.cut)
                 )
-                recalls = await service.call(site_responses.recalls, core, self.home, body.memory)
+                recalls = await service.call(
+                    site_responses.build_history_replay_jobs, core, self.home, body.memory
+                )
                 for recall in recalls:
-                    if failure := failure_of(await self._runners.do(POOL, recall)):
-                        raise offers.refused(f"The response history could not be reset: {failure}")
+                    if failure := describe_job_failure(await self._runners.run_job(POOL, recall)):
+                        raise offers.build_offer_refusal(
+                            f"The response history could not be reset: {failure}"
+                        )
             except BaseException:
                 with trio.CancelScope(shield=True):
                     await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
-        return await service.call(listings.own_offer, core, self.home, offer, done)
+        return await service.call(listings.describe_own_offer, core, self.home, offer, done)
 
-    async def check(self, service: CoalitionService, offer: OfferRecord) -> JobResult:
+    async def check_offered_table(self, service: CoalitionService, offer: OfferRecord) -> JobResult:
         """Compare the offered table, as it is now, with the terms."""
         core = service.core
-        if ended := await service.call(why_ended, core.holdings, offer, core.clock.now()):
+        if ended := await service.call(explain_why_inactive, core.holdings, offer, core.clock.now()):
             return JobResult("offer_refused", f"Offer the table again, because {ended}.")
         try:
-            data = await service.call(offers.data_behind, core, self.home, offer)
-            return await self._runners.do(POOL, CheckOfferJob(data, offer.body.least_group))
+            data = await service.call(offers.resolve_data_for_offer, core, self.home, offer)
+            return await self._runners.run_job(POOL, CheckOfferJob(data, offer.body.least_group))
         except RequestRefusedError as refusal:
             return JobResult(refusal.code, refusal.message, private=refusal.hint)
 
     # Answers
 
-    async def reply(
+    async def handle_response_request(
         self, service: CoalitionService, member: str, request: SiteQueryFrame
     ) -> SiteResponseFrame:
         """Reply to a member that asks for an answer. Only the asker gets it."""
@@ -161,54 +176,54 @@ class Site:
             )
         try:
             if request.again:
-                standing = await service.call(site_responses.standing_of, core, self.home, question)
+                standing = await service.call(site_responses.get_response_status, core, self.home, question)
                 is_remembered = standing.state == "left"
             else:
-                if (worked := await self._await_work(service, question, request.pooled)) is None:
+                if (worked := await self._wait_for_response(service, question, request.pooled)) is None:
                     return SiteResponseFrame("working")
                 standing, is_remembered = worked, worked.state in ("ready", "left")
             if standing.made is None or not is_remembered:
-                return standing.refusal()
+                return standing.to_refusal_frame()
             return await service.call(
-                site_responses.hand_over_answer, core, self.home, question, standing.made
+                site_responses.release_response, core, self.home, question, standing.made
             )
         except RequestRefusedError:
             return SiteResponseFrame("waits")
 
-    async def _await_work(
+    async def _wait_for_response(
         self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None
     ) -> ResponseStatus | None:
         """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
 
-        def forget(work: _ResponseTask) -> None:
+        def discard_task(work: _ResponseTask) -> None:
             if self._work.get(question.id) is work:
                 del self._work[question.id]
 
-        async def run(work: _ResponseTask) -> None:
-            async def advance() -> None:
-                work.standing = await self._advance(service, question, pooled, leaves=True)
+        async def run_task(work: _ResponseTask) -> None:
+            async def update_status() -> None:
+                work.standing = await self._prepare_response(service, question, pooled, leaves=True)
 
-            await service.unharmed(question.member, advance)
+            await service.run_and_log_errors(question.member, update_status)
             work.done.set()
             await trio.sleep(FRESH_S)
-            forget(work)
+            discard_task(work)
 
         if (work := self._work.get(question.id)) is None:
             work = self._work[question.id] = _ResponseTask()
-            self._nursery.start_soon(run, work)
+            self._nursery.start_soon(run_task, work)
         with trio.move_on_after(REPLY_S):
             await work.done.wait()
-            forget(work)
+            discard_task(work)
             return work.standing
         return None
 
-    async def _advance(
+    async def _prepare_response(
         self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
     ) -> ResponseStatus:
         """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
         async with self._turn:
             try:
-                standing = await self._make_until_settled(service, question, pooled, leaves=leaves)
+                standing = await self._compute_until_settled(service, question, pooled, leaves=leaves)
             except (RequestRefusedError, ConfigError) as exc:
                 standing = ResponseStatus(
                     "waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", ""))))
@@ -221,63 +236,65 @@ class Site:
                 log.warning("question_unanswered", question=question.id.hex(), state=standing.state)
         return standing
 
-    async def _make_until_settled(
+    async def _compute_until_settled(
         self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
     ) -> ResponseStatus:
         core, conflicts, tries = service.core, False, 0
         while True:
             move = await service.call(
-                site_responses.next_move, core, self.home, question, pooled, conflicts=conflicts
+                site_responses.plan_response, core, self.home, question, pooled, conflicts=conflicts
             )
             if isinstance(move, ResponseStatus):
                 if move.made is None or move.state != "ready":
                     return move
-                if not leaves or await self._add_to_memory(service, question, move.made):
+                if not leaves or await self._add_to_history(service, question, move.made):
                     return move
                 conflicts = True
                 continue
             if tries == TRIES_MAX:
-                standing = await service.call(site_responses.standing_of, core, self.home, question)
+                standing = await service.call(site_responses.get_response_status, core, self.home, question)
                 return ResponseStatus("waits", standing.reason or "the table keeps changing")
-            if (failure := await self._make(service, question, move)) is not None:
+            if (failure := await self._compute_response(service, question, move)) is not None:
                 return failure
             conflicts, tries = False, tries + 1
 
-    async def _make(
+    async def _compute_response(
         self, service: CoalitionService, question: QuestionRecord, job: SiteResponseJob
     ) -> ResponseStatus | None:
         """Have the runner make a version, and keep its file. Returns why it has not."""
-        done = await self._runners.do(POOL, job)
+        done = await self._runners.run_job(POOL, job)
         if done.file is None:
             if done.code == "question_refused":
                 return ResponseStatus("declined", done.message, is_public=True)
-            return ResponseStatus("declined" if done.code == "offer_refused" else "waits", failure_of(done))
-        answer = await service.call(lambda: next(own_versions(service.core, question)))
+            return ResponseStatus(
+                "declined" if done.code == "offer_refused" else "waits", describe_job_failure(done)
+            )
+        answer = await service.call(lambda: next(iter_own_query_versions(service.core, question)))
         kept = pool_files.StoredStatistics(
             done.file, job.data.stamp, done.lacks_memory, done.withheld, job.data.is_governed
         )
-        await trio.to_thread.run_sync(pool_files.keep_figures, self.home, answer.id, kept)
+        await trio.to_thread.run_sync(pool_files.save_statistics, self.home, answer.id, kept)
         return None
 
-    async def _add_to_memory(
+    async def _add_to_history(
         self, service: CoalitionService, question: QuestionRecord, answer: VersionRecord
     ) -> bool:
         """Check an answer against the site's memory, and add it. False if a new version is needed."""
-        offer = await service.call(offers.own_offer, service.core, question.body.table)
-        kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, answer.id)
+        offer = await service.call(offers.find_own_offer, service.core, question.body.table)
+        kept = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, answer.id)
         if offer is None or kept is None:
             return False
-        data = await service.call(offers.data_behind, service.core, self.home, offer)
-        done = await self._runners.do(
+        data = await service.call(offers.resolve_data_for_offer, service.core, self.home, offer)
+        done = await self._runners.run_job(
             POOL, RecordResponseJob(data, answer.body.content.digest.hex(), kept.lacks_memory)
         )
         if done.code not in ("", "copy_outdated"):
-            raise offers.refused(failure_of(done))
+            raise offers.build_offer_refusal(describe_job_failure(done))
         return not done.code
 
     # In the background
 
-    async def follow(self, service: CoalitionService) -> None:
+    async def run_background_tasks(self, service: CoalitionService) -> None:
         """Prepare the answers to new questions, and look at the offered data, until cancelled."""
         core, last_place, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
         while True:
@@ -286,47 +303,55 @@ class Site:
                 continue
             if is_due := trio.current_time() >= look_at:
                 last_place, look_at = 0, trio.current_time() + LOOK_EVERY_S
-                await service.unharmed("this node", partial(self._look_at_data, service))
-            if places := await service.call(_open_questions, core, last_place):
+                await service.run_and_log_errors("this node", partial(self._check_offered_data, service))
+            if places := await service.call(_list_open_query_rows, core, last_place):
                 last_place = places[-1]
-                await service.unharmed("this node", partial(self._prepare, service, places, retries=is_due))
+                await service.run_and_log_errors(
+                    "this node", partial(self._prepare_pending_responses, service, places, retries=is_due)
+                )
 
-    async def _prepare(self, service: CoalitionService, places: list[int], *, retries: bool) -> None:
-        pages = _without_answer(service.core, places)
+    async def _prepare_pending_responses(
+        self, service: CoalitionService, places: list[int], *, retries: bool
+    ) -> None:
+        pages = _iter_unanswered_queries(service.core, places)
         while (page := await service.call(lambda: next(pages, None))) is not None:
             for question in page:
                 failure = self.failures.get(question.id)
                 if failure is None or (retries and failure.state == "waits"):
-                    await self._advance(service, question, None, leaves=False)
+                    await self._prepare_response(service, question, None, leaves=False)
 
-    async def _look_at_data(self, service: CoalitionService) -> None:
+    async def _check_offered_data(self, service: CoalitionService) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
         core = service.core
-        await service.call(site_responses.delete_out_of_date, core, self.home)
-        for offer in await service.call(offers.standing_offers, core):
+        await service.call(site_responses.delete_out_of_date_results, core, self.home)
+        for offer in await service.call(offers.list_active_offers, core):
             stamp = ""
             with suppress(RequestRefusedError, KeyError):
-                stamp = (await service.call(offers.data_behind, core, self.home, offer)).stamp
+                stamp = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).stamp
             if self._stamps.get(offer.id) != stamp:
                 self._stamps[offer.id] = stamp
-                done = await self.check(service, offer)
+                done = await self.check_offered_table(service, offer)
                 if done.code or done.misfits:
                     log.warning("offer_misfit", table=offer.body.table)
 
 
-def _open_questions(core: CoalitionCore, after: int) -> list[int]:
+def _list_open_query_rows(core: CoalitionCore, after: int) -> list[int]:
     """The places in the store of the questions that may still be open."""
-    return core.store.places("question", core.clock.now() - QUESTION_S_MAX, after)
+    return core.store.list_row_numbers("question", core.clock.now() - QUESTION_S_MAX, after)
 
 
-def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[QuestionRecord]]:
+def _iter_unanswered_queries(core: CoalitionCore, places: list[int]) -> Iterator[list[QuestionRecord]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
-    if core.is_set_back or not offers.standing_offers(core):
+    if core.is_disk_reverted or not offers.list_active_offers(core):
         return
     newest_first = reversed(places)
     while some_places := list(islice(newest_first, READ_TOGETHER)):
-        page = core.holdings.get_all((row.id for row in core.store.at_places(some_places)), PooledQuery)
-        unanswered = (
-            question for question in page if not core.store.heads(own_asset(core, question, ANSWERS), "")
+        page = core.holdings.get_all(
+            (row.id for row in core.store.get_by_row_numbers(some_places)), PooledQuery
         )
-        yield [question for question in unanswered if not why_not_taken(core, question)]
+        unanswered = (
+            question
+            for question in page
+            if not core.store.list_heads(get_own_query_asset_id(core, question, ANSWERS), "")
+        )
+        yield [question for question in unanswered if not explain_query_declined(core, question)]

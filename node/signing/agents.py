@@ -16,22 +16,27 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.credentials import widened
+from comity.attestation.authority.credentials import find_widened_field
 from comity.node.client import NotFoundError
 from comity.node.client.agent_schemas import AgentCredential
 from comity.node.client.governance_responses import RevocationEntry
 from comity.node.clock import DAY_S
-from comity.node.node_dir.keystore import author_from_key
+from comity.node.node_dir.keystore import load_signing_identity
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import BEFORE_S, SigningContext, credential_body, now
-from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
-from comity.node.signing.known_names import known_names
+from comity.node.signing.context import BEFORE_S, SigningContext, decode_credential_body, now
+from comity.node.signing.credentials import (
+    build_credential_patterns,
+    generate_sequence_number,
+    sign_record_revocation,
+    wait_for_revocation,
+)
+from comity.node.signing.known_names import load_known_names
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import member_of, pattern_within
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import get_member_id, is_pattern_within
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 USABLE: Final = ("in force", "replaced", "not yet")
 
@@ -59,31 +64,33 @@ class AgentController:
 
     @cached_property
     def _organization(self) -> SigningIdentity:
-        return self.hand.organization(self.organization_key, None)
+        return self.hand.load_organization_identity(self.organization_key, None)
 
     @cached_property
     def _delegator(self) -> SigningIdentity | None:
         if self.key is None:
             return None
-        return author_from_key(self.key, self.hand.config().member, passphrase=self.hand.passphrase)
+        return load_signing_identity(
+            self.key, self.hand.read_config().member, passphrase=self.hand.passphrase
+        )
 
-    def _hand(self, row: AgentCredential) -> SigningContext:
-        return self.hand.within(bytes.fromhex(row["coalition"]))
+    def _get_coalition_signing(self, row: AgentCredential) -> SigningContext:
+        return self.hand.with_coalition(bytes.fromhex(row["coalition"]))
 
-    def author_above(self, row: AgentCredential) -> SigningIdentity | None:
+    def find_suspending_identity(self, row: AgentCredential) -> SigningIdentity | None:
         """The author that may suspend a credential. None if the delegator's key is not above it."""
         coalition, above = bytes.fromhex(row["coalition"]), row["under"]
         if self._delegator is None:
             return replace(self._organization, coalition=coalition)
         while above:
-            link = self._hand(row).credential(above)
-            if credential_body(link).key == self._delegator.signer.public:
+            link = self._get_coalition_signing(row).load_credential(above)
+            if decode_credential_body(link).key == self._delegator.signer.public_key:
                 return replace(self._delegator, authority=link.id, coalition=coalition)
             above = (link.header.authority or b"").hex()
         return None
 
-    def _author(self, row: AgentCredential) -> SigningIdentity:
-        author = self.author_above(row)
+    def _require_suspending_identity(self, row: AgentCredential) -> SigningIdentity:
+        author = self.find_suspending_identity(row)
         if author is None:
             raise ConfigError(
                 f"The credential for {row['subject']} in {row['coalition_name']} was not delegated by"
@@ -91,7 +98,9 @@ class AgentController:
             )
         return author
 
-    def suspension(self, row: AgentCredential, until: int = 0, reason: str = "suspended") -> SignedRecord:
+    def sign_suspension(
+        self, row: AgentCredential, until: int = 0, reason: str = "suspended"
+    ) -> SignedRecord:
         """Sign the suspension of a credential, until a time or for as long as it lasts.
 
         Raises:
@@ -104,26 +113,38 @@ class AgentController:
                 " agent resume` later will issue a new credential."
             )
         body = Suspension(NO_SALT, reason, min(until or row["not_after"], row["not_after"]))
-        return self._author(row).write("suspension", body, now(), subject=(bytes.fromhex(row["credential"]),))
+        return self._require_suspending_identity(row).create_record(
+            "suspension", body, now(), subject=(bytes.fromhex(row["credential"]),)
+        )
 
-    def continuing(self, rows: Sequence[AgentCredential], wish: DelegationLimits) -> list[SignedRecord]:
+    def sign_replacement_credentials(
+        self, rows: Sequence[AgentCredential], wish: DelegationLimits
+    ) -> list[SignedRecord]:
         """Sign credentials that continue some, as narrow as wished. A credential of which nothing is left is revoked.
 
         Raises:
             ConfigError: the wish goes beyond the delegation, or the key is not that of the delegator.
         """
-        before = [self._hand(row).credential(row["credential"]) for row in rows]
-        wish = self._checked_wish(wish, rows)
+        before = [self._get_coalition_signing(row).load_credential(row["credential"]) for row in rows]
+        wish = self._validate_limits(wish, rows)
         signed: list[SignedRecord] = []
         for row, old in zip(rows, before, strict=True):
-            same = msgspec.structs.replace(credential_body(old), salt=NO_SALT, previous=old.id)
-            body = _narrowed(row, same, wish, self._hand(row).domains_told(), partial(self._may_know, row))
+            same = msgspec.structs.replace(decode_credential_body(old), salt=NO_SALT, previous=old.id)
+            body = _narrow_credential(
+                row,
+                same,
+                wish,
+                self._get_coalition_signing(row).read_disclosable_domains(),
+                partial(self._may_reveal_pattern, row),
+            )
             if body is None:
-                signed.append(revocation_of(self._author(row), old, "narrowed"))
+                signed.append(sign_record_revocation(self._require_suspending_identity(row), old, "narrowed"))
                 continue
-            author, body = self._issuer(row, body)
+            author, body = self._resolve_issuer(row, body)
             signed.append(
-                author.write("credential", body, now(), name=body.subject, number=sequence_number())
+                author.create_record(
+                    "credential", body, now(), name=body.subject, number=generate_sequence_number()
+                )
             )
         if all(record.header.kind != "credential" for record in signed):
             raise ConfigError(
@@ -131,13 +152,14 @@ class AgentController:
             )
         return signed
 
-    def _checked_wish(self, wish: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
+    def _validate_limits(self, wish: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
         """The wish with whole patterns. Refuses a pattern, purpose or limit that none of the credentials allows."""
-        member, domains = rows[0]["member"], self.hand.domains()
+        member, domains = rows[0]["member"], self.hand.read_member_domains()
         reads = [
-            whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in wish.reads
+            qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True)
+            for text in wish.reads
         ]
-        assets = [whole_pattern(text, member=member, domains=domains) for text in wish.assets]
+        assets = [qualify_asset_pattern(text, member=member, domains=domains) for text in wish.assets]
         beyond = [
             *(
                 f"--read {path}"
@@ -166,38 +188,42 @@ class AgentController:
             )
         return replace(wish, reads=reads, assets=assets)
 
-    def _may_know(self, row: AgentCredential, pattern: str) -> bool:
+    def _may_reveal_pattern(self, row: AgentCredential, pattern: str) -> bool:
         """Whether a credential may name some assets for reading. Partners learn no names of internal assets by it."""
-        hand = self._hand(row)
-        known = known_names(hand) if hand.home.has_several and pattern not in row["reads"] else None
-        if known is None or len(known.domains) == 1 or not known.asset_warnings([pattern]):
+        hand = self._get_coalition_signing(row)
+        known = (
+            load_known_names(hand)
+            if hand.home.has_multiple_coalitions and pattern not in row["reads"]
+            else None
+        )
+        if known is None or len(known.domains) == 1 or not known.list_asset_warnings([pattern]):
             return True
         try:
-            return bool(hand.reader().lineage(pattern))
+            return bool(hand.create_reader_client().get_lineage(pattern))
         except NotFoundError:
             return False
 
-    def _issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
+    def _resolve_issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
         """The author of a credential that continues another, and the body within the time of that author."""
-        coalition, hand = bytes.fromhex(row["coalition"]), self._hand(row)
+        coalition, hand = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
         if not row["under"]:
             return replace(self._organization, coalition=coalition), body
-        delegator = credential_body(hand.credential(row["under"]))
-        if self._delegator is None or self._delegator.signer.public != delegator.key:
+        delegator = decode_credential_body(hand.load_credential(row["under"]))
+        if self._delegator is None or self._delegator.signer.public_key != delegator.key:
             raise ConfigError(
                 f"{delegator.subject} delegated the credential for {row['subject']} and must also sign this"
                 " change. Pass the delegator's key with --key. If you only need to suspend the agent,"
                 " `comity agent suspend` also accepts the organization key."
             )
-        for credential in hand.reader().credentials():
+        for credential in hand.create_reader_client().list_credentials():
             if credential["state"] in USABLE[:2] and credential["key"]["value"] == delegator.key.value.hex():
-                above = hand.credential(credential["credential"])
+                above = hand.load_credential(credential["credential"])
                 begins = max(body.not_before, credential["not_before"])
                 ends = min(body.not_after, credential["not_after"])
                 within = msgspec.structs.replace(body, not_before=begins, not_after=ends)
                 if credential["subject"] != delegator.subject:
                     continue
-                if widened(within, credential_body(above)) is None:
+                if find_widened_field(within, decode_credential_body(above)) is None:
                     return replace(self._delegator, authority=above.id, coalition=coalition), within
         raise ConfigError(
             f"{delegator.subject} has no active credential that covers all of the permissions that"
@@ -210,14 +236,19 @@ def _intersect_patterns(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
     # `*/released` meets `clinic.example/**` in `clinic.example/released`.
     wanted = [
         *wanted,
-        *(f"{member_of(other)}{path[1:]}" for path in wanted for other in had if path[0] == "*" != other[0]),
+        *(
+            f"{get_member_id(other)}{path[1:]}"
+            for path in wanted
+            for other in had
+            if path[0] == "*" != other[0]
+        ),
     ]
-    within = [path for path in wanted if any(pattern_within(path, other) for other in had)]
-    kept = [path for path in had if not wanted or any(pattern_within(path, other) for other in wanted)]
+    within = [path for path in wanted if any(is_pattern_within(path, other) for other in had)]
+    kept = [path for path in had if not wanted or any(is_pattern_within(path, other) for other in wanted)]
     return within + kept
 
 
-def _narrowed(
+def _narrow_credential(
     row: AgentCredential,
     old: Credential,
     wish: DelegationLimits,
@@ -228,7 +259,7 @@ def _narrowed(
     makes = [] if wish.read_only else _intersect_patterns(wish.assets, row["makes"])
     reads = list(filter(may_know, _intersect_patterns(wish.reads, row["reads"])))
     narrows_assets = wish.reads or wish.assets or wish.read_only
-    assets = patterns_of(row["member"], reads, makes, domains) if narrows_assets else old.assets
+    assets = build_credential_patterns(row["member"], reads, makes, domains) if narrows_assets else old.assets
     purposes = (
         sorted(set(wish.purposes) & set(old.purposes or wish.purposes)) if wish.purposes else old.purposes
     )
@@ -245,12 +276,12 @@ def _narrowed(
     )
 
 
-def acknowledged(
+def wait_for_acknowledgments(
     hand: SigningContext, records: Sequence[SignedRecord], wait_s: int
 ) -> Iterator[RevocationEntry]:
     """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
     ends = time.monotonic() + wait_s
     for record in records:
-        yield awaited_revocation(
-            hand.within(record.header.coalition), record, ends - time.monotonic(), by_all=True
+        yield wait_for_revocation(
+            hand.with_coalition(record.header.coalition), record, ends - time.monotonic(), by_all=True
         )

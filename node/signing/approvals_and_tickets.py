@@ -11,19 +11,19 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.node.client.json_values import plain
+from comity.node.client.json_values import to_json_value
 from comity.node.messages.escaping import is_visible
-from comity.node.messages.validation_errors import misfit
+from comity.node.messages.validation_errors import describe_validation_error
 from comity.node.signing import step_options
-from comity.node.signing.context import BEFORE_S, body_of, credential_body, now
+from comity.node.signing.context import BEFORE_S, decode_credential_body, decode_expected_body, now
 from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
 from comity.protocol.bodies.governance import Credential, Revocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import SHOWN, pattern_matches, pattern_within
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import SHOWN, is_pattern_within, matches_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.responses import IntentDetails
@@ -33,23 +33,23 @@ NO_CODE: Final = step_options.NO_CODE
 RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
 STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
 StepWords = step_options.StepOptions
-step_form = step_options.step_form
+step_form = step_options.build_step_request
 
 
-def intent_body(record: SignedRecord) -> Intent:
+def decode_intent_body(record: SignedRecord) -> Intent:
     """The body of an intent.
 
     Raises:
         ConfigError: the record is not an intent.
     """
-    return body_of(record, Intent, "an intent")
+    return decode_expected_body(record, Intent, "an intent")
 
 
 @overload
-def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+def build_intent_for_display(details: IntentDetails, record: SignedRecord) -> IntentDetails: ...
 @overload
-def shown_intent(*, said: IntentDetails, record: SignedRecord) -> IntentDetails: ...
-def shown_intent(
+def build_intent_for_display(*, said: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+def build_intent_for_display(
     details: IntentDetails | None = None,
     record: SignedRecord | None = None,
     *,
@@ -67,7 +67,7 @@ def shown_intent(
         details, said = said, None
     if details is None or record is None or said is not None:
         raise TypeError("shown_intent() takes a record, and either `details` or `said`")
-    body = intent_body(record)
+    body = decode_intent_body(record)
     return {
         **details,
         "intent": record.id.hex(),
@@ -76,14 +76,14 @@ def shown_intent(
         "realm": record.header.realm,
         "requester": body.requester,
         "purpose": body.purpose,
-        "body": plain(body),
+        "body": to_json_value(body),
         "digest": record.header.body.digest.hex(),
     }
 
 
-def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
+def list_approval_warnings(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     """Notes for the approver before signing. Each gives a reason why the approval might change nothing."""
-    body = credential_body(credential)
+    body = decode_credential_body(credential)
     notes: list[str] = []
     if shown["standing"] in ("permitted", "refused", "expired", "withdrawn"):
         notes.append(
@@ -103,7 +103,7 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
         )
     assets = [group["asset"] for group in shown["body"]["classes"]]
     missed = [
-        asset for asset in assets if not any(pattern_matches(pattern, asset) for pattern in body.assets)
+        asset for asset in assets if not any(matches_pattern(pattern, asset) for pattern in body.assets)
     ]
     if missed:
         notes.append(
@@ -123,7 +123,7 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     return notes
 
 
-def beyond_credential(credential: Credential, words: TicketOptions, member: str) -> list[str]:
+def find_ticket_scope_problems(credential: Credential, words: TicketOptions, member: str) -> list[str]:
     """The points in which a ticket asks for more than its credential allows.
 
     Every voter refuses a step under such a ticket, so it is probably a mistake.
@@ -139,34 +139,34 @@ def beyond_credential(credential: Credential, words: TicketOptions, member: str)
     if words.purpose and credential.purposes and words.purpose not in credential.purposes:
         problems.append(f"--purpose {words.purpose}: {has} is limited to {', '.join(credential.purposes)}")
     for text in words.assets:
-        wanted = whole_pattern(text, member=member, domains=words.domains)
-        if not any(pattern_within(wanted, p) or pattern_within(p, wanted) for p in credential.assets):
+        wanted = qualify_asset_pattern(text, member=member, domains=words.domains)
+        if not any(is_pattern_within(wanted, p) or is_pattern_within(p, wanted) for p in credential.assets):
             problems.append(f"--asset {text}: {has} covers only {', '.join(credential.assets)}")
     return problems
 
 
-def approval(holder: SigningIdentity, intent: SignedRecord, *, hours: int) -> SignedRecord:
+def sign_approval(holder: SigningIdentity, intent: SignedRecord, *, hours: int) -> SignedRecord:
     """Sign an approval of an intent, bound to the body that was shown.
 
     Raises:
         ConfigError: the record is not an intent.
     """
-    _require_intent(intent, "approved")
+    _require_intent_record(intent, "approved")
     at = now()
     body = Observation(
         salt=NO_SALT, claim="approval", shown=intent.header.body.digest, not_after=at + hours * 3_600
     )
-    return holder.write(
+    return holder.create_record(
         "observation", body, at, subject=(intent.id,), outcome="approved", realm=intent.header.realm
     )
 
 
-def _require_intent(record: SignedRecord, deed: str) -> None:
+def _require_intent_record(record: SignedRecord, deed: str) -> None:
     if record.header.kind != "intent":
         raise ConfigError(f"Only an intent can be {deed}, but this record is of kind {record.header.kind}.")
 
 
-def require_reason(reason: str) -> None:
+def validate_decline_reason(reason: str) -> None:
     """Raises: ConfigError: the reason is empty, too long, not one line, or moves the cursor or turns the text."""
     seen = any(is_visible(char) and not char.isspace() for char in reason)
     if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
@@ -176,29 +176,29 @@ def require_reason(reason: str) -> None:
         )
 
 
-def declining(holder: SigningIdentity, intent: SignedRecord, reason: str) -> SignedRecord:
+def sign_decline(holder: SigningIdentity, intent: SignedRecord, reason: str) -> SignedRecord:
     """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
 
     Raises:
         ConfigError: the record is not an intent, or `require_reason` refuses the reason, which the requester sees.
     """
-    _require_intent(intent, "declined")
-    require_reason(reason)
+    _require_intent_record(intent, "declined")
+    validate_decline_reason(reason)
     body = Observation(
         salt=NO_SALT, claim=DECLINED, shown=intent.header.body.digest, parameters={"reason": reason}
     )
-    return holder.write(
+    return holder.create_record(
         "observation", body, now(), subject=(intent.id,), outcome="observed", realm=intent.header.realm
     )
 
 
-def withdrawal(holder: SigningIdentity, *records: str) -> SignedRecord:
+def sign_withdrawal(holder: SigningIdentity, *records: str) -> SignedRecord:
     """Sign that the author of some approvals or declines, given by their ids, takes them back.
 
     Decisions that were made with an approval stand. It counts for no further decision.
     """
     body = Revocation(salt=NO_SALT, reason="withdrawn")
-    return holder.write("revocation", body, now(), subject=tuple(map(bytes.fromhex, records)))
+    return holder.create_record("revocation", body, now(), subject=tuple(map(bytes.fromhex, records)))
 
 
 TICKET_MINUTES: Final = 10_080
@@ -221,7 +221,7 @@ class TicketOptions:
     domains: Collection[str] = ()
 
 
-def launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord:
+def sign_launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord:
     """Sign a launch ticket as the holder of a credential.
 
     Raises:
@@ -233,7 +233,10 @@ def launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord
         "run": words.run,
         "job": words.job,
         "assets": sorted(
-            {whole_pattern(text, member=holder.member, domains=words.domains) for text in words.assets}
+            {
+                qualify_asset_pattern(text, member=holder.member, domains=words.domains)
+                for text in words.assets
+            }
         ),
         "not_before": at - BEFORE_S,
         "not_after": at + words.minutes * 60,
@@ -243,9 +246,18 @@ def launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord
     try:
         body = msgspec.convert(raw, LaunchTicket, strict=True, builtin_types=(bytes,))
     except msgspec.ValidationError as exc:
-        raise ConfigError(f"Invalid launch ticket: {misfit(exc, raw)}") from exc
-    return holder.write("launch_ticket", body, at)
+        raise ConfigError(f"Invalid launch ticket: {describe_validation_error(exc, raw)}") from exc
+    return holder.create_record("launch_ticket", body, at)
 
 
 # Aliases for the names in earlier releases.
 TicketWords = TicketOptions
+approval = sign_approval
+approval_notes = list_approval_warnings
+beyond_credential = find_ticket_scope_problems
+declining = sign_decline
+intent_body = decode_intent_body
+launch_ticket = sign_launch_ticket
+require_reason = validate_decline_reason
+shown_intent = build_intent_for_display
+withdrawal = sign_withdrawal

@@ -18,14 +18,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from comity.node.clock import SystemClock
 from comity.node.node_dir.config import Config, read_config
-from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY, NodeDirectory, find_home
+from comity.node.node_dir.node_directory import (
+    HOME_VARIABLE,
+    ORGANIZATION_KEY,
+    NodeDirectory,
+    find_node_directory,
+)
 from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization import name_escaping
 from comity.protocol.serialization.encoding import CanonicalStruct
-from comity.protocol.serialization.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, SpiffeId, get_member_id, matches_type
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 if TYPE_CHECKING:
     from comity.attestation.authority.authoring import SigningIdentity
@@ -59,13 +64,13 @@ def now() -> int:
 
 def whole_pattern(member: str, text: str) -> str:
     """`spelling.whole_pattern`, as programs for earlier releases call it."""
-    return name_escaping.whole_pattern(text, member=member)
+    return name_escaping.qualify_asset_pattern(text, member=member)
 
 
-def passphrase_from(file: Path | None) -> PassphraseCallback:
+def make_passphrase_reader(file: Path | None) -> PassphraseCallback:
     """Return a function that gets the passphrase of an encrypted key, from a file or from the terminal."""
 
-    def ask(key: Path) -> bytes:
+    def read_passphrase(key: Path) -> bytes:
         if file is not None:
             data, shared = read_file(file, PASSPHRASE_FILE_BYTES_MAX)
             if shared:
@@ -81,7 +86,7 @@ def passphrase_from(file: Path | None) -> PassphraseCallback:
             )
         return getpass.getpass(f"Passphrase for {key}: ").encode()
 
-    return ask
+    return read_passphrase
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +108,7 @@ class SigningContext:
     places: dict[object, Path | SigningDevice] = field(default_factory=dict[object, Any], compare=False)
 
     @classmethod
-    def of(
+    def from_directory(
         cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = ""
     ) -> SigningContext:
         """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
@@ -112,32 +117,32 @@ class SigningContext:
             Refused: The specified coalition was not found in the node directory.
         """
         is_named = home is not None or HOME_VARIABLE in os.environ
-        place, asks = find_home(home, os.environ), ""
-        if coalition or place.has_several:
-            from comity.node.coalition.memberships import chosen_coalition
+        place, asks = find_node_directory(home, os.environ), ""
+        if coalition or place.has_multiple_coalitions:
+            from comity.node.coalition.memberships import resolve_coalition
 
-            place, asks = chosen_coalition(place, coalition)
-        return cls(place, passphrase_from(passphrase_file), is_named, asks)
+            place, asks = resolve_coalition(place, coalition)
+        return cls(place, make_passphrase_reader(passphrase_file), is_named, asks)
 
-    def within(self, coalition: bytes | None) -> SigningContext:
+    def with_coalition(self, coalition: bytes | None) -> SigningContext:
         """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
-        from comity.node.coalition.memberships import place_of
+        from comity.node.coalition.memberships import locate_coalition_directory
 
         if coalition is None:
             return self
-        return replace(self, home=place_of(self.home, coalition), asks=coalition.hex())
+        return replace(self, home=locate_coalition_directory(self.home, coalition), asks=coalition.hex())
 
-    def holding(self, named: str) -> SigningContext:
+    def with_record_coalition(self, named: str) -> SigningContext:
         """The same home, for the coalition of a record that is named by its file or its id."""
         is_open = self.home.undecided is not None and not self.asks
-        return self.within(self.record(named).header.coalition) if named and is_open else self
+        return self.with_coalition(self.load_record(named).header.coalition) if named and is_open else self
 
-    def config(self) -> Config:
+    def read_config(self) -> Config:
         """Raises: ConfigError: there is no home, or it has no sound settings."""
-        self.require_made()
+        self.require_node_directory()
         return read_config(self.home.config)
 
-    def require_made(self) -> None:
+    def require_node_directory(self) -> None:
         """Raises: ConfigError: there is no home, as can happen at the default path of a command without `--home`."""
         if not self.home.config.exists():
             raise ConfigError(
@@ -145,124 +150,146 @@ class SigningContext:
                 " create one with `comity node init`."
             )
 
-    def coalition(self) -> CoalitionFile:
+    def read_coalition_file(self) -> CoalitionFile:
         """Raises: ConfigError: the home belongs to no coalition."""
-        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.coalition.coalition_file import read_coalition_file
 
-        self.require_made()
+        self.require_node_directory()
         if not self.home.coalition.exists():
             raise ConfigError(
                 f"{self.home.path} doesn't belong to any coalition yet. To join one, run `comity coalition"
                 " join FILE`."
             )
-        return read_coalition(self.home.coalition)
+        return read_coalition_file(self.home.coalition)
 
-    def coalition_id(self) -> bytes:
+    def read_coalition_id(self) -> bytes:
         """Raises: ConfigError: as `coalition`."""
-        coalition = self.coalition().coalition
+        coalition = self.read_coalition_file().coalition
         if coalition is None:
             raise ConfigError(f"The coalition in {self.home.coalition} has not been created yet.")
         return coalition
 
-    def domains(self) -> frozenset[str]:
+    def read_member_domains(self) -> frozenset[str]:
         """The domains in which members of the home's coalitions write assets, or wrote them.
 
         Raises:
             ConfigError: the coalition's file cannot be read.
         """
-        from comity.node.coalition.coalition_file import read_coalition
-        from comity.node.coalition.epoch_signing import epoch_of
+        from comity.node.coalition.coalition_file import read_coalition_file
+        from comity.node.coalition.epoch_signing import decode_epoch
 
-        if self.home.has_several:
-            from comity.node.coalition.asset_coverage import reach_of
+        if self.home.has_multiple_coalitions:
+            from comity.node.coalition.asset_coverage import load_coverage
 
-            return frozenset(domain for place in self.home.places() for domain in reach_of(place).domains)
-        epochs = [epoch for home in self.home.coalitions() for epoch in read_coalition(home.coalition).epochs]
-        members = [member for epoch in epochs for member in epoch_of(epoch).members]
+            return frozenset(
+                domain
+                for place in self.home.list_coalitions_including_damaged()
+                for domain in load_coverage(place).domains
+            )
+        epochs = [
+            epoch
+            for home in self.home.list_coalitions()
+            for epoch in read_coalition_file(home.coalition).epochs
+        ]
+        members = [member for epoch in epochs for member in decode_epoch(epoch).members]
         return frozenset(domain for member in members for domain in member.namespaces)
 
-    def domains_told(self) -> frozenset[str]:
+    def read_disclosable_domains(self) -> frozenset[str]:
         """The domains that a wildcard stands for in a record. Partners learn no members of other coalitions by it."""
-        from comity.node.coalition.asset_coverage import reach_of
+        from comity.node.coalition.asset_coverage import load_coverage
 
-        is_shared = self.home.has_several and len(self.coalition().in_force) > 1
-        return reach_of(self.home).domains if is_shared else self.domains()
+        is_shared = self.home.has_multiple_coalitions and len(self.read_coalition_file().current_members) > 1
+        return load_coverage(self.home).domains if is_shared else self.read_member_domains()
 
-    def organization(self, key: KeyReference | None, coalition: bytes | None) -> SigningIdentity:
+    def load_organization_identity(
+        self, key: KeyReference | None, coalition: bytes | None
+    ) -> SigningIdentity:
         """Return the author that signs for the organization with its own key.
 
         Raises:
             ConfigError: the key is not here.
         """
         from comity.attestation.authority.authoring import SigningIdentity
-        from comity.node.node_dir.keystore import author_from_key
-        from comity.node.node_dir.remembered_devices import salt_secret
+        from comity.node.node_dir.keystore import load_signing_identity
+        from comity.node.node_dir.remembered_devices import load_or_create_salt_secret
         from comity.node.node_dir.signing_devices import SigningDevice
 
-        self.require_made()
-        path = self._usual_key(coalition) if key is None else self.place(key)
+        self.require_node_directory()
+        path = (
+            self._find_default_organization_key(coalition) if key is None else self.resolve_key_location(key)
+        )
         if isinstance(path, SigningDevice):
-            return SigningIdentity(self.config().member, path, salt_secret(self.home), coalition=coalition)
+            return SigningIdentity(
+                self.read_config().member, path, load_or_create_salt_secret(self.home), coalition=coalition
+            )
         if not path.exists():
             raise ConfigError(
                 f"The organization key was not found at {path}. Use --organization-key to specify the key"
                 " file, or a pkcs11: or command: key address."
             )
-        return author_from_key(path, self.config().member, coalition=coalition, passphrase=self.passphrase)
+        return load_signing_identity(
+            path, self.read_config().member, coalition=coalition, passphrase=self.passphrase
+        )
 
-    def place(self, key: KeyReference) -> Path | SigningDevice:
+    def resolve_key_location(self, key: KeyReference) -> Path | SigningDevice:
         """The file or the device that a name means."""
-        from comity.node.node_dir.signing_devices import key_place
+        from comity.node.node_dir.signing_devices import resolve_key_reference
 
         if key not in self.places:
-            self.places[key] = key_place(key)
+            self.places[key] = resolve_key_reference(key)
         return self.places[key]
 
-    def _usual_key(self, coalition: bytes | None) -> Path | SigningDevice:
+    def _find_default_organization_key(self, coalition: bytes | None) -> Path | SigningDevice:
         """The key in the home, or a remembered one. The keys in force decide, and first the one on the card."""
         from comity.node.coalition.cards import read_card
-        from comity.node.coalition.coalition_file import read_coalition
-        from comity.node.node_dir.keystore import companion, load_public
-        from comity.node.node_dir.remembered_devices import recalled, remembered
+        from comity.node.coalition.coalition_file import read_coalition_file
+        from comity.node.node_dir.keystore import get_public_key_path, load_public_key
+        from comity.node.node_dir.remembered_devices import get_confirmed_device, load_remembered_devices
 
-        path, known = self.home.key(ORGANIZATION_KEY), remembered(self.home)
+        path, known = self.home.get_key_path(ORGANIZATION_KEY), load_remembered_devices(self.home)
         if not known:
             return path
         card = read_card(self.home.card)
-        files = (read_coalition(place.coalition) for place in self.home.coalitions())
-        keys = [key for f in files if coalition in (None, f.coalition) for key in f.keys_of(card.member)]
+        files = (read_coalition_file(place.coalition) for place in self.home.list_coalitions())
+        keys = [
+            key for f in files if coalition in (None, f.coalition) for key in f.get_member_keys(card.member)
+        ]
         for key in sorted(
             keys or [card.organization_key], key=lambda candidate: candidate != card.organization_key
         ):
             if key in known:
                 if key not in self.places:
-                    self.places[key] = recalled(self.home, known[key])
+                    self.places[key] = get_confirmed_device(self.home, known[key])
                 return self.places[key]
-            if path.exists() and companion(path).exists() and load_public(companion(path)) == key:
+            if (
+                path.exists()
+                and get_public_key_path(path).exists()
+                and load_public_key(get_public_key_path(path)) == key
+            ):
                 break
         return path
 
-    def holder(self, key: Path, credential: SignedRecord) -> SigningIdentity:
+    def load_holder_identity(self, key: Path, credential: SignedRecord) -> SigningIdentity:
         """Return an `Author` that signs records as the credential's holder, using the holder's private key.
 
         Raises:
             ConfigError: The key doesn't match the credential.
         """
-        from comity.node.node_dir.keystore import author_from_key
+        from comity.node.node_dir.keystore import load_signing_identity
 
-        body = credential_body(credential)
-        author = author_from_key(
+        body = decode_credential_body(credential)
+        author = load_signing_identity(
             key,
             credential.header.member,
             authority=credential.id,
             coalition=credential.header.coalition,
             passphrase=self.passphrase,
         )
-        if author.signer.public != body.key:
+        if author.signer.public_key != body.key:
             raise ConfigError(f"The key {key} doesn't match the credential for {body.subject}.")
         return author
 
-    def credential(self, named: str) -> SignedRecord:
+    def load_credential(self, named: str) -> SignedRecord:
         """Load a credential from a file, or look it up on your node by its full or abbreviated ID.
 
         If the credential has expired and has been renewed, this method returns the renewed credential, so that people
@@ -272,14 +299,18 @@ class SigningContext:
             ConfigError: The record is not a credential.
             NodeError: The node didn't respond, or the record was not found on the node.
         """
-        record = self.record(named, "credential")
-        return record if now() < credential_body(record).not_after else self._renewal_of(record)
+        record = self.load_record(named, "credential")
+        return (
+            record
+            if now() < decode_credential_body(record).not_after
+            else self._find_renewed_credential(record)
+        )
 
-    def _renewal_of(self, ended: SignedRecord) -> SignedRecord:
+    def _find_renewed_credential(self, ended: SignedRecord) -> SignedRecord:
         from comity.node.client import NodeError
 
         try:
-            rows = self.within(ended.header.coalition).reader().credentials()
+            rows = self.with_coalition(ended.header.coalition).create_reader_client().list_credentials()
         except (NodeError, ConfigError):
             return ended
         by_id = {row["credential"]: row for row in rows}
@@ -289,10 +320,10 @@ class SigningContext:
                 if earlier["state"] not in ("expired", "replaced"):
                     break
                 if (before := earlier)["credential"] == ended.id.hex():
-                    return self.record(row["credential"])
+                    return self.load_record(row["credential"])
         return ended
 
-    def id_of(self, text: str, *kinds: str) -> str:
+    def resolve_record_id(self, text: str, *kinds: str) -> str:
         """The whole id of a record that the local node holds, from the first digits of the id.
 
         Args:
@@ -302,13 +333,13 @@ class SigningContext:
             ConfigError: the text is not an id, no id or several ids begin with it, or the record is of another kind.
             NodeError: the node does not answer.
         """
-        if is_id(text):
+        if is_record_id(text):
             return text
         if len(text) < PREFIX_MIN or len(text) > 2 * DIGEST_BYTES or not _HEX.issuperset(text):
             raise ConfigError(
                 f"{text!r} is not a valid ID. Specify all 64 hex digits, or at least the first {PREFIX_MIN}."
             )
-        held = self.reader().ids(text)
+        held = self.create_reader_client().find_records_by_prefix(text)
         matches = [row for row in held if not kinds or row["kind"] in kinds]
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds) or "record"
         if len(matches) == 1:
@@ -320,12 +351,13 @@ class SigningContext:
             )
         if held:
             raise ConfigError(
-                f"The ID prefix {text} matches {with_article(held[0]['kind'])}, but {with_article(wanted)}"
+                f"The ID prefix {text} matches {add_indefinite_article(held[0]['kind'])},"
+                f" but {add_indefinite_article(wanted)}"
                 " is required."
             )
         raise ConfigError(f"This node has no {wanted} with an ID that starts with {text}.")
 
-    def record(self, named: str, *kinds: str) -> SignedRecord:
+    def load_record(self, named: str, *kinds: str) -> SignedRecord:
         """A record, by its file or by its id at the local node, which may be shortened.
 
         Args:
@@ -335,10 +367,12 @@ class SigningContext:
             ConfigError: the file does not hold a record, or no id or several ids begin with the text.
             NodeError: the node does not answer, or does not know the record.
         """
-        if is_id(named) or is_prefix(named):
-            whole = self.id_of(named, *kinds)
-            answer = self.reader().record(whole)
-            record = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} from the node")
+        if is_record_id(named) or is_record_id_prefix(named):
+            whole = self.resolve_record_id(named, *kinds)
+            answer = self.create_reader_client().get_record(whole)
+            record = parse_signed_record(
+                base64.b64decode(answer["record"]), f"record {whole[:16]} from the node"
+            )
             if record.id.hex() != whole:
                 raise ConfigError(
                     f"The node returned a different record than the one requested ({whole[:16]})."
@@ -350,15 +384,15 @@ class SigningContext:
                 f" specify at least the first {PREFIX_MIN}."
             )
         data, _ = read_file(Path(named), RECORD_BYTES_MAX)
-        return decoded(data, named)
+        return parse_signed_record(data, named)
 
-    def _client(self, role: Role) -> NodeClient:
+    def _create_client(self, role: Role) -> NodeClient:
         # Only commands that ask a node need it.
         from comity.node.client import NodeClient
 
-        return NodeClient.of_home(self.home.path, role).within(self.asks)
+        return NodeClient.from_directory(self.home.path, role).with_coalition(self.asks)
 
-    def await_start(self) -> None:
+    def wait_for_node_startup(self) -> None:
         """Wait until a node that is starting answers, or ends. It may have read its files before they were changed.
 
         Raises:
@@ -366,10 +400,10 @@ class SigningContext:
         """
         from comity.node.client.local_node import is_listening
         from comity.node.client.node_errors import NodeStartingError
-        from comity.node.os_utils.process_lock import has_process
+        from comity.node.os_utils.process_lock import is_node_process_running
 
         end = time.monotonic() + STARTING_S
-        while has_process(self.home.path) and not is_listening(self.home.path):
+        while is_node_process_running(self.home.path) and not is_listening(self.home.path):
             if time.monotonic() > end:
                 raise NodeStartingError(
                     f"The node in {self.home.path} is still starting after {STARTING_S:g} seconds and may"
@@ -381,7 +415,7 @@ class SigningContext:
                 )
             time.sleep(LOOK_EVERY_S)
 
-    def reader(self) -> NodeClient:
+    def create_reader_client(self) -> NodeClient:
         """A client that only looks. If there is no home, and none is named, it asks the local node of this folder.
 
         Raises:
@@ -389,24 +423,24 @@ class SigningContext:
         """
         if not self.is_named and not self.home.config.exists():
             from comity.node.client import NodeClient
-            from comity.node.client.local_node import latest_local_node
+            from comity.node.client.local_node import find_latest_local_node
 
-            local = latest_local_node(Path.cwd())
+            local = find_latest_local_node(Path.cwd())
             if local is not None:
-                return NodeClient.of_home(local.home, "reader")
-        return self._client("reader")
+                return NodeClient.from_directory(local.home, "reader")
+        return self._create_client("reader")
 
-    def operator(self) -> NodeClient:
+    def create_operator_client(self) -> NodeClient:
         """Raises: ConfigError: the home has no token, or its local node does not start."""
-        from comity.node.client.local_node import local_node_at
+        from comity.node.client.local_node import find_local_node_by_directory
 
-        if self.resumes and (local := local_node_at(self.home.path)) is not None:
+        if self.resumes and (local := find_local_node_by_directory(self.home.path)) is not None:
             local.resume()
-        return self._client("operator")
+        return self._create_client("operator")
 
-    def bridge(self) -> NodeClient:
+    def create_bridge_client(self) -> NodeClient:
         """Raises: ConfigError: the home has no token."""
-        return self._client("bridge")
+        return self._create_client("bridge")
 
     def deliver(self, record: SignedRecord, out: Path | None, *, publish: bool = True) -> dict[str, Any]:
         """Write a record to a file, or publish it through the local node. Returns what was done.
@@ -421,8 +455,29 @@ class SigningContext:
             done["file"] = str(out)
         done["published"] = publish
         if publish:
-            done["told"] = self.operator().submit_record(record.encoded()).get("told", [])
+            done["told"] = self.create_operator_client().submit_record(record.to_bytes()).get("told", [])
         return done
+
+    # Aliases for the names in earlier releases.
+    await_start = wait_for_node_startup
+    bridge = create_bridge_client
+    coalition = read_coalition_file
+    coalition_id = read_coalition_id
+    config = read_config
+    credential = load_credential
+    domains = read_member_domains
+    domains_told = read_disclosable_domains
+    holder = load_holder_identity
+    holding = with_record_coalition
+    id_of = resolve_record_id
+    of = from_directory
+    operator = create_operator_client
+    organization = load_organization_identity
+    place = resolve_key_location
+    reader = create_reader_client
+    record = load_record
+    require_made = require_node_directory
+    within = with_coalition
 
 
 def write_record(out: Path, record: SignedRecord) -> None:
@@ -433,10 +488,10 @@ def write_record(out: Path, record: SignedRecord) -> None:
     """
     if out.exists():
         raise ConfigError(f"{out} already exists. Choose a different file name.")
-    write_file(out, record.encoded(), mode=PUBLIC)
+    write_file(out, record.to_bytes(), mode=PUBLIC)
 
 
-def decoded(data: bytes, source: str) -> SignedRecord:
+def parse_signed_record(data: bytes, source: str) -> SignedRecord:
     """Raises: ConfigError: the bytes are no signed record. The message begins with `source`."""
     from comity.protocol.serialization.envelope import decode_record
 
@@ -446,14 +501,14 @@ def decoded(data: bytes, source: str) -> SignedRecord:
         raise ConfigError(f"{source}: not a valid signed record: {exc}") from exc
 
 
-def credential_body(record: SignedRecord) -> Credential:
+def decode_credential_body(record: SignedRecord) -> Credential:
     """Raises: ConfigError: the record is not a credential."""
     from comity.protocol.bodies.governance import Credential
 
-    return body_of(record, Credential, "a credential")
+    return decode_expected_body(record, Credential, "a credential")
 
 
-def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
+def decode_expected_body(record: SignedRecord, form: type[F], wanted: str) -> F:
     """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
     from comity.protocol.serialization.body_decoding import decode_body
 
@@ -470,28 +525,28 @@ def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
 _HEX: Final = frozenset("0123456789abcdef")
 
 
-def is_id(text: str) -> bool:
+def is_record_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def is_prefix(text: str) -> bool:
+def is_record_id_prefix(text: str) -> bool:
     """Whether a text can be the beginning of an id, and is not the name of a file."""
     return PREFIX_MIN <= len(text) < 2 * DIGEST_BYTES and _HEX.issuperset(text) and not Path(text).exists()
 
 
-def whole_subject(member: str, text: str) -> str:
+def qualify_subject(member: str, text: str) -> str:
     """The SPIFFE id of a person, agent or code location of a member.
 
     Raises:
         ConfigError: the text is not a SPIFFE id, or it belongs to another member.
     """
     whole = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
-    if not has_form(whole, SpiffeId):
+    if not matches_type(whole, SpiffeId):
         raise ConfigError(
             f"Invalid subject {text!r}. Use a lowercase identifier that doesn't contain a person's name,"
             " such as `operator/7f3a`."
         )
-    if member_of(whole) != member:
+    if get_member_id(whole) != member:
         raise ConfigError(
             f"{whole} doesn't belong to {member}. An organization can issue credentials only to its own"
             " subjects."
@@ -501,3 +556,10 @@ def whole_subject(member: str, text: str) -> str:
 
 # Aliases for the names in earlier releases.
 Hand = SigningContext
+body_of = decode_expected_body
+credential_body = decode_credential_body
+decoded = parse_signed_record
+is_id = is_record_id
+is_prefix = is_record_id_prefix
+passphrase_from = make_passphrase_reader
+whole_subject = qualify_subject

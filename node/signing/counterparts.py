@@ -9,51 +9,64 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.node.coalition.memberships import coalition_problems, taken_part_in
-from comity.node.signing.context import SigningContext, credential_body, now
-from comity.node.store.snapshot import records_of_kind
+from comity.node.coalition.memberships import find_coalition_problems, list_active_memberships
+from comity.node.signing.context import SigningContext, decode_credential_body, now
+from comity.node.store.snapshot import read_records_of_kind
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def hands_of(hand: SigningContext) -> list[SigningContext]:
+def list_coalition_contexts(hand: SigningContext) -> list[SigningContext]:
     """The home once for each coalition that the organization takes part in."""
-    if not hand.home.has_several:
+    if not hand.home.has_multiple_coalitions:
         return [hand]
-    return [hand.within(membership.file.coalition) for membership in taken_part_in(hand.home)]
+    return [
+        hand.with_coalition(membership.file.coalition) for membership in list_active_memberships(hand.home)
+    ]
 
 
-def known_records(hand: SigningContext, kind: str, member: str) -> list[SignedRecord]:
+def load_member_records(hand: SigningContext, kind: str, member: str) -> list[SignedRecord]:
     """A member's records of one kind, from the coalition's file and from its store. Those of the store are unverified.
 
     The node takes the records of the file into its store at its next start.
     """
-    known = {record.id: record for record in hand.coalition().of_kind(kind) if record.header.member == member}
-    store = hand.home.store_at(hand.config().store)
+    known = {
+        record.id: record
+        for record in hand.read_coalition_file().get_records_by_kind(kind)
+        if record.header.member == member
+    }
+    store = hand.home.resolve_store_path(hand.read_config().store)
     if store.exists():
-        known |= {r.id: r for r in records_of_kind(store, kind, coalition=hand.coalition_id(), member=member)}
+        known |= {
+            r.id: r
+            for r in read_records_of_kind(store, kind, coalition=hand.read_coalition_id(), member=member)
+        }
     return list(known.values())
 
 
-def counterparts(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
+def find_counterpart_records(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
-    if not hand.home.has_several:
+    if not hand.home.has_multiple_coalitions:
         return []
     kind, member = record.header.kind, record.header.member
     records: list[SignedRecord] = []
     # The command warns of a coalition that is out.
-    out = coalition_problems(hand.home)
-    for other in hands_of(hand):
-        if other.coalition_id() != record.header.coalition and other.home not in out:
-            revoked = revoked_by(other, member)
-            same = (held for held in known_records(other, kind, member) if _holder(held) == _holder(record))
+    out = find_coalition_problems(hand.home)
+    for other in list_coalition_contexts(hand):
+        if other.read_coalition_id() != record.header.coalition and other.home not in out:
+            revoked = find_revoked_ids(other, member)
+            same = (
+                held
+                for held in load_member_records(other, kind, member)
+                if _identify_holder(held) == _identify_holder(record)
+            )
             records += [held for held in same if held.id not in revoked and _is_unexpired(held)]
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
-def renewals(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
+def find_linked_renewals(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The credentials in force that `comity renew` has linked to one, with the same key and terms.
 
     A renewal names the earlier credential in its header's subject. `previous` alone is no link: a program may issue a
@@ -62,26 +75,36 @@ def renewals(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """
     if record.header.kind != "credential":
         return []
-    within, member, terms = hand.within(record.header.coalition), record.header.member, _terms(record)
-    held = (
-        held for held in known_records(within, "credential", member) if held.header.name == record.header.name
+    within, member, terms = (
+        hand.with_coalition(record.header.coalition),
+        record.header.member,
+        _extract_credential_terms(record),
     )
-    same = {other.id: other for other in held if other.id != record.id and _terms(other) == terms}
+    held = (
+        held
+        for held in load_member_records(within, "credential", member)
+        if held.header.name == record.header.name
+    )
+    same = {
+        other.id: other
+        for other in held
+        if other.id != record.id and _extract_credential_terms(other) == terms
+    }
     linked = [record]
     for link in linked:
         later = [other.id for other in same.values() if link.id in other.header.subject]
         ids = [*link.header.subject, *(() if terms.subject_kind == "automation" else later)]
         linked += [same.pop(other) for other in ids if other in same]
-    revoked = revoked_by(within, member) if linked[1:] else set[bytes]()
+    revoked = find_revoked_ids(within, member) if linked[1:] else set[bytes]()
     return [other for other in linked[1:] if other.id not in revoked and _is_unexpired(other)]
 
 
-def _terms(record: SignedRecord) -> Credential:
+def _extract_credential_terms(record: SignedRecord) -> Credential:
     times = {"not_before": 0, "not_after": 0}
-    return msgspec.structs.replace(credential_body(record), salt=NO_SALT, previous=None, **times)
+    return msgspec.structs.replace(decode_credential_body(record), salt=NO_SALT, previous=None, **times)
 
 
-def _holder(record: SignedRecord) -> tuple[object, ...]:
+def _identify_holder(record: SignedRecord) -> tuple[object, ...]:
     body: Any = decode_body(record)
     return record.header.name, body.key, getattr(body, "realms", ())[:1]
 
@@ -91,32 +114,34 @@ def _is_unexpired(record: SignedRecord) -> bool:
     return bool(now() < body.not_after)
 
 
-def credentials_for_run(hand: SigningContext, named: str) -> list[SignedRecord]:
+def load_credentials_for_run(hand: SigningContext, named: str) -> list[SignedRecord]:
     """A credential for each coalition that may decide on a run: those that are named, and the newest counterparts.
 
     Args:
         named: a credential, or several with commas between them.
     """
-    chosen = [hand.credential(name) for name in ([named] if Path(named).exists() else named.split(","))]
-    by_coalition = {record.header.coalition: record for record in (*counterparts(hand, chosen[0]), *chosen)}
+    chosen = [hand.load_credential(name) for name in ([named] if Path(named).exists() else named.split(","))]
+    by_coalition = {
+        record.header.coalition: record for record in (*find_counterpart_records(hand, chosen[0]), *chosen)
+    }
     return [chosen[0], *(record for record in by_coalition.values() if record is not chosen[0])]
 
 
-def holder_under(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
+def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
     """The holder of a key, under its credential in another coalition.
 
     Raises:
         ConfigError: the credential is for another key.
     """
-    body = credential_body(credential)
-    if body.key != holder.signer.public:
+    body = decode_credential_body(credential)
+    if body.key != holder.signer.public_key:
         raise ConfigError(
             f"Credential {credential.id.hex()[:16]} for {body.subject} was issued for a different key."
         )
     return replace(holder, authority=credential.id, coalition=credential.header.coalition)
 
 
-def revoked_by(hand: SigningContext, member: str) -> set[bytes]:
+def find_revoked_ids(hand: SigningContext, member: str) -> set[bytes]:
     """The ids of the records that a member has revoked."""
-    revocations = known_records(hand, "revocation", member)
+    revocations = load_member_records(hand, "revocation", member)
     return {subject for record in revocations for subject in record.header.subject}

@@ -17,23 +17,23 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.credentials import widened
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.credentials import find_widened_field
+from comity.attestation.authority.signing import compute_key_id
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S, HOUR_S
-from comity.node.coalition.epoch_signing import certificate_for
-from comity.node.messages.validation_errors import misfit
-from comity.node.node_dir.keystore import companion, load_holder_key
+from comity.node.coalition.epoch_signing import find_node_certificate
+from comity.node.messages.validation_errors import describe_validation_error
+from comity.node.node_dir.keystore import get_public_key_path, load_holder_key
 from comity.node.node_dir.node_directory import NODE_KEY
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import BEFORE_S, SigningContext, credential_body, now, whole_subject
+from comity.node.signing.context import BEFORE_S, SigningContext, decode_credential_body, now, qualify_subject
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
-from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import PRODUCTION, Code, has_form, pattern_within
-from comity.protocol.serialization.name_escaping import whole_pattern, with_article
+from comity.protocol.serialization.identifiers import PRODUCTION, Code, is_pattern_within, matches_type
+from comity.protocol.serialization.name_escaping import add_indefinite_article, qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import RevocationEntry
@@ -77,7 +77,7 @@ class CredentialOptions:
     rows_max: int = 0
 
 
-def sequence_number() -> int:
+def generate_sequence_number() -> int:
     """A number for a record under a name. It comes from the clock, so it is larger than that of any earlier record."""
     return time.time_ns() // 1_000
 
@@ -101,45 +101,47 @@ def sign_credential(
             the bound.
         NodeError: the delegator's credential is looked up at the node, and the node does not answer.
     """
-    _require_together(under, key)
-    above: SignedRecord | None = hand.credential(under) if under else None
+    _require_delegator_options_together(under, key)
+    above: SignedRecord | None = hand.load_credential(under) if under else None
     if above is not None and key is not None:
-        author = hand.holder(key, above)
+        author = hand.load_holder_identity(key, above)
         _require_issuing_key(hand, above)
     else:
-        author = hand.organization(organization_key, hand.coalition_id())
-    whole = partial(whole_pattern, member=author.member, domains=hand.domains())
+        author = hand.load_organization_identity(organization_key, hand.read_coalition_id())
+    whole = partial(qualify_asset_pattern, member=author.member, domains=hand.read_member_domains())
     makes = [whole(text) for text in wish.assets or (() if wish.reads else ("**",))]
     reads = [whole(text, of_everybody=True) for text in wish.reads]
-    readable = hand.within(author.coalition).domains_told() if reads else ()
-    assets = patterns_of(author.member, reads, makes, readable or [author.member])
-    body = _body(author.member, wish, assets, _subject_key(hand, wish), above)
+    readable = hand.with_coalition(author.coalition).read_disclosable_domains() if reads else ()
+    assets = build_credential_patterns(author.member, reads, makes, readable or [author.member])
+    body = _build_credential_body(author.member, wish, assets, _load_subject_key(hand, wish), above)
     if wish.node_key and not (wish.days or wish.hours or under) and PRODUCTION in wish.realms:
-        body = replace(body, not_after=max(body.not_after, _certificate_end(hand, body.key)))
+        body = replace(body, not_after=max(body.not_after, _find_certificate_expiry(hand, body.key)))
     if wish.previous:
-        body = replace(body, previous=_previous(hand, wish))
+        body = replace(body, previous=_resolve_previous_credential_id(hand, wish))
     if above is not None:
-        bound = widened(body, credential_body(above))
+        bound = find_widened_field(body, decode_credential_body(above))
         if bound is not None:
-            hint = _bound_hint(credential_body(above), body, bound)
+            hint = _format_delegation_limit_hint(decode_credential_body(above), body, bound)
             raise ConfigError(
                 f"The new credential would exceed the delegator's own permissions ({bound}). {hint}"
             )
-    record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
+    record = author.create_record(
+        "credential", body, now(), name=body.subject, number=generate_sequence_number()
+    )
     return record, body
 
 
-def _certificate_end(hand: SigningContext, key: PublicKey) -> int:
-    record = certificate_for(hand.coalition().records, hand.config().node, key, now())
+def _find_certificate_expiry(hand: SigningContext, key: PublicKey) -> int:
+    record = find_node_certificate(hand.read_coalition_file().records, hand.read_config().node, key, now())
     return decode_body(record, NodeCertificate).not_after if record is not None else 0
 
 
 def _require_issuing_key(hand: SigningContext, above: SignedRecord) -> None:
     """Raises: ConfigError: the organization has dropped the key that issued the delegator's credential."""
-    held = hand.coalition() if hand.home.coalition.exists() else None
+    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
     if held is None or held.coalition != above.header.coalition or above.header.authority is not None:
         return
-    if above.header.key not in map(key_id, held.keys_of(above.header.member)):
+    if above.header.key not in map(compute_key_id, held.get_member_keys(above.header.member)):
         raise ConfigError(
             "The delegator's credential is no longer valid, because the key that issued it was removed."
             " Pass the ID of the replacement credential to --under. To find it, run:",
@@ -147,7 +149,7 @@ def _require_issuing_key(hand: SigningContext, above: SignedRecord) -> None:
         )
 
 
-def _require_together(under: str, key: Path | None) -> None:
+def _require_delegator_options_together(under: str, key: Path | None) -> None:
     if bool(under) != (key is not None):
         raise ConfigError(
             "--under and --key must be used together. Pass the delegator's credential to --under and the"
@@ -155,14 +157,16 @@ def _require_together(under: str, key: Path | None) -> None:
         )
 
 
-def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains: Iterable[str]) -> list[str]:
+def build_credential_patterns(
+    member: str, reads: Sequence[str], makes: Sequence[str], domains: Iterable[str]
+) -> list[str]:
     """The patterns of a credential that reads some assets and makes others.
 
     Raises:
         ConfigError: the assets that it makes include all extracts, so `reads` would bound nothing.
     """
     for pattern in makes:
-        if reads and "*/**" not in reads and pattern_within(extract_of(member, "*/**"), pattern):
+        if reads and "*/**" not in reads and is_pattern_within(build_extract_id(member, "*/**"), pattern):
             raise ConfigError(
                 f"The asset pattern {pattern} already grants read access to everything, so --read would have"
                 " no effect. Specify only the assets that may be materialized, such as --asset 'drafts/**'."
@@ -171,10 +175,10 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
     named = [
         f"{d}{read[1:]}" if read[0] == "*" and read != "*/**" else read for read in reads for d in domains
     ]
-    return sorted({*makes, *(extract_of(member, pattern) for pattern in named)})
+    return sorted({*makes, *(build_extract_id(member, pattern) for pattern in named)})
 
 
-def _body(
+def _build_credential_body(
     member: str, wish: CredentialOptions, assets: Iterable[str], key: PublicKey, above: SignedRecord | None
 ) -> Credential:
     at = now()
@@ -183,13 +187,13 @@ def _body(
         at + (wish.hours * HOUR_S if wish.hours else (wish.days or DAYS) * DAY_S),
     )
     if above is not None:
-        limits = credential_body(above)
+        limits = decode_credential_body(above)
         not_before = max(not_before, limits.not_before)
         # If more days are asked for than the delegator's credential has left, both end together.
         not_after = min(not_after, limits.not_after)
     raw = {
         "salt": NO_SALT,
-        "subject": whole_subject(member, wish.subject),
+        "subject": qualify_subject(member, wish.subject),
         "subject_kind": wish.kind,
         "key": {"suite": key.suite, "value": key.value},
         "classes": sorted(set(wish.classes)),
@@ -209,11 +213,11 @@ def _body(
         raise ConfigError(
             "Invalid credential options. Classes must be names from the taxonomy, environments must be"
             " `production` or `preview/NAME`, and purposes must be names from the policy. The error was:"
-            f" {misfit(exc, raw)}"
+            f" {describe_validation_error(exc, raw)}"
         ) from exc
 
 
-def _subject_key(hand: SigningContext, wish: CredentialOptions) -> PublicKey:
+def _load_subject_key(hand: SigningContext, wish: CredentialOptions) -> PublicKey:
     if wish.node_key == (wish.public is not None):
         raise ConfigError("Specify exactly one of --public FILE (the subject's public key) or --node-key.")
     if wish.public is not None:
@@ -222,28 +226,31 @@ def _subject_key(hand: SigningContext, wish: CredentialOptions) -> PublicKey:
         raise ConfigError(
             "--node-key can only be used for automation credentials. People and agents need their own keys."
         )
-    return load_holder_key(companion(hand.home.key(NODE_KEY)))
+    return load_holder_key(get_public_key_path(hand.home.get_key_path(NODE_KEY)))
 
 
-def _previous(hand: SigningContext, wish: CredentialOptions) -> bytes:
-    earlier = hand.credential(wish.previous)
-    subject, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
+def _resolve_previous_credential_id(hand: SigningContext, wish: CredentialOptions) -> bytes:
+    earlier = hand.load_credential(wish.previous)
+    subject, wanted = (
+        decode_credential_body(earlier).subject,
+        qualify_subject(earlier.header.member, wish.subject),
+    )
     if subject != wanted:
         raise ConfigError(f"The credential passed to --previous belongs to {subject}, not {wanted}.")
     return earlier.id
 
 
-def wider_than_before(hand: SigningContext, previous: str, body: Credential) -> list[str]:
+def list_widened_scope_warnings(hand: SigningContext, previous: str, body: Credential) -> list[str]:
     """Warn if a credential allows more than the one that it continues, because an option was left out."""
     if not previous:
         return []
-    before = credential_body(hand.credential(previous))
+    before = decode_credential_body(hand.load_credential(previous))
     # `widened` compares a credential with that of a delegator, which always has one link more.
     above = replace(before, delegations=before.delegations + 1)
     lost = [
         " ".join(f"{option} {value}" for value in getattr(before, field))
         for field, option in _OPTIONS.items()
-        if widened(replace(before, **{field: getattr(body, field)}), above)
+        if find_widened_field(replace(before, **{field: getattr(body, field)}), above)
     ]
     for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--max-rows")):
         if getattr(before, field) and not getattr(body, field):
@@ -254,7 +261,7 @@ def wider_than_before(hand: SigningContext, previous: str, body: Credential) -> 
     ]
 
 
-def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
+def _format_delegation_limit_hint(above: Credential, wanted: Credential, bound: str) -> str:
     foreign = sorted(set(wanted.classes) - set(above.classes))
     links = max(above.delegations, wanted.delegations + 1)
     classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))
@@ -294,7 +301,7 @@ class StateBeforeRevocation:
     others: tuple[str, ...] = ()
 
 
-def standing_before(hand: SigningContext, named: str) -> StateBeforeRevocation:
+def fetch_state_before_revocation(hand: SigningContext, named: str) -> StateBeforeRevocation:
     """The state of a credential that is to be revoked.
 
     If no node answers, the state is unknown. That does not prevent the revocation.
@@ -302,9 +309,9 @@ def standing_before(hand: SigningContext, named: str) -> StateBeforeRevocation:
     Raises:
         ConfigError: `named` is neither a file nor an id that the node knows.
     """
-    wanted = hand.record(named, "credential", "node_certificate").id.hex()
+    wanted = hand.load_record(named, "credential", "node_certificate").id.hex()
     try:
-        rows = hand.reader().credentials()
+        rows = hand.create_reader_client().list_credentials()
     except (NodeError, ConfigError):
         return StateBeforeRevocation()
     row = next((entry for entry in rows if entry["credential"] == wanted), None)
@@ -321,7 +328,7 @@ def standing_before(hand: SigningContext, named: str) -> StateBeforeRevocation:
     return StateBeforeRevocation(row["subject"], row["state"] == "revoked", automation, tuple(others))
 
 
-def awaited_revocation(
+def wait_for_revocation(
     hand: SigningContext, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
 ) -> RevocationEntry:
     """The members that have acknowledged a revocation or suspension, once a quorum or all have, or after `wait_s`.
@@ -329,10 +336,10 @@ def awaited_revocation(
     Raises:
         NodeError: the node does not answer.
     """
-    client, wanted = hand.reader(), revocation.id.hex()
+    client, wanted = hand.create_reader_client(), revocation.id.hex()
     until = time.monotonic() + wait_s
     while True:
-        row = next((entry for entry in client.revocations() if entry["record"] == wanted), None)
+        row = next((entry for entry in client.list_revocations() if entry["record"] == wanted), None)
         if row is None:
             raise ConfigError(f"The node has no record of revocation {wanted[:16]}.")
         if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= until:
@@ -356,26 +363,28 @@ def sign_revocation(
         ConfigError: the record is of another kind, or belongs to another organization.
         NodeError: the record is looked up at the node, and the node does not answer.
     """
-    _require_together(under, key)
-    target = hand.record(named, *kinds)
+    _require_delegator_options_together(under, key)
+    target = hand.load_record(named, *kinds)
     if target.header.kind not in kinds:
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds)
         raise ConfigError(
-            f"{named} is {with_article(target.header.kind.replace('_', ' '))}, but this command can only"
-            f" revoke {with_article(wanted)}."
+            f"{named} is {add_indefinite_article(target.header.kind.replace('_', ' '))}, but this command can only"
+            f" revoke {add_indefinite_article(wanted)}."
         )
     if key is not None:
-        author = hand.holder(key, hand.credential(under))
+        author = hand.load_holder_identity(key, hand.load_credential(under))
     else:
-        author = hand.organization(organization_key, target.header.coalition)
+        author = hand.load_organization_identity(organization_key, target.header.coalition)
     if author.member != target.header.member:
         raise ConfigError(
             f"This record belongs to {target.header.member}, and only that organization can revoke it."
         )
-    return revocation_of(author, target, reason)
+    return sign_record_revocation(author, target, reason)
 
 
-def revocation_of(author: SigningIdentity, target: SignedRecord, reason: str, since: int = 0) -> SignedRecord:
+def sign_record_revocation(
+    author: SigningIdentity, target: SignedRecord, reason: str, since: int = 0
+) -> SignedRecord:
     """Sign the revocation of a record.
 
     Args:
@@ -384,10 +393,10 @@ def revocation_of(author: SigningIdentity, target: SignedRecord, reason: str, si
     Raises:
         ConfigError: the reason is not a code.
     """
-    if not has_form(reason, Code):
+    if not matches_type(reason, Code):
         raise ConfigError(
             f"Invalid --reason {reason!r}. Use a reason code consisting of lowercase letters, digits, and"
             " underscores."
         )
     body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
-    return author.write("revocation", body, now(), subject=(target.id,))
+    return author.create_record("revocation", body, now(), subject=(target.id,))

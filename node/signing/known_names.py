@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comity.node.client import NodeError
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.signing.context import SigningContext
-from comity.node.signing.counterparts import hands_of
+from comity.node.signing.counterparts import list_coalition_contexts
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, has_member
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import AssetName, has_member_prefix
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import Coalition
@@ -39,21 +39,21 @@ class KnownNames:
     data_classes: tuple[str, ...]
     patterns: tuple[str, ...]
 
-    def class_warnings(self, names: Iterable[str]) -> list[str]:
-        return _unknown_name_warnings("class", "the active taxonomy", names, self.classes)
+    def list_class_warnings(self, names: Iterable[str]) -> list[str]:
+        return _list_unknown_name_warnings("class", "the active taxonomy", names, self.classes)
 
-    def purpose_warnings(self, names: Iterable[str]) -> list[str]:
-        return _unknown_name_warnings(
+    def list_purpose_warnings(self, names: Iterable[str]) -> list[str]:
+        return _list_unknown_name_warnings(
             "purpose", "any active policy", (name for name in names if name), self.purposes
         )
 
-    def data_class_warnings(self, names: Iterable[str]) -> list[str]:
+    def list_data_class_warnings(self, names: Iterable[str]) -> list[str]:
         """Warnings about data classes that no policy in force gives to an asset. `*` stands for all others."""
-        return _unknown_name_warnings(
+        return _list_unknown_name_warnings(
             "data class", "any active policy", (name for name in names if name != "*"), self.data_classes
         )
 
-    def asset_warnings(
+    def list_asset_warnings(
         self, patterns: Iterable[str], where: str = "any active policy", *, near_only: bool = False
     ) -> list[str]:
         """Warnings about whole asset patterns that no member writes, or that no policy covers.
@@ -62,72 +62,78 @@ class KnownNames:
             near_only: warn of an asset that no policy covers only if an asset of the policies has nearly that name.
         """
         warnings: list[str] = []
-        covered = [AssetName.of_id(pattern) for pattern in self.patterns]
-        for pattern in map(AssetName.of_id, patterns):
+        covered = [AssetName.from_id(pattern) for pattern in self.patterns]
+        for pattern in map(AssetName.from_id, patterns):
             if pattern.member != "*" and pattern.member not in self.domains:
-                warnings += _unknown_name_warnings(
+                warnings += _list_unknown_name_warnings(
                     "member", "this coalition", (pattern.member,), self.domains
                 )
                 continue
             first = pattern.parts[0]
-            if has_member(pattern.path) and difflib.get_close_matches(first, self.domains, n=1):
+            if has_member_prefix(pattern.path) and difflib.get_close_matches(first, self.domains, n=1):
                 # An own asset may be named so, but it is more likely a member whose name is misspelt.
-                warnings += _unknown_name_warnings("member", "this coalition", (first,), self.domains)
+                warnings += _list_unknown_name_warnings("member", "this coalition", (first,), self.domains)
                 continue
-            if any(_overlap(pattern, other) for other in covered):
+            if any(_may_overlap(pattern, other) for other in covered):
                 continue
             paths = [other.path for other in covered]
             if not near_only or difflib.get_close_matches(pattern.path, paths, n=1):
-                warnings += _unknown_name_warnings("asset", where, (pattern.path,), sorted(set(paths)))
+                warnings += _list_unknown_name_warnings("asset", where, (pattern.path,), sorted(set(paths)))
         return warnings
 
 
-def _overlap(one: AssetName, other: AssetName) -> bool:
+def _may_overlap(one: AssetName, other: AssetName) -> bool:
     """Whether two patterns may cover the same asset: one of them matches the text of the other."""
     if "*" not in (one.member, other.member) and one.member != other.member:
         return False
     left, right = f"x/{one.path}", f"x/{other.path}"
-    return pattern_matches(left, right) or pattern_matches(right, left)
+    return matches_pattern(left, right) or matches_pattern(right, left)
 
 
-def _unknown_name_warnings(what: str, where: str, names: Iterable[str], known: Iterable[str]) -> list[str]:
+def _list_unknown_name_warnings(
+    what: str, where: str, names: Iterable[str], known: Iterable[str]
+) -> list[str]:
     choices = list(known)
     warnings: list[str] = []
     for name in names:
         if name in choices:
             continue
         near = difflib.get_close_matches(name, choices, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"valid choices: {first_of(choices) or 'none'}"
+        hint = (
+            f"did you mean {near[0]}?"
+            if near
+            else f"valid choices: {format_truncated_list(choices) or 'none'}"
+        )
         warnings.append(f"{what} {name} was not found in {where}; {hint}")
     return warnings
 
 
-def known_names(hand: SigningContext) -> KnownNames | None:
+def load_known_names(hand: SigningContext) -> KnownNames | None:
     """The names in force, from the local node or, if it does not answer, from the home's coalition file.
 
     None if neither of them has the names. Then there are no warnings.
     """
     with contextlib.suppress(NodeError, ConfigError):
-        return _of_node(hand.reader().coalition())
+        return _extract_names_from_response(hand.create_reader_client().get_coalition())
     with contextlib.suppress(ConfigError):
-        return names_of_file(hand.coalition())
+        return extract_names_from_coalition_file(hand.read_coalition_file())
     return None
 
 
-def wanted_purpose_warnings(hand: SigningContext, purpose: str) -> list[str]:
+def list_requested_purpose_warnings(hand: SigningContext, purpose: str) -> list[str]:
     """Warn about the purpose of requested work if no policy and no credential in force names it.
 
     If none of them names any purpose, rules do not look at purposes, and there is no warning.
     """
-    known = known_names(hand)
+    known = load_known_names(hand)
     names = set(known.purposes) if known is not None else set[str]()
     with contextlib.suppress(NodeError, ConfigError):
-        held = hand.reader().credentials()
+        held = hand.create_reader_client().list_credentials()
         names |= {name for row in held if row["state"] == "in force" for name in row["purposes"]}
     if not purpose or not names or purpose in names:
         return []
     near = difflib.get_close_matches(purpose, sorted(names))
-    listed = first_of([*near, *sorted(names.difference(near))])
+    listed = format_truncated_list([*near, *sorted(names.difference(near))])
     return [
         (
             f"purpose {purpose!r:.80} was not found in any active policy or credential; known purposes:"
@@ -136,16 +142,18 @@ def wanted_purpose_warnings(hand: SigningContext, purpose: str) -> list[str]:
     ]
 
 
-def unknown_person(hand: SigningContext, person: str) -> list[str]:
+def list_unknown_person_warnings(hand: SigningContext, person: str) -> list[str]:
     """Warn if no credential that the local node holds is of this person or agent: the SPIFFE id, or its end."""
-    subjects = {row["subject"] for row in hand.reader().credentials()} if person else set[str]()
+    subjects = (
+        {row["subject"] for row in hand.create_reader_client().list_credentials()} if person else set[str]()
+    )
     if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
         return []
     names = sorted({subject.removeprefix("spiffe://").partition("/")[2] for subject in subjects})
-    return _unknown_name_warnings("person or agent", "any credential on this node", (person,), names)
+    return _list_unknown_name_warnings("person or agent", "any credential on this node", (person,), names)
 
 
-def _of_node(coalition: Coalition) -> KnownNames:
+def _extract_names_from_response(coalition: Coalition) -> KnownNames:
     policies = [policy for policy in coalition["policies"] if policy["held"]]
     rules = [rule for policy in policies for rule in policy.get("assets", ())]
     return KnownNames(
@@ -157,22 +165,25 @@ def _of_node(coalition: Coalition) -> KnownNames:
     )
 
 
-def names_of_file(file: CoalitionFile) -> KnownNames | None:
+def extract_names_from_coalition_file(file: CoalitionFile) -> KnownNames | None:
     """The names in the newest epoch of a file; None if the file has no readable epoch.
 
     Nothing is verified, because the names only serve for warnings.
     """
     # Most commands get the names from the node.
-    from comity.node.coalition.epoch_view import policies_of, taxonomy_of
+    from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 
     if not file.epochs:
         return None
     try:
-        taxonomy, policies = taxonomy_of(file, file.epochs[-1]), policies_of(file, file.epochs[-1]).values()
+        taxonomy, policies = (
+            get_epoch_taxonomy(file, file.epochs[-1]),
+            get_epoch_policies(file, file.epochs[-1]).values(),
+        )
     except ConfigError:
         return None
     return KnownNames(
-        domains=tuple(sorted(name for member in file.in_force.values() for name in member.namespaces)),
+        domains=tuple(sorted(name for member in file.current_members.values() for name in member.namespaces)),
         classes=tuple(entry.name for entry in taxonomy.classes) if taxonomy is not None else (),
         purposes=tuple(sorted({purpose.name for policy in policies for purpose in policy.purposes})),
         data_classes=tuple(sorted({rule.data_class for policy in policies for rule in policy.assets})),
@@ -180,7 +191,9 @@ def names_of_file(file: CoalitionFile) -> KnownNames | None:
     )
 
 
-def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "") -> tuple[Member, ...] | None:
+def load_known_members(
+    home: Path | None, cards: Iterable[Path], coalition: str = ""
+) -> tuple[Member, ...] | None:
     """The members that a policy is checked against: those of the home's coalition, and those whose cards are given.
 
     None if there are neither. If `home` is not given, the home need not exist.
@@ -188,13 +201,13 @@ def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "")
     Raises:
         ConfigError: a card cannot be read, or `home` is not the home of a node.
     """
-    members = {card.member: card.entry().member() for card in map(read_card, cards)}
-    hand = SigningContext.of(home, None, coalition)
+    members = {card.member: card.to_member_entry().to_member() for card in map(read_card, cards)}
+    hand = SigningContext.from_directory(home, None, coalition)
     if home is not None:
-        hand.require_made()
+        hand.require_node_directory()
     if hand.home.undecided:
-        for coalition_hand in hands_of(hand):
-            members |= coalition_hand.coalition().in_force
+        for coalition_hand in list_coalition_contexts(hand):
+            members |= coalition_hand.read_coalition_file().current_members
     elif hand.home.coalition.exists():
-        members |= hand.coalition().in_force
+        members |= hand.read_coalition_file().current_members
     return tuple(members.values()) or None

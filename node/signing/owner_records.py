@@ -10,34 +10,34 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.rules import compile_rules
-from comity.node.client.json_values import plain
+from comity.node.client.json_values import to_json_value
 from comity.node.clock import DAY_S
-from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.coalition.epoch_view import policies_of, taxonomy_of
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 from comity.node.coalition.governance_files import read_rules
-from comity.node.coalition.policy_editions import require_known_rules
+from comity.node.coalition.policy_editions import require_supported_rules
 from comity.node.signing.context import BEFORE_S, SigningContext, now
-from comity.node.signing.credentials import sequence_number
+from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Consent,
     OwnerPolicy,
 )
-from comity.protocol.decision_inputs.editions import engine_for
+from comity.protocol.decision_inputs.editions import select_engine
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import OWNER_RULES_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import ClassName, has_form
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import ClassName, matches_type
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 STANDING_DAYS_MAX: Final = 3_650
 
 
-def transition_record(
+def sign_transition(
     author: SigningIdentity,
     kind: Literal["release", "trust", "cross"],
     asset: str,
@@ -56,23 +56,23 @@ def transition_record(
     body = Transition(
         salt=NO_SALT,
         type=kind,
-        asset=whole_pattern(asset, member=author.member),
+        asset=qualify_asset_pattern(asset, member=author.member),
         not_before=at - BEFORE_S,
         not_after=at + days * DAY_S,
         purpose=purpose,
         tier_to=tier_to,
         to=to,
     )
-    return author.write("transition", body, at)
+    return author.create_record("transition", body, at)
 
 
-def owner_policy_record(author: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
+def sign_owner_policy(author: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
     """Sign the consents and rules of an owner. The record's number is larger than that of any earlier one.
 
     Raises:
         ConfigError: a consent is malformed or said twice, or the rules do not compile.
     """
-    entries = sorted((_consent(text) for text in consents), key=lambda entry: entry.data_class)
+    entries = sorted((_parse_consent(text) for text in consents), key=lambda entry: entry.data_class)
     classes = [entry.data_class for entry in entries]
     if len(set(classes)) != len(classes):
         raise ConfigError(
@@ -93,10 +93,12 @@ def owner_policy_record(author: SigningIdentity, consents: Sequence[str], rules:
                 f"The rules in {rules} don't compile (run `comity policy lint {rules}` for details): {exc}"
             ) from exc
     body = OwnerPolicy(salt=NO_SALT, consents=tuple(entries), rules=text)
-    return author.write("owner_policy", body, now(), name=OWNER_POLICY_NAME, number=sequence_number())
+    return author.create_record(
+        "owner_policy", body, now(), name=OWNER_POLICY_NAME, number=generate_sequence_number()
+    )
 
 
-def owner_rules_warnings(hand: SigningContext, rules: Path | None) -> list[str]:
+def lint_owner_rules(hand: SigningContext, rules: Path | None) -> list[str]:
     """Warnings about an owner's rules, checked against the taxonomy, policies and members in force.
 
     Raises:
@@ -104,31 +106,35 @@ def owner_rules_warnings(hand: SigningContext, rules: Path | None) -> list[str]:
     """
     if rules is None:
         return []
-    file = hand.coalition()
+    file = hand.read_coalition_file()
     newest = file.epochs[-1]
-    require_known_rules(read_rules(rules), engine_for(epoch_of(newest).engines, ENGINES)[1], str(rules))
-    held = list(policies_of(file, newest).values())
+    require_supported_rules(
+        read_rules(rules), select_engine(decode_epoch(newest).engines, ENGINES)[1], str(rules)
+    )
+    held = list(get_epoch_policies(file, newest).values())
     names = PolicyNames()
     if held:
         # Any policy may class the asset that an owner's rules judge.
         joint = msgspec.structs.replace(held[0], assets=tuple(rule for body in held for rule in body.assets))
-        names = PolicyNames.of(joint, taxonomy_of(file, newest), epoch_of(newest), held[1:])
+        names = PolicyNames.from_policy(
+            joint, get_epoch_taxonomy(file, newest), decode_epoch(newest), held[1:]
+        )
     return [
         f"{rules}:{problem.line}:{problem.column}: {problem.message}"
         + (f" ({problem.hint})" if problem.hint else "")
-        for problem in lint(read_rules(rules), names)
+        for problem in lint_rules(read_rules(rules), names)
         if problem.severity == "warning"
     ]
 
 
-def _consent(text: str) -> Consent:
+def _parse_consent(text: str) -> Consent:
     wanted = (
         "CLASS=live or CLASS=standing:DAYS, such as released=standing:90. Use * as the class to match all"
         " other classes."
     )
     name, _, terms = text.partition("=")
     mode, _, days = terms.partition(":")
-    if name != "*" and not has_form(name, ClassName):
+    if name != "*" and not matches_type(name, ClassName):
         raise ConfigError(f"--consent {text!r}: {name!r} is not a valid data class. Expected {wanted}")
     if mode == "live" and not days:
         return Consent(data_class=name, mode="live")
@@ -137,16 +143,16 @@ def _consent(text: str) -> Consent:
     raise ConfigError(f"Invalid --consent {text!r}. Expected {wanted}")
 
 
-def described(signed: SignedRecord) -> dict[str, Any]:
+def convert_record_to_dict(signed: SignedRecord) -> dict[str, Any]:
     """A record as plain values."""
     try:
-        body = plain(decode_body(signed))
+        body = to_json_value(decode_body(signed))
     except DecodeError as exc:
         body = {"unreadable": str(exc)}
     return {
         "id": signed.id.hex(),
         "kind": signed.header.kind,
-        "header": plain(signed.header),
+        "header": to_json_value(signed.header),
         "body": body,
         "signatures": [{"key": s.key.hex(), "suite": s.suite} for s in signed.signatures],
     }

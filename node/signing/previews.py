@@ -16,13 +16,13 @@ from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client import NodeError
 from comity.node.client.step_schemas import WithdrawalRequest
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.node_dir.worker_tokens import list_tokens, revoke
+from comity.node.node_dir.worker_tokens import list_tokens, revoke_worker_token
 from comity.node.signing.context import SigningContext
-from comity.node.signing.counterparts import hands_of
+from comity.node.signing.counterparts import list_coalition_contexts
 from comity.node.signing.credentials import sign_revocation
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import Realm, has_form
+from comity.protocol.serialization.identifiers import Realm, matches_type
 
 APART_FOLDER: Final = ".apart"
 """The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""
@@ -30,10 +30,10 @@ SEEN_MAX: Final = 64
 """Versions that the statement on a preview names."""
 
 
-def realm_named(name: str) -> str:
+def build_preview_environment_name(name: str) -> str:
     """Raises: ConfigError: no preview can have this name."""
     realm = f"preview/{name}"
-    if not has_form(realm, Realm):
+    if not matches_type(realm, Realm):
         raise ConfigError(
             f"Invalid preview name {name!r:.80}. Use lowercase letters, digits, and hyphens, such as pr-12."
         )
@@ -57,18 +57,18 @@ class PassedPreview:
     code: str
 
 
-def passed_preview(hand: SigningContext, realm: str) -> PassedPreview:
+def require_preview_passed(hand: SigningContext, realm: str) -> PassedPreview:
     """The versions that the newest code of a preview has made.
 
     Raises:
         ConfigError: nothing was made, something is missing, or something was found wrong. The message lists it.
         NodeError: the node does not answer.
     """
-    reader, member = hand.reader(), hand.config().member
-    rows = [row for row in reader.intents() if row["member"] == member and row["realm"] == realm]
+    reader, member = hand.create_reader_client(), hand.read_config().member
+    rows = [row for row in reader.list_intents() if row["member"] == member and row["realm"] == realm]
     by_slots: dict[tuple[str, ...], Any] = {}
     for row in rows:
-        request = reader.why(row["intent"])["intents"][0]
+        request = reader.get_explanation(row["intent"])["intents"][0]
         slots = tuple(sorted(f"{a['asset']}@{','.join(a['partitions'])}" for a in row["assets"]))
         # The node lists the newest first. An earlier intent for the same work does not count.
         by_slots.setdefault(slots, request)
@@ -78,13 +78,13 @@ def passed_preview(hand: SigningContext, realm: str) -> PassedPreview:
         )
     code = str(next(iter(by_slots.values()))["intent"]["body"]["code"]["digest"])
     newest = [request for request in by_slots.values() if request["intent"]["body"]["code"]["digest"] == code]
-    revoked_ones = {row["credential"] for row in reader.credentials() if row["state"] == "revoked"}
+    revoked_ones = {row["credential"] for row in reader.list_credentials() if row["state"] == "revoked"}
     if any(request["intent"]["body"]["credential"] in revoked_ones for request in newest):
         raise ConfigError(
             f"The preview environment {realm} has ended, so its versions are no longer valid. Start the"
             " preview and run it again."
         )
-    problems = [problem for request in newest for problem in _problems(request)]
+    problems = [problem for request in newest for problem in _iter_intent_problems(request)]
     if problems:
         raise ConfigError(f"The preview environment {realm} has not passed: {'; '.join(problems)}")
     versions = [work for request in newest for work in request["work"] if work["state"] == "promoted"]
@@ -103,7 +103,7 @@ def passed_preview(hand: SigningContext, realm: str) -> PassedPreview:
     )
 
 
-def _problems(request: Any) -> Iterable[str]:
+def _iter_intent_problems(request: Any) -> Iterable[str]:
     """Why an intent of a preview has not passed."""
     assets = ", ".join(output["asset"] for output in request["intent"]["assets"])
     promoted = [work for work in request["work"] if work["kind"] == "actuation"]
@@ -135,7 +135,7 @@ class PreviewContents:
     intents: tuple[str, ...]
     folders: tuple[Path, ...]
 
-    def size(self) -> tuple[int, int]:
+    def compute_size(self) -> tuple[int, int]:
         """The number of files and of bytes in the folders."""
         sizes = [
             file.lstat().st_size for folder in self.folders for file in folder.rglob("*") if file.is_file()
@@ -143,7 +143,7 @@ class PreviewContents:
         return len(sizes), sum(sizes)
 
 
-def preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
+def find_preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
     """Find what there is of a preview. Nothing is changed.
 
     Args:
@@ -153,13 +153,16 @@ def preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) 
         ConfigError: a folder does not exist, or the preview's folder is a link to another one.
         NodeError: the node does not answer.
     """
-    readers, member = [within.reader() for within in hands_of(hand)], hand.config().member
-    paths = [_folder_of(folder, realm) for folder in folders]
+    readers, member = (
+        [within.create_reader_client() for within in list_coalition_contexts(hand)],
+        hand.read_config().member,
+    )
+    paths = [_resolve_preview_folder(folder, realm) for folder in folders]
     return PreviewContents(
         credentials=tuple(
             row["credential"]
             for reader in readers
-            for row in reader.credentials()
+            for row in reader.list_credentials()
             if (row["member"], row["realms"]) == (member, [realm]) and row["state"] != "revoked"
         ),
         workers=tuple(token.name for token in list_tokens(hand.home) if token.realm == realm),
@@ -167,7 +170,7 @@ def preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) 
             dict.fromkeys(
                 row["intent"]
                 for reader in readers
-                for row in (*reader.waiting(), *reader.intents())
+                for row in (*reader.list_waiting_intents(), *reader.list_intents())
                 if row["intent"]
                 and (row["member"], row["realm"]) == (member, realm)
                 and row["standing"] in UNDECIDED
@@ -177,7 +180,7 @@ def preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) 
     )
 
 
-def _folder_of(folder: Path, realm: str) -> Path:
+def _resolve_preview_folder(folder: Path, realm: str) -> Path:
     if not folder.is_dir():
         raise ConfigError(
             f"The directory {folder} does not exist. Specify the directory that your IO manager uses for"
@@ -194,7 +197,9 @@ def _folder_of(folder: Path, realm: str) -> Path:
     return path
 
 
-def end(hand: SigningContext, left: PreviewContents, organization_key: KeyReference | None) -> None:
+def tear_down_preview(
+    hand: SigningContext, left: PreviewContents, organization_key: KeyReference | None
+) -> None:
     """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
 
     Raises:
@@ -206,17 +211,17 @@ def end(hand: SigningContext, left: PreviewContents, organization_key: KeyRefere
             within,
             sign_revocation(within, row["credential"], "preview_ended", organization_key=organization_key),
         )
-        for within in hands_of(hand)
-        for row in within.reader().credentials()
+        for within in list_coalition_contexts(hand)
+        for row in within.create_reader_client().list_credentials()
         if row["credential"] in left.credentials
     ]
     for coalition_hand, record in signed:
         coalition_hand.deliver(record, None)
     for worker in left.workers:
-        revoke(hand.home, worker)
+        revoke_worker_token(hand.home, worker)
     for intent in left.intents:
         try:
-            hand.operator().within("").withdraw_intent(WithdrawalRequest(intent))
+            hand.create_operator_client().with_coalition("").withdraw_intent(WithdrawalRequest(intent))
         except NodeError as exc:
             # It was decided in the meantime, or withdrawn with its run.
             if exc.code not in ("intent_decided", "not_found"):

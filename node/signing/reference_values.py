@@ -12,12 +12,12 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.clock import DAY_S
-from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.node_dir.private_files import read_file
 from comity.node.signing.context import BEFORE_S, SigningContext, now
-from comity.node.signing.credentials import sequence_number
+from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
-from comity.protocol.decision_inputs.editions import engine_for
+from comity.protocol.decision_inputs.editions import select_engine
 from comity.protocol.decision_inputs.evidence import Hardware
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ENDORSEMENT_BYTES_MAX
@@ -25,17 +25,17 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest
 
 
-def publisher_warnings(hand: SigningContext, member: str, kind: str | None = None) -> list[str]:
+def list_publisher_warnings(hand: SigningContext, member: str, kind: str | None = None) -> list[str]:
     """Warn if the coalition does not list a member as a publisher, and of what platforms of a kind do not cover.
 
     Raises:
         ConfigError: the home belongs to no coalition.
     """
-    from comity.attestation.evidence.verifying import platform_caveats
+    from comity.attestation.evidence.verifying import list_platform_caveats
 
-    epoch = epoch_of(hand.coalition().epochs[-1])
+    epoch = decode_epoch(hand.read_coalition_file().epochs[-1])
     if member in epoch.publishers:
-        return platform_caveats(kind, engine_for(epoch.engines, ENGINES)[1]) if kind else []
+        return list_platform_caveats(kind, select_engine(epoch.engines, ENGINES)[1]) if kind else []
     listed = f"the coalition doesn't list {member} as a publisher of reference values"
     return [
         (
@@ -45,7 +45,7 @@ def publisher_warnings(hand: SigningContext, member: str, kind: str | None = Non
     ]
 
 
-def reference_record(
+def sign_reference_values(
     author: SigningIdentity,
     distributions: Sequence[str],
     code: Sequence[str],
@@ -70,15 +70,15 @@ def reference_record(
         )
     body = ReferenceValues(
         salt=NO_SALT,
-        distributions=_digests(distributions),
-        code=_digests(code),
+        distributions=_parse_digests(distributions),
+        code=_parse_digests(code),
         not_after=now() + days * DAY_S,
-        locks=_digests(locks),
+        locks=_parse_digests(locks),
     )
     subject = tuple(sorted(map(bytes.fromhex, seen)))
-    body = body if machines is None else machines.added_to(body)
-    return author.write(
-        "reference_values", body, now(), subject=subject, name="contexts", number=sequence_number()
+    body = body if machines is None else machines.apply_to(body)
+    return author.create_record(
+        "reference_values", body, now(), subject=subject, name="contexts", number=generate_sequence_number()
     )
 
 
@@ -92,30 +92,30 @@ class MachineOptions:
     images: Sequence[str]
     roots: Sequence[Path]
 
-    def added_to(self, body: ReferenceValues) -> ReferenceValues:
+    def apply_to(self, body: ReferenceValues) -> ReferenceValues:
         """Raises: ConfigError: an option is malformed, or would have no effect."""
-        from comity.attestation.evidence.verdict import require_firmware
+        from comity.attestation.evidence.verdict import validate_firmware_minimums
 
         if not self.platforms and (self.firmware or self.images or not self.roots):
             raise ConfigError(
                 f"No {self.kind} platform was specified. A platform is the expected measurement of a"
                 f" machine. Use --platform, or specify an intent that includes {self.kind} evidence."
             )
-        require_firmware(self.kind, self.firmware)
+        validate_firmware_minimums(self.kind, self.firmware)
         return msgspec.structs.replace(
             body,
             type=self.kind,
-            platforms=_digests(self.platforms),
+            platforms=_parse_digests(self.platforms),
             firmware=tuple(sorted(set(self.firmware))),
-            images=_digests([image.rpartition("sha256:")[2] for image in self.images]),
-            roots=tuple(sorted({root for path in self.roots for root in _roots_in(path)})),
+            images=_parse_digests([image.rpartition("sha256:")[2] for image in self.images]),
+            roots=tuple(sorted({root for path in self.roots for root in _read_root_certificates(path)})),
         )
 
 
-def _roots_in(path: Path) -> list[bytes]:
-    from comity.attestation.evidence.verifying import roots_in
+def _read_root_certificates(path: Path) -> list[bytes]:
+    from comity.attestation.evidence.verifying import find_root_certificates
 
-    if not (roots := roots_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])):
+    if not (roots := find_root_certificates(read_file(path, ENDORSEMENT_BYTES_MAX)[0])):
         raise ConfigError(
             f"{path} doesn't contain a root certificate. Provide a certificate whose issuer is the same as"
             " its subject."
@@ -123,7 +123,7 @@ def _roots_in(path: Path) -> list[bytes]:
     return list(roots)
 
 
-def endorsement_record(author: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
+def sign_endorsement(author: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
     """Sign a maker's file, so that every member holds it.
 
     Raises:
@@ -144,10 +144,10 @@ def endorsement_record(author: SigningIdentity, kind: Hardware, path: Path, days
         )
     at, media_type = now(), "application/octet-stream"
     body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
-    return author.write("endorsement", body, at)
+    return author.create_record("endorsement", body, at)
 
 
-def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
+def _parse_digests(texts: Sequence[str]) -> tuple[bytes, ...]:
     try:
         return tuple(
             sorted({msgspec.convert(bytes.fromhex(t), Digest, builtin_types=(bytes,)) for t in texts})
@@ -156,14 +156,14 @@ def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
         raise ConfigError("Each measurement must be a digest of 64 hex digits.") from exc
 
 
-def measured_for(hand: SigningContext, intent: str) -> dict[str, Any]:
+def fetch_intent_evidence(hand: SigningContext, intent: str) -> dict[str, Any]:
     """The evidence of an intent, as the node shows it.
 
     Raises:
         ConfigError: there is no evidence.
         NodeError: the node does not answer, or does not know the intent.
     """
-    shown: Any = hand.reader().intent(hand.id_of(intent, "intent"))
+    shown: Any = hand.create_reader_client().get_intent(hand.resolve_record_id(intent, "intent"))
     evidence: Any = shown.get("evidence") or []
     if not evidence:
         raise ConfigError(

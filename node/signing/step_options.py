@@ -13,12 +13,12 @@ import msgspec
 from comity.node.client import StepRequest
 from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.node_dir.private_files import read_file
-from comity.node.signing.context import body_of, decoded
+from comity.node.signing.context import decode_expected_body, parse_signed_record
 from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_and_partition
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, parse_asset_partition
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
@@ -48,7 +48,7 @@ class StepOptions:
     isolates: bool | None = None
 
 
-def step_form(file: Path | None, words: StepOptions) -> StepRequest:
+def build_step_request(file: Path | None, words: StepOptions) -> StepRequest:
     """The step in a file, completed by the options, or a step from the options alone.
 
     Raises:
@@ -67,23 +67,25 @@ def step_form(file: Path | None, words: StepOptions) -> StepRequest:
     columns = list(words.columns) if words.columns else None
     named = [
         OutputSpec(asset, key or words.partition, columns, reversible=True, isolates=True)
-        for asset, key in map(slot_named, words.assets)
+        for asset, key in map(parse_asset_argument, words.assets)
     ]
-    outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
+    outputs = [_apply_store_options(output, words) for output in (*form.outputs, *named)]
     if not outputs:
         raise ConfigError("The step has no outputs. Specify one with --asset ASSET, or use --step FILE.")
     ticket, run, job = form.ticket, words.run, words.job
     if words.ticket is not None:
         data = read_file(words.ticket, RECORD_BYTES_MAX)[0]
         ticket = base64.b64encode(data).decode()
-        signed = body_of(decoded(data, str(words.ticket)), LaunchTicket, "a launch ticket")
+        signed = decode_expected_body(
+            parse_signed_record(data, str(words.ticket)), LaunchTicket, "a launch ticket"
+        )
         run, job = run or signed.run, job or signed.job
     return dataclasses.replace(
         form,
         run=run or form.run,
         job=job or form.job,
         outputs=outputs,
-        inputs=[*form.inputs, *(InputSpec(*slot_named(text)) for text in words.inputs)],
+        inputs=[*form.inputs, *(InputSpec(*parse_asset_argument(text)) for text in words.inputs)],
         purpose=words.purpose or form.purpose,
         credential=words.credential or form.credential,
         ticket=ticket,
@@ -91,7 +93,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepRequest:
     )
 
 
-def _as_supposed(output: OutputSpec, words: StepOptions) -> OutputSpec:
+def _apply_store_options(output: OutputSpec, words: StepOptions) -> OutputSpec:
     return dataclasses.replace(
         output,
         reversible=output.reversible if words.reversible is None else words.reversible,
@@ -99,7 +101,7 @@ def _as_supposed(output: OutputSpec, words: StepOptions) -> OutputSpec:
     )
 
 
-def slot_named(text: str) -> AssetPartitionKey:
+def parse_asset_argument(text: str) -> AssetPartitionKey:
     """The slot of an option's value: `ASSET` or `ASSET@PARTITION`."""
-    asset, partition = asset_and_partition(text)
+    asset, partition = parse_asset_partition(text)
     return AssetPartitionKey(asset, partition or "")

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final
 
 from comity.node.sql_tracing.columns import ALL_COLUMNS, MACRO, MARK, UNNAMED, SqlSources
-from comity.node.sql_tracing.sources import sql_sources
+from comity.node.sql_tracing.sources import trace_column_sources
 
 MODELS_KEPT_MAX: Final = 4_096
 """Queries whose sources are cached: a process asks for the same models at each launch."""
@@ -30,18 +30,20 @@ _TEXT: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 def replace_jinja(code: str) -> str:
     """Return a model's code as plain SQL, with placeholders for its macros and generated names."""
     plain = _BLOCK.sub(" ", _replace_references(code))
-    return _MACRO.sub(_as_call, _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", plain))
+    return _MACRO.sub(
+        _format_macro_placeholder, _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", plain)
+    )
 
 
 def _replace_references(code: str) -> str:
-    return _TABLE.sub(_as_table, _SILENT.sub(" ", code))
+    return _TABLE.sub(_format_table_placeholder, _SILENT.sub(" ", code))
 
 
 @lru_cache(maxsize=MODELS_KEPT_MAX)
-def forecast(code: str, dialect: str) -> SqlSources:
+def predict_column_sources(code: str, dialect: str) -> SqlSources:
     """The sources in the query of a model, compiled or with Jinja."""
     sql = replace_jinja(code)
-    sources = sql_sources(sql, dialect)
+    sources = trace_column_sources(sql, dialect)
     if sources.is_read or sql != _replace_references(code):
         return sources
     # The database may understand what sqlglot does not. Any word may then be the name of a column.
@@ -49,23 +51,23 @@ def forecast(code: str, dialect: str) -> SqlSources:
     return SqlSources([(word, frozenset({ALL_COLUMNS})) for word in words], complete=False)
 
 
-def _as_table(call: re.Match[str]) -> str:
+def _format_table_placeholder(call: re.Match[str]) -> str:
     """A table under its last name, which the query may use without an alias."""
     names = [text[1:-1] for text in _TEXT.findall(call[0].partition("=")[0])]
     return f'{MARK}schema."{names[-1] if names else "this"}"'
 
 
-def _as_call(macro: re.Match[str]) -> str:
+def _format_macro_placeholder(macro: re.Match[str]) -> str:
     """A macro as a function of every name in the texts that it is given."""
     names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_TEXT.findall(macro[0])))
-    return f"{MACRO}({', '.join(map(_quoted, names))})"
+    return f"{MACRO}({', '.join(map(_quote_identifier, names))})"
 
 
-def _quoted(name: str) -> str:
+def _quote_identifier(name: str) -> str:
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
-def transitive_sources(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
+def compute_transitive_sources(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
     """By column of some queries that read each other: the columns under other names that it is made from."""
     sources: dict[str, list[str]] = {}
     for name in {name for step in steps for name in step}:

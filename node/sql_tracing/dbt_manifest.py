@@ -14,9 +14,9 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.sql_tracing.dbt_forecast import forecast, transitive_sources
+from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.protocol.serialization.name_escaping import escape_asset_name
 
 _TABLES: Final = ("model", "seed", "snapshot", "source")
 _BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")
@@ -105,7 +105,7 @@ class DbtTable:
     described: Callable[[], DbtColumns] = field(compare=False)
 
 
-def dbt_tables(manifest: object) -> list[DbtTable]:
+def list_dbt_tables(manifest: object) -> list[DbtTable]:
     """The tables of a project, from the decoded JSON of its manifest.
 
     Raises:
@@ -114,19 +114,19 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
     try:
         read = msgspec.convert(manifest, _Manifest)
         nodes = read.nodes | read.sources | (read.functions or {})
-        keys = {unique_id: _asset_key(node) for unique_id, node in nodes.items() if node.is_table}
+        keys = {unique_id: _compute_asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid dbt manifest: {exc}") from exc
     return [
         DbtTable(
             id=unique_id,
-            asset=asset_spelled("/".join(key)),
-            parents=tuple(_parents(nodes[unique_id], nodes)),
-            meta=_meta(nodes[unique_id]),
-            columns={name: _meta(column) for name, column in nodes[unique_id].columns.items()},
+            asset=escape_asset_name("/".join(key)),
+            parents=tuple(_iter_parent_tables(nodes[unique_id], nodes)),
+            meta=_get_meta(nodes[unique_id]),
+            columns={name: _get_meta(column) for name, column in nodes[unique_id].columns.items()},
             contract=(nodes[unique_id].config.contract or _Contract()).enforced,
             types={n: column.data_type for n, column in nodes[unique_id].columns.items() if column.data_type},
-            described=partial(dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
+            described=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
         )
         for unique_id, key in keys.items()
     ]
@@ -149,7 +149,7 @@ class DbtColumns:
     is_checked: bool = True
 
 
-def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
+def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     """The classes and sources of the columns of one table. The ephemeral models that it reads are part of its query.
 
     Raises:
@@ -167,7 +167,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
                 nodes[node_id] = msgspec.convert(raw, _ManifestNode)
                 waiting += nodes[node_id].depends_on.nodes
         stated = {
-            name: _meta(column).get("comity")
+            name: _get_meta(column).get("comity")
             for node in nodes.values()
             for name, column in node.columns.items()
         }
@@ -185,13 +185,15 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
         return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
     # The model comes before the ephemeral models that it reads.
     queries = [
-        forecast(node.compiled_code or node.raw_code, dialect) for node in nodes.values() if node.raw_code
+        predict_column_sources(node.compiled_code or node.raw_code, dialect)
+        for node in nodes.values()
+        if node.raw_code
     ]
-    steps = [_added_by_dbt(nodes[unique_id]), *(dict(query.columns) for query in queries)]
-    return DbtColumns(classes, transitive_sources(steps), all(query.complete for query in queries))
+    steps = [_trace_snapshot_columns(nodes[unique_id]), *(dict(query.columns) for query in queries)]
+    return DbtColumns(classes, compute_transitive_sources(steps), all(query.complete for query in queries))
 
 
-def _added_by_dbt(node: _ManifestNode) -> dict[str, frozenset[str]]:
+def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:
     """The sources of the columns that dbt adds to a snapshot. The first one is a hash of the key and the time."""
     if node.resource_type != "snapshot":
         return {}
@@ -204,7 +206,7 @@ def _added_by_dbt(node: _ManifestNode) -> dict[str, frozenset[str]]:
     return {(renamed.get(name) or name).lower(): read for name, read in added.items()}
 
 
-def dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
+def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
     """The unique ids of some nodes, and of all that they read over any number of steps, also through functions."""
     ancestors, waiting = set(parents), list(parents)
     while waiting:
@@ -216,7 +218,7 @@ def dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[st
     return ancestors
 
 
-def dbt_keeps_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
+def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
     """Whether a run of a model may leave older rows in its table. Any materialization of a project's own may."""
     raw: Any = manifest["nodes"].get(unique_id) or {}
     config: Any = raw.get("config", {})
@@ -224,7 +226,7 @@ def dbt_keeps_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
     return kind not in _BUILT_ANEW and not (kind == "incremental" and config.get("full_refresh") is True)
 
 
-def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
+def get_dbt_subject_column(manifest: Mapping[str, Any], unique_id: str) -> object:
     """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
     raw: Any = manifest["nodes"].get(unique_id) or {}
     meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
@@ -232,14 +234,14 @@ def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
     return cast("dict[str, object]", stated).get("subject") if isinstance(stated, dict) else None
 
 
-def _meta(described: _ManifestNode | _Column) -> dict[str, Any]:
+def _get_meta(described: _ManifestNode | _Column) -> dict[str, Any]:
     """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
     return (described.config.meta if described.config else None) or described.meta or {}
 
 
-def _asset_key(node: _ManifestNode) -> tuple[str, ...]:
+def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:
     """The same as `default_asset_key_fn` of dagster-dbt."""
-    key = msgspec.convert(_meta(node).get("dagster") or {}, _DagsterMeta).asset_key
+    key = msgspec.convert(_get_meta(node).get("dagster") or {}, _DagsterMeta).asset_key
     if key:
         return (key,) if isinstance(key, str) else key
     if node.resource_type == "source":
@@ -249,7 +251,7 @@ def _asset_key(node: _ManifestNode) -> tuple[str, ...]:
     return (node.name,) if node.config.schema is None else (node.config.schema, node.name)
 
 
-def _parents(node: _ManifestNode, nodes: Mapping[str, _ManifestNode]) -> Iterator[str]:
+def _iter_parent_tables(node: _ManifestNode, nodes: Mapping[str, _ManifestNode]) -> Iterator[str]:
     waiting, seen = list(node.depends_on.nodes), set[str]()
     while waiting:
         unique_id = waiting.pop(0)

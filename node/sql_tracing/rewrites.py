@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 from typing import Any, Final
 
 from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED
-from comity.node.sql_tracing.tables import cte_of, exp, scopes, selects_of
+from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_union_branches, scopes
 
 PERHAPS: Final = f"{MARK}perhaps"
 """The table of a column that counts only in a forecast: an unknown table may have it."""
@@ -34,12 +34,12 @@ class AmbiguousLineageError(Exception):
     """The number, the names or the order of some columns are not known. So every column is in doubt."""
 
 
-def doubt() -> Any:
+def make_unknown_column() -> Any:
     """A column that no table has."""
     return exp.column("doubt", table=f"{MARK}doubt")
 
 
-def stem(name: str) -> str:
+def strip_duplicate_suffix(name: str) -> str:
     """A name without the endings that DuckDB gives to later columns of the same name, as in `id_1`."""
     return re.sub(r"([_:][0-9]+)+$", "", name.lower())
 
@@ -49,20 +49,23 @@ def _add_sources(item: Any, more: Iterable[Any]) -> None:
     item.set("this", exp.Tuple(expressions=[item.this, *more]))
 
 
-def simplified(tree: Any, dialect: str) -> Any:
+def simplify_query(tree: Any, dialect: str) -> Any:
     """A query in lower case, without the parts that pass no values on, and with a name for each column."""
     for name in tree.find_all(exp.Identifier):
         name.meta[MARK] = name.name
         name.set("this", name.name.lower())
     for pivot in reversed(list(tree.find_all(exp.Pivot))):
-        tree = _without_unpivot(tree, pivot)
+        tree = _replace_unpivot(tree, pivot)
     for query in list(tree.find_all(exp.Select, exp.SetOperation, exp.Subquery)):
         for key in _WITHOUT_VALUES:
             query.set(key, None)
     for join in list(tree.find_all(exp.Join)):
         join.set("on", None)
     for select in list(tree.find_all(exp.Select)):
-        select.set("expressions", [_named(column, at, dialect) for at, column in enumerate(select.selects)])
+        select.set(
+            "expressions",
+            [_name_select_item(column, at, dialect) for at, column in enumerate(select.selects)],
+        )
     for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
         # `count(COLUMNS(*))` is many columns.
         if not part.find(exp.Columns):
@@ -75,11 +78,11 @@ def simplified(tree: Any, dialect: str) -> Any:
                 unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
         return tree
     for dot in list(tree.find_all(exp.Dot)):
-        _read_receiver(dot)
+        _convert_receiver_to_column(dot)
     return tree
 
 
-def _named(item: Any, place: int, dialect: str) -> Any:
+def _name_select_item(item: Any, place: int, dialect: str) -> Any:
     if isinstance(item, exp.Columns) and isinstance(item.this, exp.Star):
         return item.this
     if _is_macro(item):
@@ -95,11 +98,11 @@ def _is_macro(part: Any) -> bool:
     return isinstance(part, exp.Anonymous) and part.name == MACRO
 
 
-def _read_receiver(dot: Any) -> None:
+def _convert_receiver_to_column(dot: Any) -> None:
     """Make a column of the `name` in `name.upper()`. sqlglot takes it for a schema."""
     if not isinstance(dot.this, exp.Identifier):
         return
-    for above in _ancestors(dot):
+    for above in _iter_ancestors(dot):
         if isinstance(above, exp.Lambda) and dot.this.name in (name.name for name in above.expressions):
             return
     if isinstance(dot.expression, exp.Identifier):
@@ -108,12 +111,12 @@ def _read_receiver(dot: Any) -> None:
         dot.set("this", exp.column(dot.this.name))
 
 
-def _ancestors(part: Any) -> Iterable[Any]:
+def _iter_ancestors(part: Any) -> Iterable[Any]:
     while (part := part.parent) is not None:
         yield part
 
 
-def _without_unpivot(tree: Any, pivot: Any) -> Any:
+def _replace_unpivot(tree: Any, pivot: Any) -> Any:
     """The tree with a SELECT in the place of an UNPIVOT that names its columns."""
     is_clause = pivot.arg_key == "pivots"
     source = pivot.parent if is_clause else pivot.this
@@ -145,7 +148,7 @@ def _without_unpivot(tree: Any, pivot: Any) -> Any:
     return select if pivot is tree else tree
 
 
-def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
+def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) -> None:
     """Mark what sqlglot would resolve otherwise than the database.
 
     Args:
@@ -161,13 +164,13 @@ def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
         for alias in tree.find_all(exp.TableAlias)
     )
     for select in list(tree.find_all(exp.Select)):
-        _check_stars(select, by_place=by_place)
+        _require_unambiguous_stars(select, by_place=by_place)
         for item in (column for column in select.selects if isinstance(column, exp.Alias)):
             parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
             is_one = dialect == "postgres" and not item.alias.startswith(UNNAMED)
             if not is_one and not all(map(_is_unpacked, parts)):
                 raise AmbiguousLineageError
-            if _may_spread(item, dialect) and item.alias.startswith(UNNAMED):
+            if _may_expand_to_several_columns(item, dialect) and item.alias.startswith(UNNAMED):
                 raise AmbiguousLineageError
     for part in list(tree.find_all(exp.SetOperation, exp.Subquery)):
         if isinstance(part, exp.Subquery) and isinstance(part.this, exp.Table) and part.alias:
@@ -177,7 +180,7 @@ def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
                 raise AmbiguousLineageError
             # With this, sqlglot knows that the result has the columns of both sides.
             part.set("side", "FULL")
-    _mark_values(tree, columns)
+    _mark_hidden_column_reads(tree, columns)
 
 
 def _is_unpacked(part: Any) -> bool:
@@ -185,7 +188,7 @@ def _is_unpacked(part: Any) -> bool:
     return columns is not None and bool(columns.args.get("unpack"))
 
 
-def _may_spread(item: Any, dialect: str) -> bool:
+def _may_expand_to_several_columns(item: Any, dialect: str) -> bool:
     """Whether an item may be several columns: DuckDB's `unnest` of a struct gives one for each field."""
     call = item.unalias().unnest()
     is_unnest = isinstance(call, (exp.Explode, exp.Unnest))
@@ -194,7 +197,7 @@ def _may_spread(item: Any, dialect: str) -> bool:
     )
 
 
-def _check_stars(select: Any, *, by_place: bool) -> None:
+def _require_unambiguous_stars(select: Any, *, by_place: bool) -> None:
     """Raise `UnsureError` if sqlglot may expand the stars of a query otherwise than the database does."""
     items = [part for part in select.selects if not isinstance(part, exp.Alias)]
     stars = [part.find(exp.Star) for part in items]
@@ -217,14 +220,14 @@ def _is_in_map(entry: Any) -> bool:
     return isinstance(entry, exp.PropertyEQ) and isinstance(entry.parent.parent, exp.ToMap)
 
 
-def _mark_values(tree: Any, columns: Container[str]) -> None:
+def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
     """Put a column or a doubt wherever an expression reads values that sqlglot does not see."""
     aliases = {alias.alias for alias in tree.find_all(exp.Alias)}
     for part in reversed(list(tree.walk())):
         item = part.parent if isinstance(part, exp.Star) and isinstance(part.parent, exp.Column) else part
         if isinstance(part, (exp.Star, exp.Columns, exp.PositionalColumn)):
             if not isinstance(item.parent, exp.Select):
-                item.replace(doubt())
+                item.replace(make_unknown_column())
         elif (
             isinstance(part, exp.Column) and part.db and (part.parts[0].name in columns or part.db in aliases)
         ):
@@ -245,7 +248,7 @@ def _mark_values(tree: Any, columns: Container[str]) -> None:
                 part.replace(exp.column(name))
 
 
-def after_names(tree: Any, dialect: str, unique: Container[str]) -> None:
+def rewrite_after_qualifying(tree: Any, dialect: str, unique: Container[str]) -> None:
     """Complete a query whose stars are expanded, and whose columns have the names of their tables.
 
     Args:
@@ -255,26 +258,28 @@ def after_names(tree: Any, dialect: str, unique: Container[str]) -> None:
         UnsureError: the columns of a part of it are not known.
     """
     for select in tree.find_all(exp.Select):
-        select.set("expressions", [_aliased(column) for column in select.selects])
+        select.set("expressions", [_ensure_alias(column) for column in select.selects])
     for select in reversed(list(tree.find_all(exp.Select))):
-        _follow_aliases(select, unique)
+        _resolve_lateral_aliases(select, unique)
         if select is not tree:
-            _mark_shadowed(select, dialect)
+            _mark_shadowed_columns(select, dialect)
     for part in list(tree.find_all(exp.Column, exp.TableColumn)):
         if not part.text("table"):
-            part.replace(exp.column(part.name, PERHAPS) if _is_macro(part.parent) else doubt())
+            part.replace(exp.column(part.name, PERHAPS) if _is_macro(part.parent) else make_unknown_column())
         elif part.text("db"):
             part.replace(exp.column(part.name, part.table))
     for union in reversed(list(tree.find_all(exp.SetOperation))):
-        _align(union)
+        _align_union_columns(union)
     for table in list(tree.find_all(exp.Table)):
         # sqlglot follows only one round of a recursion.
-        if (cte := cte_of(table)) is not None and any(above is cte for above in _ancestors(table)):
-            for item in selects_of(cte.this)[0].selects:
-                _add_sources(item, [doubt()])
+        if (cte := find_referenced_cte(table)) is not None and any(
+            above is cte for above in _iter_ancestors(table)
+        ):
+            for item in list_union_branches(cte.this)[0].selects:
+                _add_sources(item, [make_unknown_column()])
 
 
-def _aliased(item: Any) -> Any:
+def _ensure_alias(item: Any) -> Any:
     if isinstance(item, exp.Alias):
         return item
     if item.is_star or not item.alias_or_name:
@@ -282,7 +287,7 @@ def _aliased(item: Any) -> Any:
     return exp.Alias(this=item, alias=exp.to_identifier(item.alias_or_name))
 
 
-def _follow_aliases(select: Any, unique: Container[str]) -> None:
+def _resolve_lateral_aliases(select: Any, unique: Container[str]) -> None:
     """Resolve the names of earlier columns of the same SELECT, as in `SELECT a AS b, b + 1`."""
     earlier: dict[str, Any] = {}
     for item in select.selects:
@@ -297,23 +302,31 @@ def _follow_aliases(select: Any, unique: Container[str]) -> None:
         earlier[item.alias] = item
 
 
-def _mark_shadowed(select: Any, dialect: str) -> None:
+def _mark_shadowed_columns(select: Any, dialect: str) -> None:
     """Mark the columns of a subquery whose names may mean another of its columns."""
-    repeated = {stem(name) for name, count in Counter[str](select.named_selects).items() if count > 1}
+    repeated = {
+        strip_duplicate_suffix(name)
+        for name, count in Counter[str](select.named_selects).items()
+        if count > 1
+    }
     spread: list[Any] = []
     for item in select.selects:
-        is_spread = _may_spread(item, dialect)
-        read = [doubt()] if item.find(exp.Query, exp.TableColumn) else list(item.find_all(exp.Column))
-        if stem(item.alias) in repeated:
-            _add_sources(item, [doubt()])
+        is_spread = _may_expand_to_several_columns(item, dialect)
+        read = (
+            [make_unknown_column()]
+            if item.find(exp.Query, exp.TableColumn)
+            else list(item.find_all(exp.Column))
+        )
+        if strip_duplicate_suffix(item.alias) in repeated:
+            _add_sources(item, [make_unknown_column()])
         elif spread:
             _add_sources(item, [column.copy() for column in spread])
         spread += read if is_spread else ()
 
 
-def _align(union: Any) -> None:
+def _align_union_columns(union: Any) -> None:
     """Give both sides of a union the same order of columns, or raise `UnsureError`. sqlglot pairs them by place."""
-    sides = selects_of(union.this), selects_of(union.expression)
+    sides = list_union_branches(union.this), list_union_branches(union.expression)
     if not all(isinstance(query, exp.Select) for side in sides for query in side):
         raise AmbiguousLineageError
     left, right = (side[0].named_selects for side in sides)

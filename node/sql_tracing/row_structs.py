@@ -11,8 +11,8 @@ from collections.abc import Container
 from typing import Any, Final
 
 from comity.node.sql_tracing.columns import MARK, UNNAMED
-from comity.node.sql_tracing.rewrites import stem
-from comity.node.sql_tracing.tables import cte_of, exp, scopes
+from comity.node.sql_tracing.rewrites import strip_duplicate_suffix
+from comity.node.sql_tracing.tables import exp, find_referenced_cte, scopes
 
 _ROW_AGGREGATES: Final = (exp.ArgMax, exp.ArgMin, exp.First, exp.Last, exp.AnyValue)
 """Aggregates that return their first argument from one row. Any other argument only selects that row."""
@@ -30,7 +30,7 @@ def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
         if field := _find_field(value):
             value.parent.replace(exp.column(field, alias))
             is_changed = True
-        elif _is_expansion(value.parent):
+        elif _is_plain_unnest(value.parent):
             value.parent.parent.replace(exp.Column(this=exp.Star(), table=exp.to_identifier(alias)))
             is_changed = True
         elif value.parent.parent is select and isinstance(value.parent, exp.Alias):
@@ -46,14 +46,14 @@ def _has_unclear_names(tree: Any) -> bool:
     return (
         len(set(ctes)) < len(ctes)
         # An expansion that is not rewritten here later puts the whole query in doubt.
-        or not all(map(_is_expansion, generators))
+        or not all(map(_is_plain_unnest, generators))
         or any(call.name.lower() == "unlist" for call in tree.find_all(exp.Anonymous))
         or any(table.this.find(exp.Column) for table in tree.find_all(exp.Table))
         or any(alias.columns for alias in tree.find_all(exp.TableAlias))
     )
 
 
-def _is_expansion(node: Any) -> bool:
+def _is_plain_unnest(node: Any) -> bool:
     """Return whether a node is a select item `unnest(x)`, with no alias and no option such as `recursive`."""
     if not isinstance(node, exp.Explode) or node.expressions:
         return False
@@ -101,7 +101,7 @@ def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
     if [source.alias_or_name for source in _list_sources(call.parent_select)].count(name) != 1:
         return ""
     # A column takes precedence over a table of the same name. DuckDB also generates names such as `id_1` and `f(x)`.
-    if name in table_columns or stem(name) != name or not name.isidentifier():
+    if name in table_columns or strip_duplicate_suffix(name) != name or not name.isidentifier():
         return ""
     for word in tree.find_all(exp.Identifier):
         if word.name == name and not isinstance(word.parent, (exp.Table, exp.TableAlias, exp.Column)):
@@ -112,13 +112,17 @@ def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
 def _find_source(reader: Any, writer: Any, struct: str) -> Any:
     """Return the source through which `reader` reads `writer`, if the name `struct` can only mean its column."""
     sources, names = _list_sources(reader), writer.named_selects
-    if list(map(stem, names)).count(stem(struct)) != 1 or "*" in names or UNNAMED in " ".join(names):
+    if (
+        list(map(strip_duplicate_suffix, names)).count(strip_duplicate_suffix(struct)) != 1
+        or "*" in names
+        or UNNAMED in " ".join(names)
+    ):
         return None
     merged = (key.name for join in reader.args.get("joins") or () for key in join.args.get("using") or ())
     if struct in merged or struct in (source.alias_or_name for source in sources):
         return None
     for source in sources:
-        definition = cte_of(source) if isinstance(source, exp.Table) else source
+        definition = find_referenced_cte(source) if isinstance(source, exp.Table) else source
         if definition is not None and definition.this is writer and not _is_correlated(writer, reader):
             return source
     return None
@@ -148,7 +152,7 @@ def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bo
         path, value = [part.name for part in column.parts], _include_wrappers(column)
         if column.is_star:
             stars += [column] if column.table == struct and not column.db and column.parent is reader else []
-        elif path in paths and _is_expansion(value.parent):
+        elif path in paths and _is_plain_unnest(value.parent):
             stars.append(value.parent.parent)
         elif path in paths and (field := _find_field(value)):
             value.parent.replace(select_from_row(exp.column(field, row_alias).as_(f"{MARK}field")))

@@ -13,7 +13,7 @@ from typing import Any, cast
 from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSources
 
 
-def sql_sources(
+def trace_column_sources(
     sql: str, dialect: str, columns_of: ColumnLookup | None = None, result: Sequence[str] | None = None
 ) -> SqlSources:
     """The sources of the columns of a query. It never fails: a query that cannot be read has `ALL_COLUMNS`.
@@ -25,10 +25,10 @@ def sql_sources(
         result: the names that the database gives the columns of the query. The answer has these, in this order.
     """
     try:
-        from comity.node.sql_tracing.tracing import traced
+        from comity.node.sql_tracing.tracing import trace_with_sqlglot
 
         # pyright knows this module by two names.
-        trace: Any = traced
+        trace: Any = trace_with_sqlglot
         return cast("SqlSources", trace(sql, dialect, columns_of, result))
     except Exception:  # noqa: BLE001  # sqlglot may be missing, and raises more than its own errors
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]

@@ -28,15 +28,15 @@ class QueryTables:
         for table in list(tree.find_all(exp.Table)):
             if table.this.find(exp.Column):
                 continue
-            if cte_of(table) is not None:
-                _rename_in_subquery(table)
+            if find_referenced_cte(table) is not None:
+                _wrap_aliased_cte_in_subquery(table)
                 continue
             name, renamed = f"{MARK}{len(self.columns)}", [new.lower() for new in table.alias_column_names]
             if isinstance(table.this, exp.GenerateSeries):
                 self.columns[name] = dict.fromkeys(
-                    renamed or [_series_column(table, dialect)], frozenset[str]()
+                    renamed or [_get_series_column_name(table, dialect)], frozenset[str]()
                 )
-            elif (real := columns_of and _real_columns(table, dialect, columns_of)) is None:
+            elif (real := columns_of and _look_up_table_columns(table, dialect, columns_of)) is None:
                 self.unknown.add(name)
                 self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], EVERYTHING)
             else:
@@ -50,21 +50,21 @@ class QueryTables:
             for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
                 table.set(key, value)
 
-    def names(self) -> set[str]:
+    def collect_column_names(self) -> set[str]:
         """The names of the known columns of all tables."""
         return {name for columns in self.columns.values() for name in columns}
 
-    def most(self, tree: Any) -> frozenset[str]:
+    def find_all_possible_sources(self, tree: Any) -> frozenset[str]:
         """The sources of a column in doubt: those that the query names, and all of a table that it takes whole."""
-        named = names_in(tree)
+        named = find_possible_column_names(tree)
         sources = set(named if self.unknown else ())
         for table in tree.find_all(exp.Table):
             columns = self.columns.get(table.name, {})
-            is_whole = bool(columns) and self._is_taken_whole(tree, table)
+            is_whole = bool(columns) and self._may_read_all_columns(tree, table)
             sources.update(*(real for name, real in columns.items() if is_whole or name in named))
         return frozenset(sources)
 
-    def _is_taken_whole(self, tree: Any, table: Any) -> bool:
+    def _may_read_all_columns(self, tree: Any, table: Any) -> bool:
         """Whether the query may read columns of a table without their names."""
         if isinstance(table.parent, exp.Pivot):
             return not table.parent.args.get("group")
@@ -81,9 +81,9 @@ class QueryTables:
                 is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
                 if not is_of_one and part.find_ancestor(exp.Select) is select:
                     return True
-        return any(self._means_row(table, name) for name in tree.find_all(exp.Identifier))
+        return any(self._may_refer_to_whole_row(table, name) for name in tree.find_all(exp.Identifier))
 
-    def _means_row(self, table: Any, name: Any) -> bool:
+    def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
         """Whether a name may stand for a whole row of a table, as in `to_json(p)`, `p.*` and `p.to_json`."""
         above, columns = name.parent, self.columns[table.name]
         if name.name != table.alias or isinstance(above, (exp.Table, exp.TableAlias, exp.Alias)):
@@ -96,7 +96,7 @@ class QueryTables:
             return column in ("*", name.name)
         return column not in columns
 
-    def suppose(self, tree: Any) -> bool:
+    def infer_unknown_table_columns(self, tree: Any) -> bool:
         """Give unknown tables the columns that the query takes from them.
 
         Returns:
@@ -105,7 +105,10 @@ class QueryTables:
         all_scopes, is_sure = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
         for union in tree.find_all(exp.SetOperation):
-            sides = [any(self._unknown_below(by_query[id(select)])) for select in selects_of(union)]
+            sides = [
+                any(self._iter_starred_unknown_tables(by_query[id(select)]))
+                for select in list_union_branches(union)
+            ]
             if any(sides) and not union.args.get("by_name"):
                 is_sure = False
                 union.set("by_name", all(sides))
@@ -114,14 +117,14 @@ class QueryTables:
             for join in scope.find_all(exp.Join):
                 for name in join.args.get("using") or ():
                     for source in sources.values():
-                        self._assume_column([source], name.name, by_query)
-            for qualifier, name in sorted(_columns_taken(scope, sources), reverse=True):
-                self._assume_column(
+                        self._add_inferred_column([source], name.name, by_query)
+            for qualifier, name in sorted(_iter_referenced_columns(scope, sources), reverse=True):
+                self._add_inferred_column(
                     [sources[qualifier]] if qualifier else list(sources.values()), name, by_query
                 )
         return is_sure
 
-    def _assume_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
+    def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
         """Give a column to the first unknown table behind some sources, unless one of these has it."""
         if any(self._has_column(source, name, by_query) for source in sources):
             return
@@ -129,8 +132,8 @@ class QueryTables:
             if isinstance(source, exp.Table) and source.name in self.unknown:
                 self.columns[source.name][name] = frozenset({name})
             elif not isinstance(source, exp.Table):
-                for select in selects_of(source.expression):
-                    self._assume_column(_starred(by_query.get(id(select))), name, by_query)
+                for select in list_union_branches(source.expression):
+                    self._add_inferred_column(_list_starred_sources(by_query.get(id(select))), name, by_query)
             if self._has_column(source, name, by_query):
                 return
 
@@ -138,27 +141,30 @@ class QueryTables:
         if isinstance(source, exp.Table):
             return name in self.columns.get(source.name, ()) or name in source.alias_column_names
         return name in source.outer_columns or any(
-            name in _names_given(select)
-            or any(self._has_column(inner, name, by_query) for inner in _starred(by_query.get(id(select))))
-            for select in selects_of(source.expression)
+            name in _collect_output_names(select)
+            or any(
+                self._has_column(inner, name, by_query)
+                for inner in _list_starred_sources(by_query.get(id(select)))
+            )
+            for select in list_union_branches(source.expression)
         )
 
-    def _unknown_below(self, scope: Any) -> Iterator[str]:
+    def _iter_starred_unknown_tables(self, scope: Any) -> Iterator[str]:
         """The unknown tables whose columns a query passes on by `*`."""
-        for source in _starred(scope):
+        for source in _list_starred_sources(scope):
             if isinstance(source, exp.Table):
                 yield from {source.name} & self.unknown
             else:
-                yield from self._unknown_below(source)
+                yield from self._iter_starred_unknown_tables(source)
 
 
-def _series_column(table: Any, dialect: str) -> str:
+def _get_series_column_name(table: Any, dialect: str) -> str:
     """The name of the column of a series of numbers or times."""
     name = "range" if table.this.args.get("is_end_exclusive") else "generate_series"
     return str(table.alias or name) if dialect == "postgres" else name
 
 
-def _rename_in_subquery(table: Any) -> None:
+def _wrap_aliased_cte_in_subquery(table: Any) -> None:
     """Write `(SELECT * FROM w) t(x)` for `w t(x)`. sqlglot does not follow new names of the columns of a WITH."""
     if table.alias_column_names:
         read = exp.Select(expressions=[exp.Star()], from_=exp.From(this=exp.Table(this=table.this)))
@@ -166,7 +172,7 @@ def _rename_in_subquery(table: Any) -> None:
         table.replace(exp.Subquery(this=read, **kept))
 
 
-def _real_columns(table: Any, dialect: str, columns_of: ColumnLookup) -> list[str] | None:
+def _look_up_table_columns(table: Any, dialect: str, columns_of: ColumnLookup) -> list[str] | None:
     if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
         raise ValueError("the query runs a string as SQL")
     bare = exp.Table(
@@ -178,7 +184,7 @@ def _real_columns(table: Any, dialect: str, columns_of: ColumnLookup) -> list[st
     return None if columns is None else list(columns)
 
 
-def names_in(tree: Any) -> set[str]:
+def find_possible_column_names(tree: Any) -> set[str]:
     """The names in a query that may be those of columns."""
     return {
         word.name
@@ -189,7 +195,7 @@ def names_in(tree: Any) -> set[str]:
     }
 
 
-def cte_of(table: Any) -> Any:
+def find_referenced_cte(table: Any) -> Any:
     """The query of a WITH that the name of a table means, or None.
 
     Raises:
@@ -215,7 +221,7 @@ def cte_of(table: Any) -> Any:
     return None
 
 
-def selects_of(query: Any) -> list[Any]:
+def list_union_branches(query: Any) -> list[Any]:
     """The queries that a union is made of, from left to right. Any other query is its own only part."""
     selects: list[Any] = []
     waiting = [query]
@@ -230,7 +236,7 @@ def selects_of(query: Any) -> list[Any]:
     return selects
 
 
-def _names_given(select: Any) -> set[str]:
+def _collect_output_names(select: Any) -> set[str]:
     """The names that a query gives itself, also by `* RENAME`."""
     items = select.selects if isinstance(select, exp.Select) else ()
     stars = [part.find(exp.Star) for part in items if part.is_star]
@@ -239,7 +245,7 @@ def _names_given(select: Any) -> set[str]:
     }
 
 
-def _starred(scope: Any) -> list[Any]:
+def _list_starred_sources(scope: Any) -> list[Any]:
     """The sources of a query whose columns it passes on by `*`."""
     if scope is None:
         return []
@@ -253,7 +259,7 @@ def _starred(scope: Any) -> list[Any]:
     return [source for name, (_, source) in scope.selected_sources.items() if starred & {"", name}]
 
 
-def _columns_taken(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _iter_referenced_columns(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """The columns that a query seems to take from its tables, each after the alias of its table if it names one."""
     select = scope.expression
     functions = [node for node, _ in scope.selected_sources.values() if not isinstance(node, exp.Query)]

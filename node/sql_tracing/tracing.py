@@ -14,13 +14,19 @@ from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnLookup, 
 from comity.node.sql_tracing.rewrites import (
     PERHAPS,
     AmbiguousLineageError,
-    after_names,
-    before_names,
-    simplified,
-    stem,
+    rewrite_after_qualifying,
+    rewrite_before_qualifying,
+    simplify_query,
+    strip_duplicate_suffix,
 )
 from comity.node.sql_tracing.row_structs import expand_row_structs
-from comity.node.sql_tracing.tables import QueryTables, exp, names_in, scopes, selects_of
+from comity.node.sql_tracing.tables import (
+    QueryTables,
+    exp,
+    find_possible_column_names,
+    list_union_branches,
+    scopes,
+)
 
 sqlglot: Any = import_module("sqlglot")
 _lineage: Any = import_module("sqlglot.lineage").lineage
@@ -30,7 +36,7 @@ _MappingSchema: Any = import_module("sqlglot.schema").MappingSchema
 _Columns = list[tuple[str, frozenset[str]]]
 
 
-def traced(
+def trace_with_sqlglot(
     sql: str, dialect: str, columns_of: ColumnLookup | None, result: Sequence[str] | None
 ) -> SqlSources:
     """See `sql_sources`. It raises whatever sqlglot raises for a text that is not one query."""
@@ -40,16 +46,16 @@ def traced(
     )
     if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table):
         raise AmbiguousLineageError
-    if any(map(_hides_name, tree.walk())):
+    if any(map(_is_indirect_column_reference, tree.walk())):
         raise AmbiguousLineageError
     has_lists = any(
         call.name == MACRO and isinstance(call.parent, exp.Select) for call in tree.find_all(exp.Anonymous)
     )
-    tree = simplified(tree, dialect)
+    tree = simplify_query(tree, dialect)
     tables = QueryTables(tree, dialect, columns_of)
-    most, named = tables.most(tree), names_in(tree)
-    has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.names())
-    items = getattr(selects_of(tree)[0], "selects", None) or [exp.Star()]
+    most, named = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
+    has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.collect_column_names())
+    items = getattr(list_union_branches(tree)[0], "selects", None) or [exp.Star()]
     by_name = any(column.is_star for column in items) or any(
         union.args.get("by_name")
         for union in tree.find_all(exp.SetOperation)
@@ -60,10 +66,10 @@ def traced(
         if tables.unknown and result is not None:
             raise AmbiguousLineageError
         # What looks like a whole row could be a column of an unknown table.
-        is_sure = not tables.unknown or (tables.suppose(tree) and not has_row_structs)
-        columns = _columns(tree, dialect, tables, most)
+        is_sure = not tables.unknown or (tables.infer_unknown_table_columns(tree) and not has_row_structs)
+        columns = _trace_result_columns(tree, dialect, tables, most)
         if result is not None:
-            return SqlSources(_matched(columns, result, most, by_name=by_name))
+            return SqlSources(_match_result_names(columns, result, most, by_name=by_name))
     except (AmbiguousLineageError, sqlglot.errors.SqlglotError, LookupError, ValueError):
         if result is not None:
             return SqlSources([(name, most) for name in result])
@@ -74,7 +80,7 @@ def traced(
     )
 
 
-def _hides_name(part: Any) -> bool:
+def _is_indirect_column_reference(part: Any) -> bool:
     """Whether a part takes a column without its name, as `IDENTIFIER('email')` and `$2` do."""
     if isinstance(part, exp.Parameter):
         return bool(part.name.isdigit())
@@ -82,10 +88,10 @@ def _hides_name(part: Any) -> bool:
     return (is_called or part.key == "dynamicidentifier") and not isinstance(part.parent, exp.Table)
 
 
-def _columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str]) -> _Columns:
+def _trace_result_columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str]) -> _Columns:
     """The columns of a query as sqlglot names them, with their sources; `UnsureError` if they are not known."""
-    known = tables.names()
-    before_names(tree, dialect, known)
+    known = tables.collect_column_names()
+    rewrite_before_qualifying(tree, dialect, known)
     aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)
     aliases.update(
         name.name for alias in tree.find_all(exp.TableAlias) for name in alias.find_all(exp.Identifier)
@@ -104,8 +110,8 @@ def _columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str])
         validate_qualify_columns=False,
         quote_identifiers=False,
     )
-    after_names(tree, dialect, unique)
-    first = selects_of(tree)[0]
+    rewrite_after_qualifying(tree, dialect, unique)
+    first = list_union_branches(tree)[0]
     names = list(first.named_selects)
     for place, item in enumerate(first.selects):
         item.set("alias", exp.to_identifier(f"{MARK}{place}"))
@@ -114,12 +120,12 @@ def _columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str])
         raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     return [
-        (name, _sources_at_ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
+        (name, _collect_leaf_sources(_lineage(f"{MARK}{place}", tree, **options), tables, most))
         for place, name in enumerate(names)
     ]
 
 
-def _sources_at_ends(trace: Any, tables: QueryTables, most: frozenset[str]) -> frozenset[str]:
+def _collect_leaf_sources(trace: Any, tables: QueryTables, most: frozenset[str]) -> frozenset[str]:
     """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
     sources: set[str] = set()
     for node in trace.walk():
@@ -137,7 +143,9 @@ def _sources_at_ends(trace: Any, tables: QueryTables, most: frozenset[str]) -> f
     return frozenset(sources)
 
 
-def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, by_name: bool) -> _Columns:
+def _match_result_names(
+    columns: _Columns, result: Sequence[str], most: frozenset[str], *, by_name: bool
+) -> _Columns:
     """The sources under the names that the database gives. It may expand `*` in another order than sqlglot.
 
     Raises:
@@ -147,14 +155,18 @@ def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, 
     if not by_name:
         return [(name, read) for name, (_, read) in pairs]
     counts = Counter(name for name, _ in columns)
-    repeated = {stem(name) for name, count in counts.items() if count > 1}
+    repeated = {strip_duplicate_suffix(name) for name, count in counts.items() if count > 1}
     unnamed = [read for name, read in columns if name.startswith(UNNAMED)]
     by_own_name, matched = dict(columns), _Columns()
     for name, (there, read) in pairs:
-        is_unique = stem(name) not in repeated and name.lower() in by_own_name
+        is_unique = strip_duplicate_suffix(name) not in repeated and name.lower() in by_own_name
         if is_unique and (there == name.lower() or not unnamed):
             matched.append((name, by_own_name[name.lower()]))
         else:
-            alike = [sources for other, sources in columns if stem(other) == stem(name)] + unnamed
+            alike = [
+                sources
+                for other, sources in columns
+                if strip_duplicate_suffix(other) == strip_duplicate_suffix(name)
+            ] + unnamed
             matched.append((name, read.union(*alike) if alike else most))
     return matched

@@ -89,21 +89,21 @@ class AgentRequestStore:
     def save(self, request: AgentRequest) -> None:
         """Keep the newest state of a request."""
         self._open()
-        digest = request.statement.digest() if request.statement is not None else b""
+        digest = request.statement.compute_digest() if request.statement is not None else b""
         counted_for = f" {' '.join(request.chain)} " if request.chain else ""
-        self._rows(
+        self._execute(
             "INSERT INTO requests VALUES (NULL, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET counted_for ="
             " excluded.counted_for, statement = excluded.statement, opens = excluded.opens, request = excluded.request",
             *(request.id, request.at, request.agent, counted_for, digest, request.opens),
             msgspec.json.encode(request),
         )
         if self._saves % _TIDY_EVERY == 0:
-            self._tidy(request)
+            self._delete_old_requests(request)
         self._saves += 1
 
-    def _tidy(self, newest: AgentRequest) -> None:
-        self._rows("DELETE FROM requests WHERE at < ?", newest.at - self._kept_s)
-        self._rows(
+    def _delete_old_requests(self, newest: AgentRequest) -> None:
+        self._execute("DELETE FROM requests WHERE at < ?", newest.at - self._kept_s)
+        self._execute(
             "DELETE FROM requests WHERE place IN (SELECT place FROM requests WHERE agent = ? AND counted_for = ''"
             " ORDER BY place DESC LIMIT -1 OFFSET ?)",
             *(newest.agent, UNCOUNTED_MAX),
@@ -112,30 +112,32 @@ class AgentRequestStore:
     def get(self, request: str) -> AgentRequest | None:
         return next(iter(self._select("id = ?", request, limit=1)), None)
 
-    def of_agent(self, agent: str, limit: int, before: str = "", since: int = 0) -> list[AgentRequest]:
+    def list_by_agent(self, agent: str, limit: int, before: str = "", since: int = 0) -> list[AgentRequest]:
         """The requests of an agent, the newest first. `before` is the id of the last request of the previous page."""
         if not before:
             return self._select("agent = ? AND at >= ?", agent, since, limit=limit)
         earlier = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
         return self._select(earlier, agent, since, before, limit=limit)
 
-    def opening(self, agent: str, limit: int) -> list[AgentRequest]:
+    def list_with_reusable_permits(self, agent: str, limit: int) -> list[AgentRequest]:
         """The requests of an agent whose permits may serve further queries, the newest first."""
         return self._select("agent = ? AND opens", agent, limit=limit)
 
-    def with_statement(self, digest: bytes) -> AgentRequest | None:
+    def find_by_statement_digest(self, digest: bytes) -> AgentRequest | None:
         return next(iter(self._select("statement = ?", digest, limit=1)), None)
 
     def count(self, subject: str, since: int) -> int:
         """The counted requests since a time, of a subject and of all its delegates."""
         asked = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
-        return sum(count for (count,) in self._rows(asked, since, f" {subject} "))
+        return sum(count for (count,) in self._execute(asked, since, f" {subject} "))
 
     def _select(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
         asked = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
-        return [msgspec.json.decode(data, type=AgentRequest) for (data,) in self._rows(asked, *values, limit)]
+        return [
+            msgspec.json.decode(data, type=AgentRequest) for (data,) in self._execute(asked, *values, limit)
+        ]
 
-    def _rows(self, statement: str, *values: object) -> Sequence[Any]:
+    def _execute(self, statement: str, *values: object) -> Sequence[Any]:
         if self._connection is None and not self._path.exists():
             return ()
         try:

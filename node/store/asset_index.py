@@ -48,9 +48,9 @@ class InputRow(TableRow, frozen=True):
     row: int
 
 
-def rows_of(record: RecordRow) -> Iterator[TableRow]:
+def derive_index_rows(record: RecordRow) -> Iterator[TableRow]:
     """The rows of a record. It has none if its body cannot be read."""
-    if record.kind == "intent" and (intent := record.read(Intent)) is not None:
+    if record.kind == "intent" and (intent := record.read_body(Intent)) is not None:
         partitions: defaultdict[str, list[str]] = defaultdict(list)
         for group in intent.classes:
             partitions[group.asset] += (item.partition for item in group.items)
@@ -58,8 +58,10 @@ def rows_of(record: RecordRow) -> Iterator[TableRow]:
             yield OutputRow(
                 asset, record.at, record.place, record.member, intent.run.run, min(keys), max(keys)
             )
-        yield from (InputRow(version, promoted=False, row=record.place) for version in intent.inputs())
-    elif record.kind == "actuation" and (actuation := record.read(MaterializationRecord)) is not None:
+        yield from (
+            InputRow(version, promoted=False, row=record.place) for version in intent.collect_input_ids()
+        )
+    elif record.kind == "actuation" and (actuation := record.read_body(MaterializationRecord)) is not None:
         promoted = record.has_outcome("promoted")
         if promoted:
             yield VersionRow(actuation.asset, record.place, actuation.subjects is not None)

@@ -26,11 +26,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.store import sql_statements
-from comity.node.store.lock import StoreLock, boot, make_private
+from comity.node.store.lock import StoreLock, ensure_private_file, read_boot_id
 from comity.node.store.rows import INCARNATION_BYTES, Row
-from comity.node.store.tables import SCHEMA, definitions
+from comity.node.store.tables import SCHEMA, iter_schema_statements
 from comity.node.store.translated_errors import StoreErrorTranslator
-from comity.node.store.upgrade import require_schema, upgrade
+from comity.node.store.upgrade import require_schema, upgrade_schema
 from comity.protocol.errors import LocalProtocolError, StoreError
 
 BUSY_MS_MAX: Final = 5_000
@@ -88,22 +88,22 @@ class Database:
             self._lock = StoreLock(path.with_name(path.name + ".lock"))
             undo.callback(self._lock.release)
             # Only under the lock: closing a descriptor drops every lock of this process on the file.
-            make_private(path)
+            ensure_private_file(path)
             self._writer = self._connect()
             undo.callback(self._writer.close)
-            self.incarnation = self._claim(upgrading)
-            self.copied = int(self._fact(_COPIED) or 0)
+            self.incarnation = self._initialize_store(upgrading)
+            self.copied_at = int(self._read_metadata(_COPIED) or 0)
             self._reader = self._connect()
             undo.callback(self._reader.close)
             self._reader.execute("PRAGMA query_only=ON")
             undo.pop_all()
 
-    def take_for_copy(self, at: int) -> None:
+    def mark_as_copy(self, at: int) -> None:
         """Mark this store durably as a copy since `at`, for example an empty store that replaces a lost one."""
-        with self.batch(durable=True):
-            self._set_fact(_COPIED, str(at))
-            self._set_fact("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
-        self.copied, self.incarnation = at, incarnation
+        with self.open_batch(durable=True):
+            self._write_metadata(_COPIED, str(at))
+            self._write_metadata("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
+        self.copied_at, self.incarnation = at, incarnation
 
     # Opening and closing
 
@@ -136,46 +136,49 @@ class Database:
             undo.pop_all()
         return connection
 
-    def _claim(self, upgrading: Callable[[int], object]) -> bytes:
+    def _initialize_store(self, upgrading: Callable[[int], object]) -> bytes:
         """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
-        with self.batch(durable=True):
+        with self.open_batch(durable=True):
             tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
             if not tables:
-                self._create()
+                self._create_tables()
             elif "facts" not in tables:
                 raise StoreError(f"{self.path} is a SQLite database but not a Comity store.")
-            schema = self._fact("schema")
+            schema = self._read_metadata("schema")
             require_schema(self.path, schema)
             if schema != str(SCHEMA):
-                upgrade(self._writer, int(schema), upgrading)
-                self._set_fact("schema", str(SCHEMA))
+                upgrade_schema(self._writer, int(schema), upgrading)
+                self._write_metadata("schema", str(SCHEMA))
             state = self.path.stat()
-            incarnation, opened = bytes.fromhex(self._fact("incarnation")), self._fact("opened")
-            here, running = f"{state.st_ino}", boot()
+            incarnation, opened = (
+                bytes.fromhex(self._read_metadata("incarnation")),
+                self._read_metadata("opened"),
+            )
+            here, running = f"{state.st_ino}", read_boot_id()
             if opened not in (f"{here} closed", f"{here} {running}"):
                 incarnation = secrets.token_bytes(INCARNATION_BYTES)
-                self._set_fact("incarnation", incarnation.hex())
+                self._write_metadata("incarnation", incarnation.hex())
             if opened and opened.split()[0] != here:
-                self._set_fact(_COPIED, str(int(self._seconds())))
-            self._set_fact("opened", f"{here} {running}")
+                self._write_metadata(_COPIED, str(int(self._seconds())))
+            self._write_metadata("opened", f"{here} {running}")
         return incarnation
 
-    def _create(self) -> None:
-        for definition in definitions():
+    def _create_tables(self) -> None:
+        for definition in iter_schema_statements():
             self._writer.execute(definition)
         for name, value in (("schema", str(SCHEMA)), ("incarnation", ""), ("opened", "")):
-            self._set_fact(name, value)
+            self._write_metadata(name, value)
 
-    def _fact(self, name: str) -> str:
-        row = self._run(sql_statements.FACT, name=name).fetchone()
+    def _read_metadata(self, name: str) -> str:
+        row = self._execute(sql_statements.FACT, name=name).fetchone()
         if row is None and name == _COPIED:
             return ""
         if row is None:
             raise StoreError(f"The store {self.path} is missing its `{name}` metadata.")
         return str(row[0])
 
-    def _set_fact(self, name: str, value: str) -> None:
-        self._write("facts", name=name, value=value)
+    def _write_metadata(self, name: str, value: str) -> None:
+        self._upsert_row("facts", name=name, value=value)
 
     def close(self) -> None:
         """Close the store and release its lock. A second call does nothing."""
@@ -189,10 +192,10 @@ class Database:
             with ExitStack() as after:
                 for end in (self._lock.release, self._writer.close, self._reader.close):
                     after.callback(end)
-                with self.batch(durable=True):
-                    self._set_fact("opened", f"{self.path.stat().st_ino} closed")
+                with self.open_batch(durable=True):
+                    self._write_metadata("opened", f"{self.path.stat().st_ino} closed")
 
-    def maintain(self) -> None:
+    def checkpoint_wal(self) -> None:
         """Do the maintenance that would otherwise delay a write.
 
         Call it every few seconds, from a worker thread.
@@ -209,15 +212,15 @@ class Database:
         The log has all that this node signs, and peers remember their positions in the feed.
         """
         if self._owes_sync:
-            with self.batch(durable=True):
+            with self.open_batch(durable=True):
                 # SQLite syncs only for a commit that changes a page.
-                self._set_fact("synced", secrets.token_hex(8))
+                self._write_metadata("synced", secrets.token_hex(8))
             self._owes_sync = False
 
     # Transactions
 
     @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
         """Write all changes inside the batch together. If an exception leaves the batch, none of them is written.
 
         Only the thread that opened the batch writes meanwhile. Calls inside may not be more durable than the batch.
@@ -225,7 +228,7 @@ class Database:
         """
         with self._write_lock, self._translated:
             if self._depth:
-                yield from self._nested_batch(durable=durable)
+                yield from self._run_nested_batch(durable=durable)
                 return
             self._begin(durable=durable)
             try:
@@ -255,7 +258,7 @@ class Database:
         self._depth, self._durable, self._spoilt = 1, durable, False
         self._writing_thread = threading.get_ident()
 
-    def _nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
+    def _run_nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
         if durable and not self._durable:
             raise LocalProtocolError("cannot make a durable write inside a non-durable batch")
         self._depth += 1
@@ -267,12 +270,12 @@ class Database:
         finally:
             self._depth -= 1
 
-    def _run(self, statement: str, /, **values: Any) -> sqlite3.Cursor:
+    def _execute(self, statement: str, /, **values: Any) -> sqlite3.Cursor:
         """Run a statement on the writing connection."""
         return self._writer.execute(statement, values)
 
     @contextmanager
-    def _reading(self) -> Generator[sqlite3.Connection, None, None]:
+    def _acquire_read_connection(self) -> Generator[sqlite3.Connection, None, None]:
         """The connection to read from. A thread with an open batch reads from its own connection, with its changes."""
         with self._translated:
             if self._writing_thread == threading.get_ident():
@@ -281,18 +284,20 @@ class Database:
                 with self._read_lock:
                     yield self._reader
 
-    def _rows(self, statement: str, /, **values: Any) -> list[Row]:
-        with self._reading() as connection:
+    def _fetch_rows(self, statement: str, /, **values: Any) -> list[Row]:
+        with self._acquire_read_connection() as connection:
             return connection.execute(statement, values).fetchall()
 
-    def _next(self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any) -> int:
+    def _increment_counter(
+        self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any
+    ) -> int:
         """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
         last = self._last.get((counter, scope))
         if last is None:
-            (highest,) = self._run(statement, **values).fetchone()
+            (highest,) = self._execute(statement, **values).fetchone()
             last = first - 1 if highest is None else int(highest)
         self._last[counter, scope] = last + 1
         return last + 1
 
-    def _write(self, table: str, **columns: Any) -> None:
-        sql_statements.write(self._writer, table, columns)
+    def _upsert_row(self, table: str, **columns: Any) -> None:
+        sql_statements.upsert_row(self._writer, table, columns)

@@ -11,19 +11,21 @@ PREVIEWS: Final = "preview"
 """The name for all previews together. No realm has this name, because names of previews continue with a slash."""
 
 
-def filed_as(asset: str, realm: str) -> str:
+def build_head_name(asset: str, realm: str) -> str:
     """The name under which a realm's head of an asset is kept. For production it is the name of the asset."""
     return asset if realm == PRODUCTION else f"{realm}\0{asset}"
 
 
-def names_raised(asset: str, realm: str) -> tuple[str, ...]:
+def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
     """The names under which a version may become the head: that of its realm, and for previews that of all previews.
 
     The head of all previews tells which generations are used.
     """
-    return (asset,) if realm == PRODUCTION else (filed_as(asset, realm), filed_as(asset, PREVIEWS))
+    return (
+        (asset,) if realm == PRODUCTION else (build_head_name(asset, realm), build_head_name(asset, PREVIEWS))
+    )
 
 
-def is_for_all(head: Head) -> bool:
+def is_production_head(head: Head) -> bool:
     """Whether a head belongs to production. Only these heads are announced to other members."""
     return "\0" not in head.asset

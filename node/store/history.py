@@ -16,14 +16,19 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.store.rows import PRUNED, Row, record_of
-from comity.node.store.snapshot import reading
+from comity.node.store.rows import PRUNED, Row, decode_record_row
+from comity.node.store.snapshot import open_read_only
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import INT_MAX
-from comity.protocol.serialization.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
-from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
+from comity.protocol.serialization.envelope import (
+    PAYLOAD_TYPE,
+    BodyReference,
+    SignedRecord,
+    compute_record_id,
+)
+from comity.protocol.serialization.identifiers import Timestamp, matches_type, sha256
 from comity.protocol.serialization.kinds import KINDS, RecordKind
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 PAGE: Final = 200
 """Records of one read. An intent may have a megabyte."""
@@ -52,9 +57,9 @@ class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
     outcome: str | None = None
     governance: GovernanceState | None = None
 
-    def named(self, record: bytes) -> str:
+    def describe_record(self, record: bytes) -> str:
         """The record in words, with its id."""
-        return f"{self.kind.replace('_', ' ')} {record.hex()} from {date_of(self.at)}"
+        return f"{self.kind.replace('_', ' ')} {record.hex()} from {format_utc_timestamp(self.at)}"
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
@@ -79,12 +84,12 @@ class StoredRecord(msgspec.Struct, frozen=True, gc=False):
     def member(self) -> str:
         return self.header.member
 
-    def encoded(self) -> bytes:
+    def encode(self) -> bytes:
         header, signatures, body = self.parts
         return _write((PAYLOAD_TYPE, header, msgspec.Raw(signatures), body))
 
-    def signed(self) -> SignedRecord:
-        return record_of((self.id, *self.parts))
+    def to_signed_record(self) -> SignedRecord:
+        return decode_record_row((self.id, *self.parts))
 
 
 _write: Final = msgspec.msgpack.Encoder().encode
@@ -93,24 +98,26 @@ _travelling: Final = msgspec.msgpack.Decoder(tuple[str, bytes, msgspec.Raw, byte
 _BODIES: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for name, kind in KINDS.items()}
 
 
-def heading_of(record: bytes, data: object) -> HeaderSummary | None:
+def decode_header_summary(record: bytes, data: object) -> HeaderSummary | None:
     """The header in some bytes; None unless they hash to the id of a record."""
     try:
-        header = _heading(data) if isinstance(data, bytes) and record_id(data) == record else None
+        header = _heading(data) if isinstance(data, bytes) and compute_record_id(data) == record else None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
     return header if header is not None and header.kind in KINDS else None
 
 
-def _stored(row: Row) -> StoredRecord | None:
+def _decode_row(row: Row) -> StoredRecord | None:
     """The record in a row; None if its body was erased, or cannot be read."""
-    header = heading_of(row[0], row[1])
+    header = decode_header_summary(row[0], row[1])
     if header is None or not isinstance(row[2], bytes):
         return None
-    return with_body(row[0], header, row[1:4])
+    return build_stored_record(row[0], header, row[1:4])
 
 
-def with_body(record: bytes, header: HeaderSummary, parts: tuple[bytes, bytes, bytes]) -> StoredRecord | None:
+def build_stored_record(
+    record: bytes, header: HeaderSummary, parts: tuple[bytes, bytes, bytes]
+) -> StoredRecord | None:
     """A record whose header is known to be sound; None unless the last of its parts is its body."""
     try:
         if sha256(parts[2]) != header.body.digest:
@@ -121,10 +128,10 @@ def with_body(record: bytes, header: HeaderSummary, parts: tuple[bytes, bytes, b
     return StoredRecord(record, KINDS[header.kind], header, body, header.authority, parts)
 
 
-def as_stored(data: bytes) -> StoredRecord | None:
+def decode_stored_record(data: bytes) -> StoredRecord | None:
     """A record as it travels, after its verification."""
     _, header, signatures, body = _travelling(data)
-    return _stored((record_id(header), header, bytes(signatures), body))
+    return _decode_row((compute_record_id(header), header, bytes(signatures), body))
 
 
 class HistoryReader:
@@ -147,7 +154,7 @@ class HistoryReader:
             (record,) = self._select_records("records WHERE id = ?", wanted) or (None,)
         return record
 
-    def about(self, subject: bytes) -> list[StoredRecord]:
+    def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
         """The records whose header names a subject."""
         tables = ("subjects", "unfiled")[: 1 + self.is_misfiled]
         records = (
@@ -157,7 +164,7 @@ class HistoryReader:
         )
         return list({record.id: record for record in records if subject in record.header.subject}.values())
 
-    def governance(self, *kinds: str) -> list[StoredRecord]:
+    def list_governance_records(self, *kinds: str) -> list[StoredRecord]:
         """The records of some kinds in the governance log."""
         marks = ", ".join("?" * len(kinds))
         where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({marks})"
@@ -168,25 +175,27 @@ class HistoryReader:
         ]
 
     def _select_records(self, source: str, *values: object) -> list[StoredRecord]:
-        records = [r for r in map(_stored, self._run(f"{_PARTS} {source}", values)) if r is not None]
+        records = [r for r in map(_decode_row, self._run(f"{_PARTS} {source}", values)) if r is not None]
         for record in records:
             self.read[record.id] = record
         return records
 
-    def between(self, kind: str, since: int, before: int) -> Iterator[StoredRecord]:
+    def iter_records_in_period(self, kind: str, since: int, before: int) -> Iterator[StoredRecord]:
         """The records of a kind that state a time in a period, the oldest first."""
         where = "kind = ? AND (at, id) > (?, ?) AND at < ? AND +coalition = ? ORDER BY at, id LIMIT ?"
         statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
         last = (since, b"")
         while rows := self._run(statement, (kind, *last, before, self.coalition, PAGE)).fetchall():
-            yield from (r for r in map(_stored, rows) if r is not None and r.header.kind == kind)
+            yield from (r for r in map(_decode_row, rows) if r is not None and r.header.kind == kind)
             last = (rows[-1][4], rows[-1][0])
 
     def count(self, kind: str, since: int, before: int) -> int:
         statement = "SELECT count(*) FROM records WHERE kind = ? AND at >= ? AND at < ?"
         return int(self._run(statement, (kind, since, before)).fetchone()[0])
 
-    def gaps(self, of_execution: range) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
+    def iter_log_gaps(
+        self, of_execution: range
+    ) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
         """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
         for log, numbers in (("execution", of_execution), ("governance", range(INT_MAX))):
@@ -197,42 +206,42 @@ class HistoryReader:
                 self.read.clear()
                 yield ends[1] - ends[0] - 1, before, after
 
-    def newest_versions(self) -> dict[str, bytes]:
+    def read_latest_versions(self) -> dict[str, bytes]:
         """By asset: the newest version of one of its partitions."""
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
         return dict(self._run(statement, (self.coalition,)))
 
-    def rows_withheld(self, version: StoredRecord) -> int:
+    def count_withheld_rows(self, version: StoredRecord) -> int:
         """The rows that obligations took from a version, as far as the store still has their number."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
         return int(self._run(statement, (body.intent, body.asset, body.partition)).fetchone()[0])
 
-    def cosigned_at(self) -> dict[str, int]:
+    def read_latest_cosignature_times(self) -> dict[str, int]:
         """By witness: the time of its newest cosignature."""
         return dict(
             self._run("SELECT witness, max(at) FROM witnessed WHERE typeof(at) = 'integer' GROUP BY 1")
         )
 
-    def pruned_before(self) -> int:
+    def read_prune_cutoff(self) -> int:
         """The time before which `comity node prune` has removed records; 0 if it never has."""
-        return self._timestamp_fact(PRUNED)
+        return self._read_timestamp_metadata(PRUNED)
 
-    def restored_at(self) -> int:
+    def read_restore_time(self) -> int:
         """The time at which the store was last found to be a copy; 0 if it never was."""
-        return self._timestamp_fact("copied")
+        return self._read_timestamp_metadata("copied")
 
-    def _timestamp_fact(self, fact: str) -> int:
+    def _read_timestamp_metadata(self, fact: str) -> int:
         row = self._run("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (fact,)).fetchone()
-        return int(row[0]) if row is not None and has_form(row[0], Timestamp) else 0
+        return int(row[0]) if row is not None and matches_type(row[0], Timestamp) else 0
 
 
 @contextmanager
-def history(store: Path, coalition: bytes) -> Generator[HistoryReader, None, None]:
+def open_history(store: Path, coalition: bytes) -> Generator[HistoryReader, None, None]:
     """Open a store for reading.
 
     Raises:
         StoreError: there is no store, or it cannot be read.
     """
-    with reading(store) as connection:
+    with open_read_only(store) as connection:
         yield HistoryReader(connection, coalition)

@@ -45,7 +45,7 @@ class StoreLock:
         os.close(self._descriptor)
 
 
-def boot(file: Path = _BOOT_ID) -> str:
+def read_boot_id(file: Path = _BOOT_ID) -> str:
     """The id of this start of the machine, or a new random id if the system does not tell it.
 
     With a random id, a store that was not closed gets a new incarnation, and peers read its feed from the beginning.
@@ -64,7 +64,7 @@ def boot(file: Path = _BOOT_ID) -> str:
         return secrets.token_hex()
 
 
-def make_private(path: Path) -> None:
+def ensure_private_file(path: Path) -> None:
     """Create the file if it is missing, for its owner only. SQLite gives its files beside it the same mode.
 
     Raises:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.logs.tree import IncrementalMerkleTree, left_size, node_hash
+from comity.attestation.logs.tree import IncrementalMerkleTree, compute_left_subtree_size, hash_children
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import SubtreeRootRow
 
@@ -18,19 +18,19 @@ class LogTree:
     def __init__(self, store: Store, first: int) -> None:
         self._store, self._first = store, first
 
-    def hash_of(self, begin: int, end: int) -> bytes:
+    def compute_root(self, begin: int, end: int) -> bytes:
         """The root over the log's leaves from one index to before another; empty if the store lacks one of them."""
         count, position = end - begin, self._first + begin
         if count <= HASHED_AGAIN_MAX:
-            leaves = self._store.leaves(position, position + count)
-            return IncrementalMerkleTree(leaves).root() if len(leaves) == count else b""
+            leaves = self._store.read_leaves(position, position + count)
+            return IncrementalMerkleTree(leaves).compute_root() if len(leaves) == count else b""
         is_whole = count.bit_count() == 1
         if is_whole and (known := self._store.find(SubtreeRootRow, position, count)) is not None:
             return known.root
-        middle = begin + left_size(count)
-        if not (left := self.hash_of(begin, middle)) or not (right := self.hash_of(middle, end)):
+        middle = begin + compute_left_subtree_size(count)
+        if not (left := self.compute_root(begin, middle)) or not (right := self.compute_root(middle, end)):
             return b""
-        root = node_hash(left, right)
+        root = hash_children(left, right)
         if is_whole:
             self._store.save(SubtreeRootRow(position, count, root))
         return root

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import asdict
 
 from comity.node.store import sql_statements
-from comity.node.store.asset_index import FILED_KINDS, rows_of
+from comity.node.store.asset_index import FILED_KINDS, derive_index_rows
 from comity.node.store.database import Database
 from comity.node.store.rows import (
     DAY_S,
@@ -33,22 +33,22 @@ from comity.node.store.rows import (
     Row,
     RunRow,
     WithheldRow,
-    coalition_of,
-    columns_of,
-    cut_page,
-    filed_of,
+    build_feed_page,
+    build_record_columns,
+    build_record_row,
+    compute_round_key,
+    compute_start_key,
+    decode_record_row,
+    decode_withheld_row,
+    encode_withheld_values,
+    get_coalition_id,
+    get_column_values,
+    get_record_log,
     is_logged,
-    log_of,
-    record_of,
-    record_values,
+    normalize_status_filter,
     require_kind,
-    round_slot,
-    start_slot,
-    wanted_statuses,
-    withheld_bytes,
-    withheld_of,
 )
-from comity.node.store.sql_statements import narrowed
+from comity.node.store.sql_statements import add_conditions
 from comity.node.store.state_rows import TableRow
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.envelope import SignedRecord
@@ -71,18 +71,18 @@ class Store(Database):
     node_keys: frozenset[bytes] = frozenset()
     """The ids of this node's keys. Their records are appended to the log, also if a peer sends them back."""
 
-    def _matching(
+    def _fetch_matching_rows(
         self, query: str, equal: Mapping[str, Any], /, *conditions: str, **values: Any
     ) -> list[Row]:
         """The rows of a query that also meet the optional conditions (`narrowed`)."""
-        return self._rows(narrowed(query, equal, *conditions), **equal, **values)
+        return self._fetch_rows(add_conditions(query, equal, *conditions), **equal, **values)
 
-    def _filed(self, statement: str, /, **values: Any) -> list[RecordRow]:
-        return [RecordRow(*row) for row in self._rows(statement, **values)]
+    def _fetch_record_rows(self, statement: str, /, **values: Any) -> list[RecordRow]:
+        return [RecordRow(*row) for row in self._fetch_rows(statement, **values)]
 
-    def _save(self, table: str, row: Any, **more: Any) -> None:
-        with self.batch():
-            self._write(table, **columns_of(row) | more)
+    def _save_row(self, table: str, row: Any, **more: Any) -> None:
+        with self.open_batch():
+            self._upsert_row(table, **get_column_values(row) | more)
 
     # Records
 
@@ -97,73 +97,75 @@ class Store(Database):
         execution log for the coalition. Indices begin at 0 and have no gaps. It also becomes a leaf, like the records
         of `is_logged`.
         """
-        with self.batch(durable=durable):
-            return tuple([record.id for record in records if self._put(record, own=own)[1]])
+        with self.open_batch(durable=durable):
+            return tuple([record.id for record in records if self._put_record(record, own=own)[1]])
 
-    def _put(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
+    def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
         """The row of the record, and whether it is new."""
-        held = self._run(sql_statements.RECORD_ROW, id=record.id).fetchone()
+        held = self._execute(sql_statements.RECORD_ROW, id=record.id).fetchone()
         if held is None:
             return self._insert(record, own=own), True
         row, own_index, bodiless = held
         if own and own_index is None:
-            index = self._next_own_index(record)
-            self._run(sql_statements.SET_OWN_INDEX, own_index=index, row=row)
+            index = self._allocate_own_index(record)
+            self._execute(sql_statements.SET_OWN_INDEX, own_index=index, row=row)
             if not is_logged(record, self.node_keys):
                 self._append_leaf(record)
         if bodiless and record.body_bytes is not None:
-            self._run(sql_statements.SET_BODY, body=record.body_bytes, row=row)
-            self._file_by_asset(record, row)
+            self._execute(sql_statements.SET_BODY, body=record.body_bytes, row=row)
+            self._index_by_asset(record, row)
         return row, False
 
     def _insert(self, record: SignedRecord, *, own: bool) -> int:
-        row = self._next("row", b"", sql_statements.LAST_ROW, first=1)
+        row = self._increment_counter("row", b"", sql_statements.LAST_ROW, first=1)
         arrival = None
-        if log_of(record) == "governance":
-            coalition = coalition_of(record)
+        if get_record_log(record) == "governance":
+            coalition = get_coalition_id(record)
             # The first position is 1, so that a query after position 0 finds every record.
-            arrival = self._next("feed", coalition, sql_statements.LAST_ARRIVAL, first=1, coalition=coalition)
+            arrival = self._increment_counter(
+                "feed", coalition, sql_statements.LAST_ARRIVAL, first=1, coalition=coalition
+            )
             self._owes_sync |= not self._durable
-        own_index = self._next_own_index(record) if own else None
-        self._run(sql_statements.INSERT_RECORD, **record_values(record, row, arrival, own_index))
+        own_index = self._allocate_own_index(record) if own else None
+        self._execute(sql_statements.INSERT_RECORD, **build_record_columns(record, row, arrival, own_index))
         if own or is_logged(record, self.node_keys):
             self._append_leaf(record)
         for subject in record.header.subject:
-            self._run(sql_statements.INSERT_SUBJECT, subject=subject, row=row)
-        self._file_by_asset(record, row)
+            self._execute(sql_statements.INSERT_SUBJECT, subject=subject, row=row)
+        self._index_by_asset(record, row)
         return row
 
     def _append_leaf(self, record: SignedRecord) -> None:
-        position = self._next("leaf", b"", sql_statements.LAST_LEAF, first=0)
-        self._run(sql_statements.INSERT_LEAF, position=position, id=record.id)
+        position = self._increment_counter("leaf", b"", sql_statements.LAST_LEAF, first=0)
+        self._execute(sql_statements.INSERT_LEAF, position=position, id=record.id)
         self._owes_sync |= not self._durable
 
-    def _file_by_asset(self, record: SignedRecord, row: int) -> None:
+    def _index_by_asset(self, record: SignedRecord, row: int) -> None:
         if record.header.kind in FILED_KINDS:
-            for derived in rows_of(filed_of(record, row)):
-                self._write(derived.table, **asdict(derived))
+            for derived in derive_index_rows(build_record_row(record, row)):
+                self._upsert_row(derived.table, **asdict(derived))
 
-    def _next_own_index(self, record: SignedRecord) -> int:
-        coalition, log = coalition_of(record), log_of(record)
-        return self._next(
+    def _allocate_own_index(self, record: SignedRecord) -> int:
+        coalition, log = get_coalition_id(record), get_record_log(record)
+        return self._increment_counter(
             log, coalition, sql_statements.LAST_OWN_INDEX, first=0, coalition=coalition, log=log
         )
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
         """The records that are held, in the order asked for."""
-        answers = (self._rows(sql_statements.RECORD, id=record_id) for record_id in ids)
-        return [record_of(row) for rows in answers for row in rows]
+        answers = (self._fetch_rows(sql_statements.RECORD, id=record_id) for record_id in ids)
+        return [decode_record_row(row) for rows in answers for row in rows]
 
-    def holds(self, ids: Iterable[bytes]) -> frozenset[bytes]:
+    def find_existing_ids(self, ids: Iterable[bytes]) -> frozenset[bytes]:
         """The ids of those records that are held, with or without a body."""
-        return frozenset(i for i in ids if self._rows(sql_statements.RECORD_ROW, id=i))
+        return frozenset(i for i in ids if self._fetch_rows(sql_statements.RECORD_ROW, id=i))
 
-    def ids(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
+    def list_ids_in_range(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
         """Ids of records from `first` to `last`, both included, in ascending order, each with its kind."""
-        rows = self._rows(sql_statements.IDS, first=first, last=last, limit=limit)
+        rows = self._fetch_rows(sql_statements.IDS, first=first, last=last, limit=limit)
         return [(bytes(row[0]), str(row[1])) for row in rows]
 
-    def about(
+    def find_by_subject(
         self,
         subject: bytes,
         kind: str | None = None,
@@ -182,21 +184,26 @@ class Store(Database):
         """
         equal, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
-        return [record_of(row) for row in self._matching(sql_statements.ABOUT, equal, *conditions, **values)]
+        return [
+            decode_record_row(row)
+            for row in self._fetch_matching_rows(sql_statements.ABOUT, equal, *conditions, **values)
+        ]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[RecordRow]:
+    def list_rows_by_subject(
+        self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
+    ) -> list[RecordRow]:
         """The records that `about(subject)` would find, after a given place (0: all).
 
         They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
         """
-        return self._filed(sql_statements.FILED, subject=subject, after=after, limit=limit)
+        return self._fetch_record_rows(sql_statements.FILED, subject=subject, after=after, limit=limit)
 
-    def file_under(self, subject: bytes, record: bytes) -> None:
+    def index_under_subject(self, subject: bytes, record: bytes) -> None:
         """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
-        with self.batch():
-            self._run(sql_statements.FILE_UNDER, subject=subject, id=record)
+        with self.open_batch():
+            self._execute(sql_statements.FILE_UNDER, subject=subject, id=record)
 
-    def of_kind(
+    def find_by_kind(
         self,
         kind: str,
         *,
@@ -223,7 +230,8 @@ class Store(Database):
         at, last = before or (None, None)
         values = {"kind": kind, "since": since, "at": at, "id": last, "limit": limit}
         return [
-            record_of(row) for row in self._matching(sql_statements.OF_KIND, equal, *conditions, **values)
+            decode_record_row(row)
+            for row in self._fetch_matching_rows(sql_statements.OF_KIND, equal, *conditions, **values)
         ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
@@ -232,17 +240,19 @@ class Store(Database):
         It stops at `limit`: to count 10,000 records takes some milliseconds.
         """
         at, last = before
-        ((count,),) = self._rows(sql_statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit)
+        ((count,),) = self._fetch_rows(
+            sql_statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit
+        )
         return int(count)
 
-    def place(self, record: bytes) -> int:
+    def get_row_number(self, record: bytes) -> int:
         """The place of a record in the order in which they were stored; 0 if it is not held."""
-        return next((row[0] for row in self._rows(sql_statements.RECORD_ROW, id=record)), 0)
+        return next((row[0] for row in self._fetch_rows(sql_statements.RECORD_ROW, id=record)), 0)
 
-    def places(self, kind: str, since: int, after: int) -> list[int]:
+    def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
         return sorted(
-            row[0] for row in self._rows(sql_statements.PLACES, kind=kind, since=since, after=after)
+            row[0] for row in self._fetch_rows(sql_statements.PLACES, kind=kind, since=since, after=after)
         )
 
     def _truncate_wal(self) -> None:
@@ -250,50 +260,56 @@ class Store(Database):
         with self._write_lock, self._read_lock, self._translated:
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
-    def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
+    def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         """Records of a coalition's governance logs in the order of their arrival here, after the position `after`.
 
         The page has at most `records_max` records and `bytes_max` encoded bytes, but at least one record if there is
         one.
         """
         values = {"coalition": coalition, "after": after, "limit": records_max}
-        ((end,),) = self._rows(sql_statements.LAST_ARRIVAL, coalition=coalition)
-        with self._reading() as connection:
+        ((end,),) = self._fetch_rows(sql_statements.LAST_ARRIVAL, coalition=coalition)
+        with self._acquire_read_connection() as connection:
             # Rows are read one by one: if records are long, most of the rows do not fit into the page.
             rows = connection.execute(sql_statements.FEED, values)
-            page = cut_page(((row[0], record_of(row[1:])) for row in rows), after, end or 0, bytes_max)
+            page = build_feed_page(
+                ((row[0], decode_record_row(row[1:])) for row in rows), after, end or 0, bytes_max
+            )
             rows.close()
         return page
 
-    def headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
+    def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
         """The first records of the feed: id, header, and `signature_bytes`. Nothing is checked."""
-        rows = self._rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
+        rows = self._fetch_rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
 
-    def own_log(self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX) -> list[bytes]:
+    def list_own_record_ids(
+        self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX
+    ) -> list[bytes]:
         """Ids of this node's own records in one of its logs, from the index `first`."""
-        rows = self._rows(sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit)
+        rows = self._fetch_rows(
+            sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit
+        )
         return [row[0] for row in rows]
 
-    def own_log_size(self, coalition: bytes, log: Log) -> int:
-        ((last,),) = self._rows(sql_statements.LAST_OWN_INDEX, coalition=coalition, log=log)
+    def get_own_log_size(self, coalition: bytes, log: Log) -> int:
+        ((last,),) = self._fetch_rows(sql_statements.LAST_OWN_INDEX, coalition=coalition, log=log)
         return 0 if last is None else last + 1
 
-    def leaves(self, first: int, end: int) -> list[bytes]:
+    def read_leaves(self, first: int, end: int) -> list[bytes]:
         """The ids in the node's logs, from one position to before another."""
-        return [row[0] for row in self._rows(sql_statements.LEAVES, first=first, end=end)]
+        return [row[0] for row in self._fetch_rows(sql_statements.LEAVES, first=first, end=end)]
 
-    def leaf_count(self) -> int:
-        ((last,),) = self._rows(sql_statements.LAST_LEAF)
+    def count_leaves(self) -> int:
+        ((last,),) = self._fetch_rows(sql_statements.LAST_LEAF)
         return 0 if last is None else last + 1
 
-    def pruned_before(self) -> int:
+    def read_prune_cutoff(self) -> int:
         """The time before which records were pruned, as the store notes it without a signature; 0 if none were."""
-        return next((int(row[0]) for row in self._rows(sql_statements.FACT, name=PRUNED)), 0)
+        return next((int(row[0]) for row in self._fetch_rows(sql_statements.FACT, name=PRUNED)), 0)
 
     # Records by asset (`by_asset`). The time of an answer does not grow with the records of other assets.
 
-    def asking(
+    def find_intent_ids(
         self,
         coalition: bytes,
         *,
@@ -319,41 +335,47 @@ class Store(Database):
         at, last = before or (None, None)
         values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
         statement = sql_statements.ASKING_BY_ARRIVAL if by_arrival else sql_statements.ASKING
-        return [row[0] for row in self._matching(statement, equal, *conditions, **values, limit=limit)]
+        return [
+            row[0] for row in self._fetch_matching_rows(statement, equal, *conditions, **values, limit=limit)
+        ]
 
-    def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+    def find_runs_by_prefix(self, coalition: bytes, beginning: str) -> list[str]:
         """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
         limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
-        return [row[0] for row in self._rows(sql_statements.RUNS_ASKING, coalition=coalition, **limits)]
+        return [row[0] for row in self._fetch_rows(sql_statements.RUNS_ASKING, coalition=coalition, **limits)]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
+    def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
         """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
-        return self._filed(
+        return self._fetch_record_rows(
             sql_statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit
         )
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
+    def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
         """As `versions`, those of all assets that name an index of subjects."""
-        return self._filed(
+        return self._fetch_record_rows(
             sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
         )
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
+    def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
         """As `versions`, those that have a version among their inputs."""
-        return self._filed(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
+        return self._fetch_record_rows(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
 
     def add_input(self, version: bytes, actuation: bytes) -> None:
         """Let `made_from(version)` find a held actuation whose body does not name the version."""
-        with self.batch():
-            self._run(sql_statements.ADD_INPUT, version=version, id=actuation)
+        with self.open_batch():
+            self._execute(sql_statements.ADD_INPUT, version=version, id=actuation)
 
-    def readers(self, versions: Iterable[bytes]) -> set[int]:
+    def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
         """The places of the intents and actuations that read one of some versions."""
-        return {row[0] for version in versions for row in self._rows(sql_statements.READERS, version=version)}
+        return {
+            row[0]
+            for version in versions
+            for row in self._fetch_rows(sql_statements.READERS, version=version)
+        }
 
-    def at_places(self, places: Iterable[int]) -> list[RecordRow]:
+    def get_by_row_numbers(self, places: Iterable[int]) -> list[RecordRow]:
         """The records that are held, in the order asked for."""
-        with self._reading() as connection:
+        with self._acquire_read_connection() as connection:
             rows = (
                 connection.execute(sql_statements.AT_PLACE, {"row": place}).fetchone() for place in places
             )
@@ -361,17 +383,17 @@ class Store(Database):
 
     # The feeds of peers
 
-    def cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
+    def get_cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
         """The position up to which the peer's feed of a coalition was read; None if it was never read."""
-        rows = self._rows(sql_statements.CURSOR, peer=peer, coalition=coalition)
+        rows = self._fetch_rows(sql_statements.CURSOR, peer=peer, coalition=coalition)
         return FeedCursor(*rows[0]) if rows else None
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: FeedCursor) -> None:
-        self._save("cursors", cursor, peer=peer, coalition=coalition)
+        self._save_row("cursors", cursor, peer=peer, coalition=coalition)
 
     # Records that the node signs only once
 
-    def vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+    def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         """Keep this node's vote on (coalition, intent, t), or return the vote that was kept before.
 
         Only the returned vote may be sent.
@@ -380,18 +402,22 @@ class Store(Database):
             LocalProtocolError: not a vote.
         """
         require_kind(record, "vote")
-        return self._put_once([round_slot("vote", coalition_of(record), intent, t)], record, durable=False)
+        return self._put_once(
+            [compute_round_key("vote", get_coalition_id(record), intent, t)], record, durable=False
+        )
 
-    def ask_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+    def put_vote_request_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         """Keep this node's ask for (coalition, intent, t), or return the ask that was kept before.
 
         Raises:
             LocalProtocolError: not an ask.
         """
         require_kind(record, "ask")
-        return self._put_once([round_slot("ask", coalition_of(record), intent, t)], record, durable=False)
+        return self._put_once(
+            [compute_round_key("ask", get_coalition_id(record), intent, t)], record, durable=False
+        )
 
-    def start_once(
+    def put_start_once(
         self,
         permit: bytes,
         asset: str,
@@ -411,61 +437,67 @@ class Store(Database):
             LocalProtocolError: not a start.
         """
         require_kind(record, "start")
-        partitions, coalition = (partition, *also), coalition_of(record)
+        partitions, coalition = (partition, *also), get_coalition_id(record)
         return self._put_once(
-            [start_slot(coalition, permit, asset, key, attempt) for key in partitions], record, durable=True
+            [compute_start_key(coalition, permit, asset, key, attempt) for key in partitions],
+            record,
+            durable=True,
         )
 
     def _put_once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
-        with self.batch(durable=durable):
+        with self.open_batch(durable=durable):
             for slot in slots:
-                held = self._run(sql_statements.ONCE, slot=slot).fetchone()
+                held = self._execute(sql_statements.ONCE, slot=slot).fetchone()
                 if held is not None:
-                    return record_of(held)
-            row, _ = self._put(record, own=True)
+                    return decode_record_row(held)
+            row, _ = self._put_record(record, own=True)
             for slot in slots:
-                self._run(sql_statements.INSERT_ONCE, slot=slot, row=row)
+                self._execute(sql_statements.INSERT_ONCE, slot=slot, row=row)
         return record
 
     # Local data of this node
 
     def save(self, row: TableRow) -> None:
         """Keep one of the `notes`. It replaces the row with the same key."""
-        with self.batch():
-            self._write(row.table, **asdict(row))
+        with self.open_batch():
+            self._upsert_row(row.table, **asdict(row))
 
     def find(self, form: type[RowT], *key: object) -> RowT | None:
         """The row with a key, which is the values of its first fields."""
-        with self._reading() as connection:
-            rows = connection.execute(sql_statements.with_key("SELECT *", form, len(key)), key).fetchall()
-        return form.read(rows[0]) if rows else None
+        with self._acquire_read_connection() as connection:
+            rows = connection.execute(
+                sql_statements.build_keyed_statement("SELECT *", form, len(key)), key
+            ).fetchall()
+        return form.from_columns(rows[0]) if rows else None
 
-    def every(self, form: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
+    def find_all(self, form: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
         """The rows whose first field is `key`, or the last few of them, in the order of their second field."""
         order = f" ORDER BY {form.__struct_fields__[1]} DESC LIMIT ?"
-        with self._reading() as connection:
+        with self._acquire_read_connection() as connection:
             rows = connection.execute(
-                sql_statements.with_key("SELECT *", form, 1) + order, (key, last)
+                sql_statements.build_keyed_statement("SELECT *", form, 1) + order, (key, last)
             ).fetchall()
-        return [form.read(row) for row in reversed(rows)]
+        return [form.from_columns(row) for row in reversed(rows)]
 
-    def assets_at(self, namespace: str, name: str) -> list[str]:
+    def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
         """The assets with a newest version in a place, in any realm."""
-        return [asset for (asset,) in self._rows(sql_statements.ASSETS_AT, namespace=namespace, name=name)]
+        return [
+            asset for (asset,) in self._fetch_rows(sql_statements.ASSETS_AT, namespace=namespace, name=name)
+        ]
 
-    def forget(self, form: type[TableRow], *key: object) -> None:
-        with self.batch():
-            self._writer.execute(sql_statements.with_key("DELETE", form, len(key)), key)
+    def delete(self, form: type[TableRow], *key: object) -> None:
+        with self.open_batch():
+            self._writer.execute(sql_statements.build_keyed_statement("DELETE", form, len(key)), key)
 
     def save_intent(self, row: IntentRow) -> None:
         """Keep the newest state of an intent of this node."""
-        self._save("intents", row)
+        self._save_row("intents", row)
 
-    def intent(self, intent: bytes) -> IntentRow | None:
-        rows = self._rows(sql_statements.INTENT, intent=intent)
+    def get_intent(self, intent: bytes) -> IntentRow | None:
+        rows = self._fetch_rows(sql_statements.INTENT, intent=intent)
         return IntentRow(*rows[0]) if rows else None
 
-    def intents(
+    def list_intents(
         self,
         *,
         status: Collection[str] | None = None,
@@ -480,81 +512,86 @@ class Store(Database):
             LocalProtocolError: more than `STATUSES_MAX` statuses.
         """
         equal = {"dedup": dedup, "run": run, "step": step}
-        wanted = wanted_statuses(status)
+        wanted = normalize_status_filter(status)
         if wanted == ():
             return []
         statuses = {f"status_{index}": word for index, word in enumerate(wanted or ())}
         conditions = [f"status IN ({', '.join(f':{name}' for name in statuses)})"] if statuses else []
-        rows = self._matching(sql_statements.INTENTS, equal, *conditions, **statuses, limit=limit)
+        rows = self._fetch_matching_rows(sql_statements.INTENTS, equal, *conditions, **statuses, limit=limit)
         return [IntentRow(*row) for row in rows]
 
-    def standings(self) -> dict[str, int]:
+    def count_intents_by_status(self) -> dict[str, int]:
         """The number of this node's intents by status. It reads all of them: a quarter of a second for a million."""
-        return dict(self._rows(sql_statements.STANDINGS))
+        return dict(self._fetch_rows(sql_statements.STANDINGS))
 
-    def decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
+    def count_decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
         """The number of held permits and refusals by day and kind, from the time `begin` to before `end`.
 
         Days are counted since 1970, in UTC, by the time that the records state. Days without any are left out.
         """
-        rows = self._rows(sql_statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
+        rows = self._fetch_rows(sql_statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
         return {(day, kind): count for day, kind, count in rows}
 
     def save_run(self, row: RunRow) -> None:
         """Keep the newest state of a run, or of a run together with an intent."""
-        self._save("runs", row)
+        self._save_row("runs", row)
 
-    def run(self, run: str) -> RunRow | None:
+    def get_run(self, run: str) -> RunRow | None:
         """The row of a run itself, without those of its intents; None if there is no row."""
-        return next((row for row in self.of_run(run) if not row.intent), None)
+        return next((row for row in self.list_run_rows(run) if not row.intent), None)
 
-    def of_run(self, run: str) -> list[RunRow]:
+    def list_run_rows(self, run: str) -> list[RunRow]:
         """All rows of a run: the row of the run itself, and then the rows with an intent, in the order of its id."""
-        return [RunRow(*row) for row in self._rows(sql_statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)]
+        return [
+            RunRow(*row) for row in self._fetch_rows(sql_statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)
+        ]
 
-    def runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
+    def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
         """The rows of runs themselves, without those of their intents, the last updated first."""
-        return [RunRow(*row) for row in self._matching(sql_statements.RUNS, {"same": same}, limit=limit)]
+        return [
+            RunRow(*row)
+            for row in self._fetch_matching_rows(sql_statements.RUNS, {"same": same}, limit=limit)
+        ]
 
-    def forget_run(self, run: str) -> None:
+    def delete_run(self, run: str) -> None:
         """Delete the row of a run itself. The rows with an intent stay."""
-        with self.batch():
-            self._run(sql_statements.FORGET_RUN, run=run)
+        with self.open_batch():
+            self._execute(sql_statements.FORGET_RUN, run=run)
 
-    def raise_head(self, head: Head) -> Head:
+    def advance_head(self, head: Head) -> Head:
         """Keep a slot's head if its generation is higher than that of the kept head. Returns the head in force.
 
         If both have the same generation, the first head stays: the caller has seen two actuations of one slot.
         """
-        with self.batch():
-            self._run(sql_statements.RAISE_HEAD, **columns_of(head))
-            return self.heads(head.asset, head.partition, coalition=head.coalition)[0]
+        with self.open_batch():
+            self._execute(sql_statements.RAISE_HEAD, **get_column_values(head))
+            return self.list_heads(head.asset, head.partition, coalition=head.coalition)[0]
 
-    def heads(
+    def list_heads(
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
         """Heads of an asset in the order of coalition and partition, all of them without a limit."""
         equal = {"partition": partition, "coalition": coalition}
-        rows = self._matching(sql_statements.HEADS, equal, asset=asset, limit=limit)
+        rows = self._fetch_matching_rows(sql_statements.HEADS, equal, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
-    def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
+    def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         """The heads of some partitions of an asset, by partition."""
         names, heads = sorted(set(partitions)), list[Head]()
         for first in range(0, len(names), _PARTITIONS_AT_ONCE):
             page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_AT_ONCE])}
             among = f"partition IN (:{', :'.join(page)})"
-            rows = self._matching(
+            rows = self._fetch_matching_rows(
                 sql_statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
             )
             heads += [Head(*row) for row in rows]
         return heads
 
-    def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
+    def list_domain_heads(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
         """The first heads below a trust domain in one coalition, by asset and partition, after the asset `after`."""
         # "0" follows "/" in ASCII, so all names that begin with the domain and a slash lie between the two limits.
         first, last = max(f"{domain}/", after), f"{domain}0"
-        rows = self._rows(
+        rows = self._fetch_rows(
             sql_statements.HEADS_BELOW, first=first, last=last, coalition=coalition, limit=limit
         )
         return [Head(*row) for row in rows]
@@ -565,59 +602,69 @@ class Store(Database):
         Raises:
             LocalProtocolError: more than `ITEMS_MAX` values, or more than `WITHHELD_BYTES_MAX` bytes.
         """
-        with self.batch():
+        with self.open_batch():
             for row in rows:
-                self._save("withheld", row, values=withheld_bytes(row))
+                self._save_row("withheld", row, values=encode_withheld_values(row))
 
-    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, WithheldRow]]:
+    def list_withheld(
+        self, asset: str | None = None, *, skip: int, limit: int
+    ) -> list[tuple[int, WithheldRow]]:
         """Withheld data, each with the time when its intent last changed, the newest first."""
-        rows = self._matching(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
-        return [(row[0], withheld_of(row[1:])) for row in rows]
+        rows = self._fetch_matching_rows(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
+        return [(row[0], decode_withheld_row(row[1:])) for row in rows]
 
-    def forget_withheld(self, before: int) -> None:
+    def erase_withheld_values(self, before: int) -> None:
         """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
-        with self.batch():
-            erased = self._run(sql_statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
+        with self.open_batch():
+            erased = self._execute(sql_statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
             outermost = self._depth == 1
         if erased and outermost:
             self._truncate_wal()
 
     def save_observation(self, row: ObservationRow) -> None:
         """Keep the newest state of an observation, by its asset and its reason."""
-        self._save("observations", row)
+        self._save_row("observations", row)
 
-    def observations(self, asset: str | None = None) -> list[ObservationRow]:
+    def list_observations(self, asset: str | None = None) -> list[ObservationRow]:
         """The observations, the last updated first, at most `OBSERVATIONS_MAX`."""
-        rows = self._matching(sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
+        rows = self._fetch_matching_rows(
+            sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX
+        )
         return [ObservationRow(*row) for row in rows]
 
-    def forget_observations(self, before: int) -> None:
+    def delete_old_observations(self, before: int) -> None:
         """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""
-        with self.batch():
-            self._run(sql_statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
+        with self.open_batch():
+            self._execute(sql_statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
 
-def about_of_all(
+def find_subject_records_per_member(
     store: Store, subject: bytes, members: Iterable[str], kind: str | None = None
 ) -> list[SignedRecord]:
     """Records of the execution log that name a subject. If there are too many, the first ones of each member.
 
     So a member that writes many records about a subject does not hide the records of other members.
     """
-    records = store.about(subject, kind, execution=True)
+    records = store.find_by_subject(subject, kind, execution=True)
     if len(records) < QUERY_ROWS_MAX:
         return records
-    return [record for name in members for record in store.about(subject, kind, member=name, execution=True)]
+    return [
+        record
+        for name in members
+        for record in store.find_by_subject(subject, kind, member=name, execution=True)
+    ]
 
 
-def assets_below(store: Store, domain: str, coalition: bytes) -> Iterator[str]:
+def iter_domain_assets(store: Store, domain: str, coalition: bytes) -> Iterator[str]:
     """All names below a trust domain that have heads, in their order."""
     after = ""
-    while page := store.heads_below(domain, coalition, limit=_HEADS_PAGE, after=after):
+    while page := store.list_domain_heads(domain, coalition, limit=_HEADS_PAGE, after=after):
         yield from dict.fromkeys(head.asset for head in page)
         after = page[-1].asset
 
 
-def heads_by_asset(store: Store, domain: str, coalition: bytes) -> Iterator[list[Head]]:
+def iter_heads_by_asset(store: Store, domain: str, coalition: bytes) -> Iterator[list[Head]]:
     """All heads of each asset below a trust domain."""
-    return (store.heads(name, coalition=coalition) for name in assets_below(store, domain, coalition))
+    return (
+        store.list_heads(name, coalition=coalition) for name in iter_domain_assets(store, domain, coalition)
+    )

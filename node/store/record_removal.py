@@ -18,8 +18,8 @@ from typing import Final, Self
 from comity.node.retention_rules import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
-from comity.node.store.rows import PRUNED, Row, record_of
-from comity.node.store.sql_statements import ABOUT, RECORD, narrowed
+from comity.node.store.rows import PRUNED, Row, decode_record_row
+from comity.node.store.sql_statements import ABOUT, RECORD, add_conditions
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -71,55 +71,55 @@ class StorePruner:
     def __exit__(self, *_: object) -> None:
         self._close()
 
-    def _rows(self, statement: str, values: Sequence[object] | Mapping[str, object] = ()) -> list[Row]:
+    def _fetch_rows(self, statement: str, values: Sequence[object] | Mapping[str, object] = ()) -> list[Row]:
         with self._translated:
             return self._connection.execute(statement, values).fetchall()
 
     def get(self, record_id: bytes) -> SignedRecord | None:
-        rows = self._rows(RECORD, {"id": record_id})
-        return record_of(rows[0]) if rows else None
+        rows = self._fetch_rows(RECORD, {"id": record_id})
+        return decode_record_row(rows[0]) if rows else None
 
-    def said_about(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
+    def find_records_about_version(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
         """The records of one kind by a member that speak of a version."""
         equal = {"kind": kind, "member": member}
         # SQLite takes a negative limit for none.
         values = {**equal, "subject": version, "after": b"", "limit": -1}
-        return [record_of(row) for row in self._rows(narrowed(ABOUT, equal), values)]
+        return [decode_record_row(row) for row in self._fetch_rows(add_conditions(ABOUT, equal), values)]
 
-    def records(self) -> Iterator[tuple[int, SignedRecord]]:
+    def iter_records(self) -> Iterator[tuple[int, SignedRecord]]:
         """All records, each with its row, in the order in which they were stored."""
         last = 0
-        while rows := self._rows(_SCANNED, (last,)):
+        while rows := self._fetch_rows(_SCANNED, (last,)):
             for row, *record in rows:
-                yield row, record_of(tuple(record))
+                yield row, decode_record_row(tuple(record))
             last = rows[-1][0]
 
-    def heads(self) -> list[bytes]:
+    def list_head_ids(self) -> list[bytes]:
         """The newest version of every slot, in every realm."""
-        return [row[0] for row in self._rows("SELECT DISTINCT actuation FROM heads")]
+        return [row[0] for row in self._fetch_rows("SELECT DISTINCT actuation FROM heads")]
 
-    def newest_rows(self) -> frozenset[int]:
+    def find_latest_rows(self) -> frozenset[int]:
         """The rows that have to stay, because the next records are numbered after them."""
-        rows = [row[0] for statement in _NEWEST for row in self._rows(statement)]
+        rows = [row[0] for statement in _NEWEST for row in self._fetch_rows(statement)]
         return frozenset(row for row in rows if row is not None)
 
-    def leaves_among(self, rows: Sequence[int]) -> tuple[int, int]:
+    def count_leaves_for_rows(self, rows: Sequence[int]) -> tuple[int, int]:
         """The number of leaves that stand for the records in some rows, and the position after the last of them."""
-        count, end = self._rows(_LEAVES, (str(list(rows)),))[0]
+        count, end = self._fetch_rows(_LEAVES, (str(list(rows)),))[0]
         return count, end
 
-    def missing_from(self, position: int) -> int:
+    def count_missing_records(self, position: int) -> int:
         """The number of leaves from a position on whose records are gone."""
         statement = (
             "SELECT count(*) FROM leaves LEFT JOIN records USING (id) WHERE position >= ? AND row IS NULL"
         )
-        return int(self._rows(statement, (position,))[0][0])
+        return int(self._fetch_rows(statement, (position,))[0][0])
 
-    def note_pruned(self, before: int) -> None:
+    def save_prune_cutoff(self, before: int) -> None:
         """Note that records from before a time are removed, for the answers of `comity uses`."""
         later = "max(CAST(value AS INTEGER), CAST(excluded.value AS INTEGER))"
         statement = f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}"  # noqa: S608
-        self._rows(statement, (PRUNED, str(before)))
+        self._fetch_rows(statement, (PRUNED, str(before)))
 
     def remove(self, rows: Sequence[int]) -> None:
         """Remove records, a part in each transaction."""

@@ -10,11 +10,17 @@ import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
 from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
-from comity.protocol.serialization.encoding import CanonicalStruct, decode_plain, decode_value, encode, pack
-from comity.protocol.serialization.envelope import Header, Signature, SignedRecord, assemble
+from comity.protocol.serialization.encoding import (
+    CanonicalStruct,
+    decode_value,
+    encode,
+    pack,
+    try_decode_fast,
+)
+from comity.protocol.serialization.envelope import Header, Signature, SignedRecord, assemble_record
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import Log
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 INCARNATION_BYTES: Final = 16
 """Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""
@@ -79,19 +85,19 @@ class RecordRow:
     header: bytes
     body: bytes | None
 
-    def read(self, form: type[StructT]) -> StructT | None:
+    def read_body(self, form: type[StructT]) -> StructT | None:
         """The body; None if it is missing, sealed, or of another form."""
-        return _read(self.body or b"", form)
+        return _try_decode(self.body or b"", form)
 
     def read_header(self) -> Header | None:
-        return _read(self.header, Header)
+        return _try_decode(self.header, Header)
 
     def has_outcome(self, outcome: str) -> bool:
         header = self.read_header()
         return header is not None and header.outcome == outcome
 
 
-def in_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Iterator[list[RecordRow]]:
+def iter_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Iterator[list[RecordRow]]:
     """All answers to a query of the store that takes a place and a limit."""
     after = 0
     while page := query(after, size):
@@ -101,7 +107,7 @@ def in_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Iterato
         after = page[-1].place
 
 
-def _read(data: bytes, form: type[StructT]) -> StructT | None:
+def _try_decode(data: bytes, form: type[StructT]) -> StructT | None:
     try:
         return msgspec.msgpack.decode(data, type=form)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -187,14 +193,14 @@ class ObservationRow:
     updated: int
 
 
-def coalition_of(record: SignedRecord) -> bytes:
+def get_coalition_id(record: SignedRecord) -> bytes:
     """The coalition that a record belongs to. The id of a genesis is also the id of its coalition."""
     return record.header.coalition if record.header.coalition is not None else record.id
 
 
-def log_of(record: SignedRecord) -> Log:
+def get_record_log(record: SignedRecord) -> Log:
     """The log that a record is kept in. Adverse records of every kind are kept in the governance log."""
-    return record.kind.log_of(record.header.outcome)
+    return record.kind.select_log(record.header.outcome)
 
 
 def is_logged(record: SignedRecord, node_keys: Collection[bytes]) -> bool:
@@ -202,17 +208,17 @@ def is_logged(record: SignedRecord, node_keys: Collection[bytes]) -> bool:
     return record.header.key in node_keys or "logged" in record.kind.traits
 
 
-def round_slot(kind: str, coalition: bytes, intent: bytes, t: int) -> bytes:
+def compute_round_key(kind: str, coalition: bytes, intent: bytes, t: int) -> bytes:
     """The key for which the store keeps only one vote, or only one ask, of this node."""
     return sha256(pack([kind, coalition, intent, t]))
 
 
-def start_slot(coalition: bytes, permit: bytes, asset: str, partition: str, attempt: int) -> bytes:
+def compute_start_key(coalition: bytes, permit: bytes, asset: str, partition: str, attempt: int) -> bytes:
     """The key for which the store keeps only one start."""
     return sha256(pack(["start", coalition, permit, asset, partition, attempt]))
 
 
-def slot_subject(coalition: bytes, member: str, asset: str, partition: str, generation: int) -> bytes:
+def compute_slot_subject(coalition: bytes, member: str, asset: str, partition: str, generation: int) -> bytes:
     """The subject under which the promoted actuations of a slot are filed.
 
     It is longer than any subject in a header.
@@ -220,7 +226,7 @@ def slot_subject(coalition: bytes, member: str, asset: str, partition: str, gene
     return b"slot" + sha256(pack([coalition, member, asset, partition, generation]))
 
 
-def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
+def compute_launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
     """The subject under which the first intents of the runs under a launch ticket are filed.
 
     It is longer than any subject in a header.
@@ -230,15 +236,19 @@ def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
 
 def require_kind(record: SignedRecord, kind: str) -> None:
     if record.header.kind != kind:
-        raise LocalProtocolError(f"expected {with_article(kind)}, got a record of kind {record.header.kind}")
+        raise LocalProtocolError(
+            f"expected {add_indefinite_article(kind)}, got a record of kind {record.header.kind}"
+        )
 
 
-def signature_bytes(record: SignedRecord) -> bytes:
+def encode_signatures(record: SignedRecord) -> bytes:
     """The signatures of a record as a store keeps them."""
     return pack([[s.key, s.suite, s.value] for s in record.signatures])
 
 
-def cut_page(arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int) -> FeedPage:
+def build_feed_page(
+    arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int
+) -> FeedPage:
     """A page with as many of the found records as fit into `bytes_max` bytes, but at least one if there is one.
 
     It reads at most one record more than it returns.
@@ -246,7 +256,7 @@ def cut_page(arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int,
     records: list[SignedRecord] = []
     position, size = after, 0
     for arrival, record in arrivals:
-        size += len(record.encoded())
+        size += len(record.to_bytes())
         if records and size > bytes_max:
             break
         records.append(record)
@@ -255,7 +265,7 @@ def cut_page(arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int,
     return FeedPage(records=tuple(records), next=position, end=max(end, position) if records else end)
 
 
-def withheld_bytes(row: WithheldRow) -> bytes:
+def encode_withheld_values(row: WithheldRow) -> bytes:
     """The values of a withheld row, in canonical bytes.
 
     Raises:
@@ -270,7 +280,7 @@ def withheld_bytes(row: WithheldRow) -> bytes:
     return packed
 
 
-def wanted_statuses(status: Collection[str] | None) -> tuple[str, ...] | None:
+def normalize_status_filter(status: Collection[str] | None) -> tuple[str, ...] | None:
     """The statuses of a query, each once.
 
     Raises:
@@ -286,7 +296,7 @@ def wanted_statuses(status: Collection[str] | None) -> tuple[str, ...] | None:
     return wanted
 
 
-def record_values(
+def build_record_columns(
     record: SignedRecord, row: int, arrival: int | None, own_index: int | None
 ) -> dict[str, Any]:
     """A row of `records`."""
@@ -295,8 +305,8 @@ def record_values(
         "row": row,
         "id": record.id,
         "kind": header.kind,
-        "log": log_of(record),
-        "coalition": coalition_of(record),
+        "log": get_record_log(record),
+        "coalition": get_coalition_id(record),
         "member": header.member,
         "key": header.key,
         "at": header.at,
@@ -307,19 +317,19 @@ def record_values(
         "own_index": own_index,
         "erased": 0,
         "header": record.header_bytes,
-        "signatures": signature_bytes(record),
+        "signatures": encode_signatures(record),
         "body": record.body_bytes,
     }
 
 
-def filed_of(record: SignedRecord, row: int) -> RecordRow:
+def build_record_row(record: SignedRecord, row: int) -> RecordRow:
     header = record.header
     return RecordRow(
         row, record.id, header.kind, header.member, header.at, record.header_bytes, record.body_bytes
     )
 
 
-def record_of(row: Row) -> SignedRecord:
+def decode_record_row(row: Row) -> SignedRecord:
     """The record in a row of id, header, signatures and body.
 
     Raises:
@@ -327,9 +337,9 @@ def record_of(row: Row) -> SignedRecord:
     """
     record_id, header, signatures, body = row
     try:
-        plain: Any = decode_plain(signatures, _SIGNATURES, RECORD_BYTES_MAX)
+        plain: Any = try_decode_fast(signatures, _SIGNATURES, RECORD_BYTES_MAX)
         value: Any = plain if plain is not None else decode_value(signatures, RECORD_BYTES_MAX)
-        record = assemble(header, body, tuple(Signature(key, suite, sig) for key, suite, sig in value))
+        record = assemble_record(header, body, tuple(Signature(key, suite, sig) for key, suite, sig in value))
     except (DecodeError, TypeError, ValueError) as exc:
         raise StoreError(f"Record {record_id.hex()[:16]} is corrupted in the store: {exc}") from exc
     if record.id != record_id:
@@ -339,7 +349,7 @@ def record_of(row: Row) -> SignedRecord:
     return record
 
 
-def withheld_of(row: Row) -> WithheldRow:
+def decode_withheld_row(row: Row) -> WithheldRow:
     """The withheld data in a row of `withheld`, whose values are canonical bytes.
 
     Raises:
@@ -354,6 +364,6 @@ def withheld_of(row: Row) -> WithheldRow:
         raise StoreError(f"The withheld values for {row[1]!r} are corrupted in the store: {exc}") from exc
 
 
-def columns_of(row: Any) -> dict[str, Any]:
+def get_column_values(row: Any) -> dict[str, Any]:
     """The fields of one of the dataclasses above, by name."""
     return {name: getattr(row, name) for name in row.__slots__}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord, heading_of
+from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord, decode_header_summary
 from comity.protocol.limits import INT_MAX, LATE_S
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 from comity.protocol.serialization.kinds import KINDS
@@ -80,17 +80,18 @@ class StoreScan:
         self._rows = run("SELECT coalesce(min(row), 1), coalesce(max(row), 0) FROM records").fetchone()
         has_logs = run("SELECT 1 FROM sqlite_master WHERE name = 'logs'").fetchall()
         logs = run(_LOGS).fetchall() if has_logs else []
-        before_end = self._index([first for _, first, _ in logs])
+        before_end = self._fill_temp_tables([first for _, first, _ in logs])
         self.logs: dict[str, int] = {e[0]: before_end[n + 1] - before_end[n] for n, e in enumerate(logs)}
         self.kept = {
-            origin: self._needed(run(_KEPT, (origin, since - LATE_S)).fetchall()) for origin in self.logs
+            origin: self._select_checkpoints(run(_KEPT, (origin, since - LATE_S)).fetchall())
+            for origin in self.logs
         }
         self.witnessed = {origin: run(_WITNESSED, (origin,)).fetchall() for origin in self.logs}
         self.is_set_back = any(log[2] for log in logs[-1:])
         run("COMMIT")
         run("CREATE INDEX places_id ON places (id)")
 
-    def _index(self, firsts: list[int]) -> list[int]:
+    def _fill_temp_tables(self, firsts: list[int]) -> list[int]:
         """Fill the temporary tables. Returns the place of each log's first position, and the number of all leaves."""
         self._run(_FILED)
         if firsts:
@@ -98,11 +99,11 @@ class StoreScan:
         count = "SELECT count(*) FROM places WHERE position < ?"
         return [self._run(count, (end,)).fetchone()[0] for end in (*firsts, INT_MAX)]
 
-    def _needed(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
+    def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
         """The notes that the report needs. Each checkpoint is a note, its time and its number of witnesses."""
         return [note for note, _, _ in checkpoints]
 
-    def records(
+    def iter_checked_records(
         self, add: Callable[[str], None], progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, HeaderSummary, int | None, bool]]:
         """Each record with a sound header: its id, its header, its first place, and whether it is numbered as own.
@@ -116,17 +117,17 @@ class StoreScan:
             progress("checking the store", max(first, 0), last)
             page, first = list[tuple[bytes, HeaderSummary, int | None, bool]](), last + 1
             for row, record, data, body, own_index, subjects, place, *columns in rows:
-                first, header = row + 1, heading_of(record, data)
+                first, header = row + 1, decode_header_summary(record, data)
                 if header is None:
                     add(f"The header of record {record.hex()} was modified in the store.")
                     continue
                 is_sound = isinstance(body, bytes) and sha256(body) == header.body.digest
                 if not is_sound and (body is not None or place is not None):
-                    add(f"The body of {header.named(record)} was modified or removed in the store.")
+                    add(f"The body of {header.describe_record(record)} was modified or removed in the store.")
                 columns.append(sorted(subjects.lower().split(",")) if subjects else [])
-                if changed := self._differences(row, record, header, columns):
+                if changed := self._check_indexed_columns(row, record, header, columns):
                     add(
-                        f"The store's index does not match the signed {header.named(record)} in these"
+                        f"The store's index does not match the signed {header.describe_record(record)} in these"
                         f" fields: {changed}."
                     )
                 if place is not None and since <= header.at < before:
@@ -134,8 +135,13 @@ class StoreScan:
                 page.append((record, header, place, own_index is not None))
             yield from page
 
-    def _differences(self, row: int, record: bytes, header: HeaderSummary, columns: list[Any]) -> str:
-        log, subjects = KINDS[header.kind].log_of(header.outcome), [named.hex() for named in header.subject]
+    def _check_indexed_columns(
+        self, row: int, record: bytes, header: HeaderSummary, columns: list[Any]
+    ) -> str:
+        log, subjects = (
+            KINDS[header.kind].select_log(header.outcome),
+            [named.hex() for named in header.subject],
+        )
         coalition = header.coalition or record
         signed = [header.kind, header.at, header.member, coalition, log, log == "governance", subjects]
         if signed == columns:
@@ -145,18 +151,18 @@ class StoreScan:
             self._run("INSERT INTO unfiled VALUES (?, ?) ON CONFLICT DO NOTHING", (subject, row))
         return ", ".join(name for name, a, b in zip(_COLUMNS, signed, columns, strict=True) if a != b)
 
-    def note_matter(self, record: bytes, at: int) -> None:
+    def add_report_candidate(self, record: bytes, at: int) -> None:
         """Note a record that may have rows. The first time that is noted for it gives its order."""
         self._run("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 
-    def matters(self) -> Iterator[StoredRecord]:
+    def iter_report_candidates(self) -> Iterator[StoredRecord]:
         """The records that were noted, the oldest first."""
         statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
         page = [(-1, b"")]
         while page := self._run(statement, (*page[-1], _PAGE)).fetchall():
             yield from filter(None, (self._store.find(record) for _, record in page))
 
-    def leaves(
+    def iter_leaves(
         self, first: int, end: int, shown: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
         """The ids at some places, each with None if its record is gone, or else, within `shown`, with its header."""

@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-from comity.node.store.rows import record_of
-from comity.node.store.sql_statements import OF_KIND, narrowed
+from comity.node.store.rows import decode_record_row
+from comity.node.store.sql_statements import OF_KIND, add_conditions
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -21,7 +21,7 @@ _NOT_OPENED = "snapshot closed"
 """The fact `opened` in a snapshot. It matches no file, so a program that opens the snapshot knows that it is a copy."""
 
 
-def snapshot(store: Path, target: Path) -> None:
+def write_store_snapshot(store: Path, target: Path) -> None:
     """Write all committed data of a store into a new file, without the erased data.
 
     The file is as large as the store. Writers do not have to wait.
@@ -29,7 +29,7 @@ def snapshot(store: Path, target: Path) -> None:
     Raises:
         StoreError: there is no store, or the new file exists already or cannot be written.
     """
-    with reading(store) as connection:
+    with open_read_only(store) as connection:
         connection.execute("VACUUM INTO ?", (str(target),))
     with StoreErrorTranslator(target), closing(sqlite3.connect(target)) as copy:
         # The file with the requests of agents has no facts.
@@ -38,15 +38,15 @@ def snapshot(store: Path, target: Path) -> None:
         copy.commit()
 
 
-def require_sound(store: Path) -> None:
+def check_store_integrity(store: Path) -> None:
     """Check every page of a file, and raise a `StoreError` if it is damaged or is not a store."""
-    with reading(store) as connection:
+    with open_read_only(store) as connection:
         findings = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
     if findings != ["ok"]:
         raise StoreError(f"The store {store} is corrupted: {'; '.join(findings)}")
 
 
-def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) -> list[SignedRecord]:
+def read_records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) -> list[SignedRecord]:
     """All records of a kind by one member, the newest first.
 
     Raises:
@@ -55,12 +55,12 @@ def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) ->
     equal = {"coalition": coalition, "member": member}
     # SQLite takes a negative limit for none.
     values = {**equal, "kind": kind, "limit": -1}
-    with reading(store) as connection:
-        return [record_of(row) for row in connection.execute(narrowed(OF_KIND, equal), values)]
+    with open_read_only(store) as connection:
+        return [decode_record_row(row) for row in connection.execute(add_conditions(OF_KIND, equal), values)]
 
 
 @contextmanager
-def reading(store: Path) -> Generator[sqlite3.Connection, None, None]:
+def open_read_only(store: Path) -> Generator[sqlite3.Connection, None, None]:
     """A connection that cannot write. Errors of SQLite become `StoreError`, and others stay as they are."""
     with StoreErrorTranslator(store):
         if not store.is_file():

@@ -147,24 +147,24 @@ ASSETS_AT: Final = (
 CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AND coalition = :coalition"
 
 
-def narrowed(query: str, given: Mapping[str, object], *conditions: str) -> str:
+def add_conditions(query: str, given: Mapping[str, object], *conditions: str) -> str:
     """The query with more conditions. Each column in `given` has to equal its parameter, unless the value is None."""
     equal = [f"{name} = :{name}" for name, value in given.items() if value is not None]
     return query.format("".join(f" AND {condition}" for condition in (*equal, *conditions)))
 
 
-def write(connection: sqlite3.Connection, table: str, columns: Mapping[str, object]) -> None:
+def upsert_row(connection: sqlite3.Connection, table: str, columns: Mapping[str, object]) -> None:
     """Write a row, or replace the row with the same key."""
-    connection.execute(_replacing(table, *columns), tuple(columns.values()))
+    connection.execute(_build_replace_statement(table, *columns), tuple(columns.values()))
 
 
 @cache
-def _replacing(table: str, *columns: str) -> str:
+def _build_replace_statement(table: str, *columns: str) -> str:
     names = ", ".join(f'"{name}"' for name in columns)
     return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # our names
 
 
-def with_key(verb: str, form: type[TableRow], columns: int) -> str:
+def build_keyed_statement(verb: str, form: type[TableRow], columns: int) -> str:
     """A statement about the rows whose first columns equal the parameters."""
     equal = " AND ".join(f"{name} = ?" for name in form.__struct_fields__[:columns])
     return f"{verb} FROM {form.table} WHERE {equal}"

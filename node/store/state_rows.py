@@ -20,7 +20,7 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
     table: ClassVar[str]
 
     @classmethod
-    def read(cls, values: tuple[object, ...]) -> Self:
+    def from_columns(cls, values: tuple[object, ...]) -> Self:
         """A row from its columns. SQLite takes any type in any column: a value of a wrong type is read as empty."""
         kinds = (_KINDS.get(cls.__annotations__[name]) for name in cls.__struct_fields__)
         pairs = zip(values, kinds, strict=True)

@@ -199,6 +199,6 @@ CREATE TABLE returned (member VARCHAR, asset VARCHAR, at BIGINT, note BLOB, PRIM
 """The tables, by the schema version that introduced them. A statement ends with a semicolon at the end of a line."""
 
 
-def definitions(since: int = 0) -> Iterator[str]:
+def iter_schema_statements(since: int = 0) -> Iterator[str]:
     """The statements that create the tables that are missing in a store of schema `since`. 0 is an empty store."""
     return (sql for schema, text in _TABLES.items() if schema > since for sql in text.split(";\n"))

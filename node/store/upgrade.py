@@ -12,16 +12,16 @@ import msgspec
 from msgspec.structs import asdict
 
 from comity.node.store import sql_statements, state_rows
-from comity.node.store.asset_index import InputRow, rows_of
-from comity.node.store.head_names import names_raised
-from comity.node.store.rows import INCARNATION_BYTES, Head, RecordRow, columns_of, record_of
-from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, definitions
+from comity.node.store.asset_index import InputRow, derive_index_rows
+from comity.node.store.head_names import list_head_names
+from comity.node.store.rows import INCARNATION_BYTES, Head, RecordRow, decode_record_row, get_column_values
+from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, iter_schema_statements
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import StoreError
-from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 TELL_EVERY_S: Final = 5.0
 CACHE_KIB: Final = 65_536
@@ -54,7 +54,7 @@ def require_schema(path: Path, schema: str) -> None:
         )
 
 
-def upgrade(connection: sqlite3.Connection, schema: int, tell: Callable[[int], object]) -> None:
+def upgrade_schema(connection: sqlite3.Connection, schema: int, tell: Callable[[int], object]) -> None:
     """Add the tables that an older schema lacks, and fill them.
 
     The caller has begun a transaction. If the process ends before the commit, the store stays as it was.
@@ -65,15 +65,17 @@ def upgrade(connection: sqlite3.Connection, schema: int, tell: Callable[[int], o
     tell(0)
     (usual_cache,) = connection.execute("PRAGMA cache_size").fetchone()
     connection.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
-    for definition in definitions(schema):
+    for definition in iter_schema_statements(schema):
         connection.execute(definition)
     if schema < HEADS_BY_REALM:
-        _file_heads_by_realm(connection)
+        _split_heads_by_environment(connection)
     if schema < BY_ASSET:
-        _file_by_asset(connection, tell)
-        _move_notes(connection)
+        _build_asset_index(connection, tell)
+        _move_state_out_of_cursors(connection)
     if schema < WITH_LOG:
-        connection.execute(_FIRST_LEAVES, {"kinds": msgspec.json.encode(kinds_with("logged")).decode()})
+        connection.execute(
+            _FIRST_LEAVES, {"kinds": msgspec.json.encode(list_kinds_with_trait("logged")).decode()}
+        )
     connection.execute(f"PRAGMA cache_size={usual_cache}")
     tell(100)
 
@@ -81,7 +83,7 @@ def upgrade(connection: sqlite3.Connection, schema: int, tell: Callable[[int], o
 # To schema 3
 
 
-def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
+def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
     """Give each realm its own heads. Before, a preview replaced the head of production.
 
     The head of production is the version that the first preview replaced. A head whose record is not held stays.
@@ -89,7 +91,7 @@ def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
     rows = connection.execute('SELECT asset, coalition, "partition", actuation FROM heads').fetchall()
     for name, coalition, partition, newest in rows:
         asset = name.rpartition("\0")[2]
-        versions = list(_back_to_production(connection, newest))
+        versions = list(_walk_back_to_production(connection, newest))
         if not versions or versions[0][2] == PRODUCTION:
             continue
         if name == asset:
@@ -98,19 +100,21 @@ def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
             # The version was made in one of the less harmful ways, and has replaced no other version.
             del versions[1:]
         for generation, version, realm in versions:
-            for filed in names_raised(asset, realm):
+            for filed in list_head_names(asset, realm):
                 head = Head(coalition, filed, partition, generation, version)
-                connection.execute(sql_statements.RAISE_HEAD, columns_of(head))
+                connection.execute(sql_statements.RAISE_HEAD, get_column_values(head))
 
 
-def _back_to_production(
+def _walk_back_to_production(
     connection: sqlite3.Connection, newest: bytes | None
 ) -> Iterator[tuple[int, bytes, str]]:
     """A version and the earlier ones, back to the first version of production: generation, id, realm."""
     realm = ""
     while newest is not None and realm != PRODUCTION:
         row = connection.execute(sql_statements.RECORD, {"id": newest}).fetchone()
-        version = decoded(record_of(row), MaterializationRecord) if row is not None else None
+        version = (
+            try_decode_record(decode_record_row(row), MaterializationRecord) if row is not None else None
+        )
         if version is None:
             return
         realm = version.record.header.realm
@@ -121,14 +125,14 @@ def _back_to_production(
 # To schema 5
 
 
-def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]) -> None:
+def _build_asset_index(connection: sqlite3.Connection, tell: Callable[[int], object]) -> None:
     """Fill the tables of `by_asset`, and remove the rows of `subjects` that stood in for them."""
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     reported_at = time.monotonic()
     for coalition, *columns in connection.execute(_TO_FILE):
         record = RecordRow(*columns)
-        for row in rows_of(record):
-            sql_statements.write(connection, row.table, asdict(row))
+        for row in derive_index_rows(record):
+            sql_statements.upsert_row(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:
                 used = b"used" + sha256(pack([coalition, row.version]))
                 connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
@@ -147,20 +151,20 @@ class _LegacyFailure(msgspec.Struct):
     codes: list[str]
 
 
-def _move_notes(connection: sqlite3.Connection) -> None:
+def _move_state_out_of_cursors(connection: sqlite3.Connection) -> None:
     """Move all that is no cursor from `cursors` into the tables of `notes`."""
     for name, coalition, value, position in connection.execute("SELECT * FROM cursors"):
         try:
-            rows = _notes_in(connection, name, coalition, value, position)
+            rows = _convert_legacy_cursor_row(connection, name, coalition, value, position)
         except msgspec.DecodeError as exc:
             raise StoreError(f"The row {name!r} in the store's cursors table is corrupted: {exc}") from exc
         for row in rows:
-            sql_statements.write(connection, row.table, asdict(row))
+            sql_statements.upsert_row(connection, row.table, asdict(row))
     # The name of a peer is a URI, perhaps followed by a number.
     connection.execute("DELETE FROM cursors WHERE peer NOT LIKE 'spiffe://%' OR peer LIKE '% lost records'")
 
 
-def _notes_in(
+def _convert_legacy_cursor_row(
     connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
 ) -> list[state_rows.TableRow]:
     """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
@@ -187,13 +191,13 @@ def _notes_in(
             sent = msgspec.json.decode(value, type=dict[str, int])
             return [
                 state_rows.LineageOutboxRow(
-                    coalition, sent["records"], sent["failures"], _failure_count(connection, coalition)
+                    coalition, sent["records"], sent["failures"], _read_failure_count(connection, coalition)
                 )
             ]
         case ["openlineage", "failure", remainder]:
             step, newest = (
                 msgspec.json.decode(value, type=_LegacyFailure),
-                _failure_count(connection, coalition) - 1,
+                _read_failure_count(connection, coalition) - 1,
             )
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
             return [
@@ -205,7 +209,7 @@ def _notes_in(
             return []
 
 
-def _failure_count(connection: sqlite3.Connection, coalition: bytes) -> int:
+def _read_failure_count(connection: sqlite3.Connection, coalition: bytes) -> int:
     """The number of failed steps that the outbox has ever had."""
     key = {"peer": "openlineage failures", "coalition": coalition}
     row = connection.execute(sql_statements.CURSOR, key).fetchone()

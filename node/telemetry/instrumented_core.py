@@ -62,41 +62,41 @@ class InstrumentedCore(CoalitionCore):
         self._refiling = False
         super().__init__(identity, store, clock, engines, epochs, callbacks=callbacks, catches_up=catches_up)
 
-    def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
         # If an intent is filed again, the requester repeats how it stands. That is not counted again.
-        self._refiling = self.requester.tracked(intent.id) is not None
+        self._refiling = self.requester.get_tracked_intent(intent.id) is not None
         try:
-            super().file(intent, offered, **how)
+            super().submit_intent(intent, offered, **how)
         finally:
             self._refiling = False
 
-    def _do(self, effects: tuple[Effect, ...]) -> None:
-        super()._do(effects)
+    def _apply_requester_effects(self, effects: tuple[Effect, ...]) -> None:
+        super()._apply_requester_effects(effects)
         for effect in effects:
             match effect:
                 case SendVoteRequest(ask, _, members):
                     self.metrics.asks.inc()
                     log.debug("asked", ask=ask.id.hex(), members=len(members))
                 case StoreOwnRecords(records):
-                    self._tell_decisions(records)
+                    self._log_decisions(records)
                 case StatusChanged(intent, standing) if not self._refiling:
                     self.metrics.settled.add(standing)
                     if standing not in ("permitted", "refused"):
-                        self._tell_waiting(intent, standing)
+                        self._log_waiting_intent(intent, standing)
                 case _:
                     pass
 
-    def _tell_decisions(self, records: tuple[SignedRecord, ...]) -> None:
+    def _log_decisions(self, records: tuple[SignedRecord, ...]) -> None:
         for record in records:
             if record.header.kind not in ("permit", "refusal"):
                 continue
             held = self.holdings.peek(record.id)
             if not is_decision(held) or record.header.key != self.identity.author.signer.key_id:
                 continue
-            tracked = self.requester.tracked(held.body.intent)
-            outcome = _outcome(held.body)
+            tracked = self.requester.get_tracked_intent(held.body.intent)
+            outcome = _get_decision_outcome(held.body)
             self.metrics.decisions.add(outcome)
-            took = max(0.0, self.clock.seconds() - tracked.asked_at) if tracked is not None else 0.0
+            took = max(0.0, self.clock.get_precise_time() - tracked.asked_at) if tracked is not None else 0.0
             self.metrics.decision_seconds.observe(took)
             log.info(
                 "decided",
@@ -107,8 +107,8 @@ class InstrumentedCore(CoalitionCore):
                 ms=round(took * 1_000),
             )
 
-    def _tell_waiting(self, intent: bytes, standing: str) -> None:
-        tracked = self.requester.tracked(intent)
+    def _log_waiting_intent(self, intent: bytes, standing: str) -> None:
+        tracked = self.requester.get_tracked_intent(intent)
         if tracked is None:
             return
         log.info(
@@ -120,11 +120,11 @@ class InstrumentedCore(CoalitionCore):
             asks=tracked.asks,
         )
 
-    def judge(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
-        answer = super().judge(event)
+    def evaluate_vote_request(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
+        answer = super().evaluate_vote_request(event)
         match answer:
             case SignedRecord():
-                mode = mode_of_vote(answer)
+                mode = sniff_vote_outcome(answer)
                 self.metrics.votes.add(mode)
                 log.debug("voted", ask=event.ask.id.hex(), vote=answer.id.hex(), mode=mode)
             case DeclineFrame(code=code) | ProblemFrame(code=code):
@@ -132,8 +132,8 @@ class InstrumentedCore(CoalitionCore):
                 log.info("ask_declined", peer=event.source, ask=event.ask.id.hex(), code=code)
         return answer
 
-    def _admission(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
-        admission = super()._admission(offered, source)
+    def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
+        admission = super()._admit_to_record_set(offered, source)
         for record in admission.admitted:
             self.metrics.admitted.add(record.header.kind)
             # An epoch of a recognised coalition ends its older vouchers, and is no sign of trouble.
@@ -148,29 +148,29 @@ class InstrumentedCore(CoalitionCore):
                 )
         if admission.parked:
             self.metrics.parked.inc(len(admission.parked))
-        for reason, count in Counter(_reason(error) for _, error in admission.rejected).items():
+        for reason, count in Counter(_get_rejection_reason(error) for _, error in admission.rejected).items():
             self.metrics.rejected.add(reason, by=count)
             log.warning("records_rejected", peer=source, reason=reason, count=count)
         return admission
 
-    def open_page(self, payload: bytes) -> PageFrame:
+    def decode_page_and_accept_epochs(self, payload: bytes) -> PageFrame:
         try:
-            page = super().open_page(payload)
+            page = super().decode_page_and_accept_epochs(payload)
         except DecodeError:
             self.metrics.pages.add("unreadable")
             raise
         self.metrics.pages.add("read")
         return page
 
-    def _epoch_began(self) -> None:
-        super()._epoch_began()
+    def _handle_epoch_start(self) -> None:
+        super()._handle_epoch_start()
         epoch = self.holdings.epoch
         log.info("epoch_began", epoch=epoch.number, record=epoch.id.hex(), members=len(epoch.members))
         if self.identity.member not in epoch.members:
             log.warning("member_left", member=self.identity.member, epoch=epoch.number, name=self.name)
 
 
-def _outcome(body: Permit | Refusal) -> str:
+def _get_decision_outcome(body: Permit | Refusal) -> str:
     """Return the outcome of a decision in one word: `refuse`, or the lowest mode in the claims of a permit.
 
     It is `execute` if the permit leaves out nothing that it speaks of.
@@ -180,7 +180,7 @@ def _outcome(body: Permit | Refusal) -> str:
     return str(min((claim.mode for claim in body.claims), key=lambda mode: mode.rank))
 
 
-def mode_of_vote(vote: SignedRecord) -> str:
+def sniff_vote_outcome(vote: SignedRecord) -> str:
     """Return the lowest mode in a vote, found in its bytes. Decoding a vote costs a twentieth of judging it.
 
     No text in a vote has these bytes: the byte before the word of a mode cannot begin a character.
@@ -189,5 +189,5 @@ def mode_of_vote(vote: SignedRecord) -> str:
     return next((word for mark, word in _MODES if mark in body), str(OutcomeKind.EXECUTE))
 
 
-def _reason(error: VerificationError | DecodeError) -> str:
+def _get_rejection_reason(error: VerificationError | DecodeError) -> str:
     return error.reason if isinstance(error, VerificationError) else MALFORMED

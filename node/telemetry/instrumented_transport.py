@@ -50,17 +50,17 @@ class RunnableTransport(Transport, InviteeServer, Protocol):
     @property
     def gossip(self) -> Gossip | None: ...
 
-    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> RunnableTransport:
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> RunnableTransport:
         """The transport of another coalition of the same node, with peers of its own. It works while this one runs."""
         ...
 
 
-def kind_of(request: bytes) -> str:
+def detect_request_kind(request: bytes) -> str:
     """Return the kind of a request by its first bytes. Only the machines decode it."""
     return next((kind for start, kind in _BEGINNINGS if request.startswith(start, 1)), UNKNOWN)
 
 
-def watched_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
+def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
     """Return a handler that counts the requests that it gets, under `kind` or else by their first bytes."""
 
     async def handle(peer: PeerName, payload: bytes) -> bytes:
@@ -71,7 +71,7 @@ def watched_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -
             result = "unreadable" if answer.startswith(_UNREADABLE, 1) else "answered"
             metrics.bytes.add("sent", by=len(answer))
         finally:
-            metrics.received.add(kind or kind_of(payload), result)
+            metrics.received.add(kind or detect_request_kind(payload), result)
         return answer
 
     return handle
@@ -94,26 +94,30 @@ class InstrumentedTransport:
     def gossip(self) -> Gossip | None:
         return self._transport.gossip
 
-    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> InstrumentedTransport:
-        return InstrumentedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> InstrumentedTransport:
+        return InstrumentedTransport(self._transport.with_coalition(coalition, handler), self._metrics)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self._transport.run(task_status=task_status)
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        return await self._counted(payload, self._transport.request(peer, payload, timeout_s=timeout_s))
+        return await self._await_and_count_response(
+            payload, self._transport.request(peer, payload, timeout_s=timeout_s)
+        )
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
         answering = self._transport.request_files(peer, payload, timeout_s=timeout_s)
-        return await self._counted(payload, answering, FILES)
+        return await self._await_and_count_response(payload, answering, FILES)
 
-    def serve_files(self, handler: RequestHandler) -> None:
-        self._transport.serve_files(watched_handler(handler, self._metrics, FILES))
+    def set_file_handler(self, handler: RequestHandler) -> None:
+        self._transport.set_file_handler(instrument_handler(handler, self._metrics, FILES))
 
-    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
-        return self._transport.unwilling_relays()
+    def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
+        return self._transport.get_peers_without_file_relay()
 
-    async def _counted(self, payload: bytes, answering: Awaitable[bytes], kind: str = "") -> bytes:
+    async def _await_and_count_response(
+        self, payload: bytes, answering: Awaitable[bytes], kind: str = ""
+    ) -> bytes:
         result = "cancelled"
         try:
             answer = await answering
@@ -124,10 +128,10 @@ class InstrumentedTransport:
             raise
         finally:
             self._metrics.bytes.add("sent", by=len(payload))
-            self._metrics.sent.add(kind or kind_of(payload), result)
+            self._metrics.sent.add(kind or detect_request_kind(payload), result)
         return answer
 
-    async def receive(
+    async def serve_invitee(
         self,
         guest_key: bytes,
         handler: InviteeHandler,
@@ -135,22 +139,22 @@ class InstrumentedTransport:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        await self._transport.receive(guest_key, handler, via, task_status=task_status)
+        await self._transport.serve_invitee(guest_key, handler, via, task_status=task_status)
 
-    def connected(self) -> frozenset[PeerName]:
-        return self._transport.connected()
+    def get_connected_peers(self) -> frozenset[PeerName]:
+        return self._transport.get_connected_peers()
 
-    def faults(self) -> Mapping[PeerName, PeerFault]:
-        return self._transport.faults()
+    def get_peer_faults(self) -> Mapping[PeerName, PeerFault]:
+        return self._transport.get_peer_faults()
 
-    def relayed(self) -> Mapping[PeerName, PeerName]:
-        return self._transport.relayed()
+    def get_relayed_peers(self) -> Mapping[PeerName, PeerName]:
+        return self._transport.get_relayed_peers()
 
-    def dialled(self) -> frozenset[PeerName]:
-        return self._transport.dialled()
+    def get_dialed_peers(self) -> frozenset[PeerName]:
+        return self._transport.get_dialed_peers()
 
-    def has_twin(self) -> bool:
-        return self._transport.has_twin()
+    def has_duplicate_key(self) -> bool:
+        return self._transport.has_duplicate_key()
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
         self._transport.set_peers(peers)

@@ -22,7 +22,7 @@ from typing import Any, Final, TextIO, cast
 
 import structlog
 
-from comity.node.messages.escaping import json_line, named, visible
+from comity.node.messages.escaping import escape_invisible, format_safe_json, quote_if_needed
 from comity.node.node_dir.config import LogFormat, LogLevel
 
 TEXT_MAX: Final = 500
@@ -76,7 +76,7 @@ class RateLimitFilter(logging.Filter):
         self._seen: OrderedDict[tuple[str, str], _TokenBucket] = OrderedDict()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        key = _key(record)
+        key = _compute_rate_limit_key(record)
         most, every_s = (PEER_LINES, PEER_LINE_EVERY_S) if key[1] else (EVENT_LINES, EVENT_LINE_EVERY_S)
         now = self._monotonic()
         held = self._seen.pop(key, None) or _TokenBucket(most, now)
@@ -91,12 +91,12 @@ class RateLimitFilter(logging.Filter):
             return False
         held.lines -= 1.0
         if held.dropped:
-            _say_dropped(record, held.dropped)
+            _attach_dropped_count(record, held.dropped)
             held.dropped = 0
         return True
 
 
-def _key(record: logging.LogRecord) -> tuple[str, str]:
+def _compute_rate_limit_key(record: logging.LogRecord) -> tuple[str, str]:
     """Return what a line is counted by: its logger with the event, and the peer.
 
     For a line of a library, the event is the message without the values that are filled in.
@@ -110,7 +110,7 @@ def _key(record: logging.LogRecord) -> tuple[str, str]:
     return f"{record.name} {event}"[:200], str(about)[:200]
 
 
-def _say_dropped(record: logging.LogRecord, count: int) -> None:
+def _attach_dropped_count(record: logging.LogRecord, count: int) -> None:
     message: Any = record.msg
     if isinstance(message, dict):
         record.msg = {**cast("dict[str, Any]", message), "dropped": count}
@@ -118,7 +118,7 @@ def _say_dropped(record: logging.LogRecord, count: int) -> None:
         record.dropped = count
 
 
-def lines_dropped() -> int:
+def count_dropped_lines() -> int:
     """Return how many lines this process has dropped. A process has one log, whatever runs in it."""
     filters = (bound for handler in logging.getLogger().handlers for bound in handler.filters)
     return sum(bound.dropped for bound in filters if isinstance(bound, RateLimitFilter))
@@ -173,8 +173,8 @@ def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat
             foreign_pre_chain=[*common, structlog.processors.format_exc_info],
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
-                bounded,
-                in_words if words else in_json,
+                truncate_fields,
+                render_text_line if words else render_json_line,
             ],
         )
     )
@@ -185,105 +185,108 @@ def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat
         logging.getLogger(name).setLevel(max(threshold, logging.WARNING))
 
 
-def bounded(_: Any, __: str, fields: EventDict) -> EventDict:
+def truncate_fields(_: Any, __: str, fields: EventDict) -> EventDict:
     """Cut values that are too long for a line. Numbers and booleans stay as they are."""
     for name, value in fields.items():
-        fields[name] = str(value)[-TRACE_MAX:] if name == "exception" else _short(value)
+        fields[name] = str(value)[-TRACE_MAX:] if name == "exception" else _truncate_value(value)
     return fields
 
 
-def _short(value: Any) -> Any:
+def _truncate_value(value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return [_short(inner) for inner in cast("list[Any]", value)[:32]]
+        return [_truncate_value(inner) for inner in cast("list[Any]", value)[:32]]
     if isinstance(value, Mapping):
         pairs = list(cast("dict[Any, Any]", value).items())[:32]
-        return {str(name)[:100]: _short(inner) for name, inner in pairs}
+        return {str(name)[:100]: _truncate_value(inner) for name, inner in pairs}
     if isinstance(value, bool | int | float):
         return value
     text = str(value)
     return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 3]}..."
 
 
-def in_json(_: Any, __: str, fields: EventDict) -> str:
+def render_json_line(_: Any, __: str, fields: EventDict) -> str:
     """Write an event as one JSON object: first time, level and event, then the fields in the order of their names."""
-    return _fitting(fields, _as_json)
+    return _render_within_size_limit(fields, _format_as_json)
 
 
-def in_words(_: Any, __: str, fields: EventDict) -> str:
+def render_text_line(_: Any, __: str, fields: EventDict) -> str:
     """Write an event as text for people, in one line.
 
     Only the traces of a defect have lines of their own, which begin with blanks.
     """
-    return _fitting(fields, _as_words)
+    return _render_within_size_limit(fields, _format_as_text)
 
 
-def _as_json(fields: Mapping[str, Any]) -> str:
+def _format_as_json(fields: Mapping[str, Any]) -> str:
     names = [name for name in _FIRST if name in fields]
     names += sorted(fields.keys() - set(_FIRST))
-    return json_line({name: fields[name] for name in names})
+    return format_safe_json({name: fields[name] for name in names})
 
 
-def _as_words(fields: Mapping[str, Any]) -> str:
+def _format_as_text(fields: Mapping[str, Any]) -> str:
     trace = str(fields.get("exception", ""))
     shown = sorted(fields.keys() - {*_FIRST, "exception", "logger"})
-    head = f"{str(fields.get('at', ''))[:19]} {fields.get('level', ''):<8}{visible(str(fields.get('event', '')))}"
-    line = " ".join([head, *(f"{visible(name)}={_word(fields[name])}" for name in shown)])
-    return "\n".join([line, *(f"    {visible(trace_line)}" for trace_line in trace.splitlines())])
+    head = (
+        f"{str(fields.get('at', ''))[:19]}"
+        f" {fields.get('level', ''):<8}{escape_invisible(str(fields.get('event', '')))}"
+    )
+    line = " ".join([head, *(f"{escape_invisible(name)}={_format_value(fields[name])}" for name in shown)])
+    return "\n".join([line, *(f"    {escape_invisible(trace_line)}" for trace_line in trace.splitlines())])
 
 
-def _fitting(fields: EventDict, write: Callable[[Mapping[str, Any]], str]) -> str:
+def _render_within_size_limit(fields: EventDict, write: Callable[[Mapping[str, Any]], str]) -> str:
     """Write an event as a line of at most `LINE_BYTES_MAX`. `left_out` names the fields that are missing or cut.
 
     Large fields are left out first, then the beginning of a trace, then the other fields, the longest first. Time,
     level and event stay, because they are already cut to a length that fits.
     """
     line = write(fields)
-    if _bytes_of(line) <= LINE_BYTES_MAX:
+    if _count_bytes(line) <= LINE_BYTES_MAX:
         return line
     kept, left_out = dict(fields), list[str]()
-    sizes = {name: _bytes_of(write({name: kept[name]})) for name in kept.keys() - set(_FIRST)}
+    sizes = {name: _count_bytes(write({name: kept[name]})) for name in kept.keys() - set(_FIRST)}
     longest = sorted(sizes, key=lambda name: (-sizes[name], name))
 
-    def written() -> str:
+    def render_remaining_fields() -> str:
         names = [str(name)[:40] for name in left_out[:LEFT_OUT_MAX]]
         more = len(left_out) - len(names)
         return write({**kept, "left_out": [*names, f"and {more} more"] if more else names})
 
-    def leave_out(names: list[str]) -> bool:
-        excess = _bytes_of(written()) - LINE_BYTES_MAX
+    def drop_fields_until_line_fits(names: list[str]) -> bool:
+        excess = _count_bytes(render_remaining_fields()) - LINE_BYTES_MAX
         for name in names:
             del kept[name]
             left_out.append(name)
             # A field adds at most its own size to the line. The line is written again only when it may fit.
             excess -= sizes[name]
-            if excess <= 0 and (excess := _bytes_of(written()) - LINE_BYTES_MAX) <= 0:
+            if excess <= 0 and (excess := _count_bytes(render_remaining_fields()) - LINE_BYTES_MAX) <= 0:
                 return True
         return False
 
     large = [name for name in longest if sizes[name] > FIELD_BYTES_LARGE and name != "exception"]
-    if leave_out(large):
-        return written()
+    if drop_fields_until_line_fits(large):
+        return render_remaining_fields()
     if trace := str(kept.get("exception", "")):
         left_out.append("exception")
         while len(trace) > TRACE_LEAST:
             trace = trace[-(len(trace) // 2) :]
             kept["exception"] = trace
-            if _bytes_of(written()) <= LINE_BYTES_MAX:
-                return written()
+            if _count_bytes(render_remaining_fields()) <= LINE_BYTES_MAX:
+                return render_remaining_fields()
         left_out.remove("exception")
-    leave_out([name for name in longest if name in kept])
-    return written()
+    drop_fields_until_line_fits([name for name in longest if name in kept])
+    return render_remaining_fields()
 
 
-def _bytes_of(line: str) -> int:
+def _count_bytes(line: str) -> int:
     return len(line.encode("utf-8", "surrogatepass"))
 
 
-def _word(value: Any) -> str:
-    return named(value if isinstance(value, str) else json_line(value))
+def _format_value(value: Any) -> str:
+    return quote_if_needed(value if isinstance(value, str) else format_safe_json(value))
 
 
-def rejoin_libp2p(level: LogLevel) -> None:
+def reconnect_libp2p_logger(level: LogLevel) -> None:
     """Connect libp2p's log to the node's log again. Importing libp2p disconnects it, so call this after the import.
 
     libp2p reports errors when a peer disconnects. The node's own lines say that better.

@@ -22,7 +22,7 @@ CLOSING_S: Final = 0.2
 """Seconds from the signal of a terminal that closes until the system no longer opens it."""
 
 
-def outlast_signals() -> None:
+def ignore_log_rotation_signals() -> None:
     """Let this process outlast the signals of other programs from now on. A node takes seconds to start."""
     others = _OTHERS[1:] if _has_terminal() else _OTHERS
     for number in others:
@@ -31,7 +31,7 @@ def outlast_signals() -> None:
             signal.signal(number, lambda _number, _frame: None)
 
 
-async def ended_by_signal(*, task_status: trio.TaskStatus[trio.Event]) -> None:
+async def watch_shutdown_signals(*, task_status: trio.TaskStatus[trio.Event]) -> None:
     """Report an event, and set it at the first signal that ends the node."""
     ended = trio.Event()
     ends_with_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_terminal()

@@ -41,7 +41,7 @@ class SystemdNotifier:
         self._watchdog_s = watchdog_s
 
     @classmethod
-    def of_environment(cls, environment: Mapping[str, str]) -> SystemdNotifier:
+    def from_environment(cls, environment: Mapping[str, str]) -> SystemdNotifier:
         """Read the manager's socket and timeout from environment variables.
 
         Raises:
@@ -62,18 +62,18 @@ class SystemdNotifier:
             raise ConfigError(f"{WATCHDOG} must specify a timeout between {WATCHDOG_S_MIN} s and one day.")
         return cls(address, seconds)
 
-    def still_starting(self, status: str) -> None:
+    def extend_startup_timeout(self, status: str) -> None:
         """Tell the manager that a long start makes progress, so that it waits beyond its timeout."""
-        self._tell(f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS={status}")
+        self._send_notification(f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS={status}")
 
-    def ready(self, status: str) -> None:
+    def notify_ready(self, status: str) -> None:
         """Tell the manager that the node serves. The manager shows `status`, which is one line."""
-        self._tell(f"READY=1\nSTATUS={status}")
+        self._send_notification(f"READY=1\nSTATUS={status}")
 
-    def stopping(self) -> None:
-        self._tell("STOPPING=1")
+    def notify_stopping(self) -> None:
+        self._send_notification("STOPPING=1")
 
-    async def watch(self) -> None:
+    async def send_watchdog_pings(self) -> None:
         """Send two signs of life in each timeout of the manager.
 
         They come from the event loop: if it hangs, none is sent.
@@ -81,10 +81,10 @@ class SystemdNotifier:
         if not self._watchdog_s:
             return
         while True:
-            self._tell("WATCHDOG=1")
+            self._send_notification("WATCHDOG=1")
             await trio.sleep(self._watchdog_s / 2)
 
-    def _tell(self, text: str) -> None:
+    def _send_notification(self, text: str) -> None:
         if not self._address:
             return
         name = f"\0{self._address[1:]}" if self._address[0] == "@" else self._address

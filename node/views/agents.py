@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from comity.attestation.state_machines.supporting_records import chain_of
+from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.node.client.agent_schemas import AgentCall, AgentCredential, AgentDetails, AgentSummary
 from comity.node.client.list_filters import ListFilter
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.agents import (
-    read_and_write_patterns,
-    requests_of,
-    start_of_day,
-    suspended_until,
-    suspensions,
+    get_active_suspension_end,
+    get_agent_requests,
+    get_start_of_day,
+    list_suspension_end_times,
+    split_read_write_patterns,
 )
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.views import api_listings, node_state
@@ -23,17 +23,19 @@ CALLS_USUAL: Final = 50
 IN_FORCE: Final = ("in force", "replaced")
 
 
-def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
+def list_agent_credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
     """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
     numbered: list[tuple[int, AgentCredential]] = []
-    for coalition in core.coalitions.present():
-        rows = [row for row in node_state.credentials(coalition) if row["subject_kind"] == "agent"]
+    for coalition in core.coalitions.list_active_cores():
+        rows = [
+            row for row in node_state.list_credential_entries(coalition) if row["subject_kind"] == "agent"
+        ]
         continued = {(row["subject"], row.get("previous")) for row in rows}
         for row in rows:
             if key and (row["member"], row["key"]["value"]) != (coalition.identity.member, key):
                 continue
-            credential, *above = chain_of(bytes.fromhex(row["credential"]), coalition.holdings)
-            reads, makes = read_and_write_patterns(row["member"], row["assets"])
+            credential, *above = get_credential_chain(bytes.fromhex(row["credential"]), coalition.holdings)
+            reads, makes = split_read_write_patterns(row["member"], row["assets"])
             shown: AgentCredential = {
                 **row,
                 "coalition": coalition.coalition.hex(),
@@ -42,21 +44,21 @@ def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
                 "reads": reads,
                 "makes": makes,
                 "current": (row["subject"], row["credential"]) not in continued,
-                "suspended_until": suspended_until(coalition, credential),
-                "suspensions": len(suspensions(coalition, credential)),
-                "unconfirmed": coalition.restored.waiting_link(credential.id) is not None,
+                "suspended_until": get_active_suspension_end(coalition, credential),
+                "suspensions": len(list_suspension_end_times(coalition, credential)),
+                "unconfirmed": coalition.restored.find_unconfirmed_credential(credential.id) is not None,
             }
             numbered.append((credential.header.number, shown))
     return [row for _, row in sorted(numbered, key=lambda pair: -pair[0])]
 
 
-def agents(core: CoalitionCore) -> list[AgentSummary]:
+def list_agents(core: CoalitionCore) -> list[AgentSummary]:
     """All agents that have credentials, this organization's first."""
     by_id: dict[str, AgentSummary] = {}
-    for row in credentials(core):
+    for row in list_agent_credentials(core):
         name, state = row["subject"], row["state"]
         if name not in by_id:
-            today = requests_of(core).count(name, start_of_day(core))
+            today = get_agent_requests(core).count(name, get_start_of_day(core))
             by_id[name] = {
                 "agent": name,
                 "member": row["member"],
@@ -70,7 +72,7 @@ def agents(core: CoalitionCore) -> list[AgentSummary]:
     return sorted(by_id.values(), key=lambda agent: (agent["member"] != core.identity.member, agent["agent"]))
 
 
-def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:
+def find_agent_by_name(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:
     """The agent with a SPIFFE id, or with its end. An own agent comes before a partner's.
 
     Raises:
@@ -79,7 +81,7 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     fitting = [agent for agent in listed if agent["agent"] == name or agent["agent"].endswith(f"/{name}")]
     fitting = [agent for agent in fitting if agent["member"] == member] or fitting
     if len(fitting) != 1:
-        known = first_of([agent["agent"] for agent in fitting or listed]) or "none"
+        known = format_truncated_list([agent["agent"] for agent in fitting or listed]) or "none"
         count = "more than one" if fitting else "no"
         raise RequestRefusedError(
             "not_found",
@@ -91,7 +93,7 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     return fitting[0]
 
 
-def details(
+def get_agent_details(
     core: CoalitionCore, name: str, before: str = "", since: int = 0, limit: int = CALLS_USUAL
 ) -> AgentDetails:
     """An agent with one page of its calls.
@@ -99,25 +101,25 @@ def details(
     Raises:
         Refused: `not_found`.
     """
-    summary = agent_named(agents(core), name, core.identity.member)
-    requests = requests_of(core)
-    calls = requests.of_agent(summary["agent"], limit + 1, before, since)
+    summary = find_agent_by_name(list_agents(core), name, core.identity.member)
+    requests = get_agent_requests(core)
+    calls = requests.list_by_agent(summary["agent"], limit + 1, before, since)
     wanted = ListFilter(since=since, person=summary["agent"], member=summary["member"], limit=limit)
     intents: list[Any] = [
         row
-        for coalition in (() if before else core.coalitions.present())
-        for row in api_listings.intents(coalition, wanted).rows
+        for coalition in (() if before else core.coalitions.list_active_cores())
+        for row in api_listings.list_intents(coalition, wanted).rows
         if row["requester"] == summary["agent"] and requests.get(row["run"]) is None
     ]
     return {
         **summary,
-        "calls": [_call(request) for request in calls[:limit]],
+        "calls": [_build_call_row(request) for request in calls[:limit]],
         "next": calls[limit - 1].id if len(calls) > limit else "",
         "intents": sorted(intents, key=lambda row: -row["at"])[:limit],
     }
 
 
-def _call(request: AgentRequest) -> AgentCall:
+def _build_call_row(request: AgentRequest) -> AgentCall:
     return {
         "request": request.id,
         "at": request.at,

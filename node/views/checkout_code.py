@@ -11,27 +11,32 @@ from typing import Final, TypeAlias
 
 from comity.attestation.authority.credentials import CredentialChain
 from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import CodedReason
-from comity.node.core.code_file_lists import files_in, keep_sources, lists_given, lists_kept
-from comity.node.core.code_statements import statements_for
+from comity.node.core.code_file_lists import (
+    find_stored_file_lists,
+    index_file_lists,
+    read_file_digests,
+    store_file_lists,
+)
+from comity.node.core.code_statements import list_code_statements
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, governance_in
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.code_reviews import (
     CodeReviewState,
-    chain_now,
-    changes_in,
-    changes_text,
-    reviews_lacking,
-    statement_row,
+    build_statement_summary,
+    diff_file_lists,
+    format_code_changes,
+    list_missing_reviews,
+    validate_credential_chain,
 )
-from comity.node.derived_state.intent_status import is_open
-from comity.node.store.queries import assets_below
+from comity.node.derived_state.intent_status import is_intent_open
+from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.code_reviews import REVIEWED
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, parts_of
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import AssetName, split_asset_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
@@ -45,64 +50,70 @@ _AssetLister: TypeAlias = Callable[[str], set[str]]
 _PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
 
 
-def _assets(core: CoalitionCore, form: CodeRequest, known: _AssetLister) -> dict[str, str]:
+def _resolve_asset_ids(core: CoalitionCore, form: CodeRequest, known: _AssetLister) -> dict[str, str]:
     """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
     ids: dict[str, str] = {}
     for name in form.sources.assets:
         asset, pattern, *_ = (*name.split(" "), "")
-        asset = ids[name] = asset_id(core, asset)
-        domain, end = AssetName.of_id(asset).member, f"/{parts_of(asset)[-1]}"
+        asset = ids[name] = resolve_asset_id(core, asset)
+        domain, end = AssetName.from_id(asset).member, f"/{split_asset_name(asset)[-1]}"
         if "*" in pattern and asset not in known(domain):
             fitting = (
-                full for full in known(domain) if full.endswith(end) and pattern_matches(pattern, full)
+                full for full in known(domain) if full.endswith(end) and matches_pattern(pattern, full)
             )
             ids[name] = min(fitting, default=asset)
     return ids
 
 
-def _known_assets(core: CoalitionCore, domain: str) -> set[str]:
+def _list_known_assets(core: CoalitionCore, domain: str) -> set[str]:
     """The assets of a domain that have a version or a recent request."""
-    newest = core.store.of_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
+    newest = core.store.find_by_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
     asked = core.holdings.get_all((record.id for record in newest), Intent)
     recent = {group.asset for intent in asked for group in intent.body.classes}
-    return recent.union(assets_below(core.store, domain, core.coalition))
+    return recent.union(iter_domain_assets(core.store, domain, core.coalition))
 
 
-def keep_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
+def save_and_inspect_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
     """Keep the lists of a checkout, and answer as `look_at_code` does."""
-    looks = look_at_code(core, form)
-    keep_sources(core, form.sources, _assets(core, form, cache(partial(_known_assets, core))))
+    looks = inspect_code(core, form)
+    store_file_lists(
+        core, form.sources, _resolve_asset_ids(core, form, cache(partial(_list_known_assets, core)))
+    )
     return looks
 
 
-def look_at_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
+def inspect_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
     """The code of each asset of a form, in its order.
 
     Raises:
         Refused: `form_invalid`, `not_found`, `governance_missing`.
     """
-    known = cache(partial(_known_assets, core))
-    assets = _assets(core, form, known)
-    digests, lists = form.sources.digests(assets), lists_given(form.sources)
+    known = cache(partial(_list_known_assets, core))
+    assets = _resolve_asset_ids(core, form, known)
+    digests, lists = form.sources.compute_digests(assets), index_file_lists(form.sources)
     codes = [
         CodeReviewState(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()
     ]
     if form.intent:
-        intent = core.holdings.get(id_in_form(form.intent, "intent"), Intent)
+        intent = core.holdings.get(parse_hex_id(form.intent, "intent"), Intent)
         if intent is None:
             raise RequestRefusedError(
                 "not_found", f"This node has no intent with the ID {form.intent[:16]}.", 404
             )
         sources = {group.asset: group.source for group in intent.body.classes}
         codes += [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()]
-    chain = chain_now(core, id_in_form(form.credential, "credential")) if form.credential else ""
+    chain = (
+        validate_credential_chain(core, parse_hex_id(form.credential, "credential"))
+        if form.credential
+        else ""
+    )
     if form.credential and core.holdings.edition < Edition.FOURTH:
         chain = f"the coalition {core.name} does not support code reviews yet; run `comity coalition upgrade`"
     lacking: dict[bytes, dict[str, list[_PendingReview]]] = {}
-    return [_look(code, chain, form.claim, lacking, known) for code in codes]
+    return [_inspect_asset_code(code, chain, form.claim, lacking, known) for code in codes]
 
 
-def _look(
+def _inspect_asset_code(
     code: CodeReviewState,
     chain: CredentialChain | str,
     claim: str,
@@ -111,11 +122,11 @@ def _look(
 ) -> AssetCodeDetails:
     """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
     core, asset = code.core, code.asset
-    asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
+    asked = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
     for intent in core.holdings.get_all((request for request in asked if request not in lacking), Intent):
         of_intent = lacking[intent.id] = {}
-        if is_open(core, intent):
-            for group, need in reviews_lacking(core, intent):
+        if is_intent_open(core, intent):
+            for group, need in list_missing_reviews(core, intent):
                 of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
     waiting = [entry for intent in asked for entry in lacking.get(intent, {}).get(asset, ())]
     same = [
@@ -123,13 +134,15 @@ def _look(
         for intent, source, need in waiting
         if source == code.source
     ]
-    problem = chain if isinstance(chain, str) else code.problem(chain, claim)
+    problem = chain if isinstance(chain, str) else code.explain_invalid_statement(chain, claim)
     note = ""
     if isinstance(chain, CredentialChain) and claim == REVIEWED and same and not problem:
         # A review that does not help a preview still counts in the environments of its credential.
         realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
         if beyond := {
-            realm for realm in realms if realm.startswith("preview/") and realm not in chain.own.realms
+            realm
+            for realm in realms
+            if realm.startswith("preview/") and realm not in chain.subject_credential.realms
         }:
             note = (
                 f"the review will not apply to the request in {min(beyond)}, because the credential does not"
@@ -138,17 +151,17 @@ def _look(
         meant = [
             (other, need) for other, need in same if other.intent and other.intent.header.realm not in beyond
         ]
-        if meant and not any(other.helps(chain, wanted) for other, wanted in meant):
+        if meant and not any(other.can_satisfy_need(chain, wanted) for other, wanted in meant):
             asking, need = meant[0]
             problem = (
-                asking.problem(chain)
+                asking.explain_invalid_statement(chain)
                 or f"the request is waiting for {need.message}, and this review does not qualify"
             )
     if waiting and not same and code.intent is None:
         intent, source, _ = waiting[0]
-        changes = changes_in(core, lists_kept(core, asset, source), code.lists)
+        changes = diff_file_lists(core, find_stored_file_lists(core, asset, source), code.file_lists)
         how = (
-            f"Differences in your checkout: {changes_text(changes)}"
+            f"Differences in your checkout: {format_code_changes(changes)}"
             if changes
             else "This node does not have that request's file list"
         )
@@ -157,20 +170,20 @@ def _look(
             f" {how}"
         )
     elif not asked and code.source is not None:
-        end = f"/{parts_of(asset)[-1]}"
+        end = f"/{split_asset_name(asset)[-1]}"
         whole = [
-            name for name in known(AssetName.of_id(asset).member) if name.endswith(end) and name != asset
+            name for name in known(AssetName.from_id(asset).member) if name.endswith(end) and name != asset
         ]
-        if whole := [name for name in whole if lists_kept(core, name, code.source)]:
+        if whole := [name for name in whole if find_stored_file_lists(core, name, code.source)]:
             note = (
                 f"this node has this code on record for {min(whole)}, and a review of {asset} does not cover"
                 " that asset"
             )
-    governance = governance_in(core)
-    is_covered = governance.governs(asset) and core.holdings.epoch.writer_of(asset) is not None
+    governance = require_governance(core)
+    is_covered = governance.is_governed(asset) and core.holdings.epoch.find_asset_writer(asset) is not None
     return {
-        **code.shown(same[0][1] if same else None),
-        "files": sorted(files_in(core, code.lists)) if code.lists is not None else None,
+        **code.to_summary(same[0][1] if same else None),
+        "files": sorted(read_file_digests(core, code.file_lists)) if code.file_lists is not None else None,
         "is_decided_here": bool(asked) or is_covered,
         "is_awaited": bool(same),
         "problem": problem,
@@ -178,5 +191,8 @@ def _look(
     }
 
 
-def statements_listed(core: CoalitionCore) -> list[CodeStatement]:
-    return [statement_row(core, record) for record in statements_for(core, "", STATEMENTS_LISTED_MAX)]
+def describe_code_statements(core: CoalitionCore) -> list[CodeStatement]:
+    return [
+        build_statement_summary(core, record)
+        for record in list_code_statements(core, "", STATEMENTS_LISTED_MAX)
+    ]

@@ -6,16 +6,24 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.evaluation.claims import PermittedGroup, permitted_classes, read_version
+from comity.attestation.evaluation.claims import (
+    PermittedGroup,
+    find_permitted_partition,
+    list_permitted_groups,
+)
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import Label, labels_of, listing
+from comity.attestation.evaluation.inherited_classes import (
+    Label,
+    get_column_labels,
+    get_listed_column_classes,
+)
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import state_of
+from comity.node.core.crossings import load_intent_state
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
-from comity.protocol.decision_inputs.column_classes import PLAIN, column_key, stems
+from comity.protocol.decision_inputs.column_classes import PLAIN, compute_column_key, list_pre_join_names
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
@@ -25,7 +33,7 @@ VERSIONS_MAX: Final = 200
 """The number of upstream versions among which the first column with a class is looked for."""
 
 
-def column_origins(
+def find_column_origins(
     core: CoalitionCore,
     governance: Governance,
     intent: Intent,
@@ -35,59 +43,67 @@ def column_origins(
 ) -> list[ColumnOrigin]:
     """The classes of a column under a permit. The column has the spelling of records."""
     group = output.group
-    labels = _direct_labels(governance, group, column)
-    if not group.columns or column in output.columns_kept():
-        names = [column] if group.columns else [column, *stems(column)]
+    labels = _get_direct_labels(governance, group, column)
+    if not group.columns or column in output.list_allowed_columns():
+        names = [column] if group.columns else [column, *list_pre_join_names(column)]
         labels.update(
-            *labels_of(governance, output.claim.state.column_classes, names, of=group.asset).values()
+            *get_column_labels(governance, output.claim.state.column_classes, names, of=group.asset).values()
         )
-    elif column in group.columns and not _is_listed(governance, group.asset, column):
+    elif column in group.columns and not _is_listed_by_all_policies(governance, group.asset, column):
         # The state of an output leaves out the declared columns that were dropped.
-        labels |= _input_labels(core, governance, permitted_classes(intent, permit.claims), output, column)
-    first = _first_columns(core, governance, group, column) if labels else {}
+        labels |= _collect_input_labels(
+            core, governance, list_permitted_groups(intent, permit.claims), output, column
+        )
+    first = _find_origin_columns(core, governance, group, column) if labels else {}
     return [
-        {"data_class": name, "asset": asset, "column": column_as_written(first.get((name, asset), ""))}
+        {"data_class": name, "asset": asset, "column": unescape_column_name(first.get((name, asset), ""))}
         for name, asset in sorted(labels)
     ]
 
 
-def column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
+def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
     """The copies that a step has found. Only its own node knows the sources that lie in another coalition."""
-    copies = state_of(core, intent.id).column_copies or [
-        ColumnCopy(group.asset, column_as_written(note.name), column_as_written(source), [])
+    copies = load_intent_state(core, intent.id).column_copies or [
+        ColumnCopy(group.asset, unescape_column_name(note.name), unescape_column_name(source), [])
         for group in intent.body.classes
         for note in group.column_notes
         for source in note.copy_of
     ]
     return [
-        {"asset": copy.asset, "column": copy.column, "source": copy.source, "message": copy.in_words()}
+        {"asset": copy.asset, "column": copy.column, "source": copy.source, "message": copy.describe()}
         for copy in copies
     ]
 
 
-def _is_listed(governance: Governance, asset: str, column: str) -> bool:
+def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) -> bool:
     """Whether every policy that lists columns for the asset has this one. No class follows into it then."""
-    rules = (bundle.rule_for(asset) for bundle in governance.bundles)
+    rules = (bundle.find_asset_rule(asset) for bundle in governance.bundles)
     listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]
     return all(column in names for names in listed)
 
 
-def _direct_labels(governance: Governance, group: PartitionGroup, column: str) -> set[Label]:
+def _get_direct_labels(governance: Governance, group: PartitionGroup, column: str) -> set[Label]:
     """The classes that a policy or the definition gives to a column in this asset."""
-    key = column_key(column)
-    noted = {name for note in group.column_notes if column_key(note.name) == key for name in note.classes}
-    listed = {label for label, keys in listing(governance, group.asset).items() if key in keys}
+    key = compute_column_key(column)
+    noted = {
+        name for note in group.column_notes if compute_column_key(note.name) == key for name in note.classes
+    }
+    listed = {
+        label for label, keys in get_listed_column_classes(governance, group.asset).items() if key in keys
+    }
     return listed | {(name, group.asset) for name in noted - {PLAIN}}
 
 
-def _sources(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
+def _find_source_names(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
     """The names that some columns of an output may have in its inputs."""
-    variants = {variant for name in names for variant in (name, *stems(name))}
-    keys = set(map(column_key, variants))
-    return frozenset(variants).union(*(n.sources for n in group.column_notes if column_key(n.name) in keys))
+    variants = {variant for name in names for variant in (name, *list_pre_join_names(name))}
+    keys = set(map(compute_column_key, variants))
+    return frozenset(variants).union(
+        *(n.sources for n in group.column_notes if compute_column_key(n.name) in keys)
+    )
 
 
-def _input_labels(
+def _collect_input_labels(
     core: CoalitionCore,
     governance: Governance,
     outputs: list[PermittedGroup],
@@ -99,37 +115,41 @@ def _input_labels(
     states = [
         *(
             version.header.governance
-            for version in core.holdings.get_all(output.inputs(), MaterializationRecord)
+            for version in core.holdings.get_all(output.get_input_ids(), MaterializationRecord)
         ),
         *(crossing.state for crossing in output.group.crossings),
         *(parent.claim.state for parent in outputs if parent.claim.index in output.group.parents),
     ]
-    names = _sources(output.group, [column])
-    labelled = (labels_of(governance, keys, names) for keys in {s.column_classes for s in states if s})
+    names = _find_source_names(output.group, [column])
+    labelled = (
+        get_column_labels(governance, keys, names) for keys in {s.column_classes for s in states if s}
+    )
     return {label for by_name in labelled for labels in by_name.values() for label in labels}
 
 
-def _first_columns(
+def _find_origin_columns(
     core: CoalitionCore, governance: Governance, group: PartitionGroup, column: str
 ) -> dict[Label, str]:
     """The column in which each class was given, as far as this node holds the versions in between."""
-    first = dict.fromkeys(_direct_labels(governance, group, column), column)
-    names = _sources(group, [column])
-    todo = deque((version, names) for version in sorted(group.all_inputs()))
+    first = dict.fromkeys(_get_direct_labels(governance, group, column), column)
+    names = _find_source_names(group, [column])
+    todo = deque((version, names) for version in sorted(group.collect_input_ids()))
     seen = set(todo)
     for _ in range(VERSIONS_MAX):
         if not todo:
             break
         version, names = todo.popleft()
         record = core.holdings.get(version, MaterializationRecord)
-        read = read_version(record.body, core.holdings.get) if record is not None else None
+        read = find_permitted_partition(record.body, core.holdings.get) if record is not None else None
         if record is None or read is None:
             continue
-        has = {column_key(name): name for name in record.body.content.columns}
-        here = sorted({has.get(key, name) for name in names if (key := column_key(name)) in has or not has})
+        has = {compute_column_key(name): name for name in record.body.content.columns}
+        here = sorted(
+            {has.get(key, name) for name in names if (key := compute_column_key(name)) in has or not has}
+        )
         for name in here:
-            first = dict.fromkeys(_direct_labels(governance, read.group, name), name) | first
-        above = _sources(read.group, here)
+            first = dict.fromkeys(_get_direct_labels(governance, read.group, name), name) | first
+        above = _find_source_names(read.group, here)
         new = [(source, above) for source in record.body.inputs if above and (source, above) not in seen]
         seen.update(new)
         todo.extend(new)

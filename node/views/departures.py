@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.store.queries import assets_below, heads_by_asset
+from comity.node.store.queries import iter_domain_assets, iter_heads_by_asset
 from comity.node.store.rows import QUERY_ROWS_MAX
-from comity.node.views.node_state import credentials
+from comity.node.views.node_state import list_credential_entries
 from comity.protocol.serialization.envelope import SignedRecord
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ LISTED_MAX: Final = 8
 """Assets that the answer names."""
 
 
-def departure(core: CoalitionCore, member: str) -> DepartureImpact:
+def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact:
     """List everything that ends or cannot be used any more when a member has left.
 
     Raises:
@@ -38,7 +38,9 @@ def departure(core: CoalitionCore, member: str) -> DepartureImpact:
             "To list the members, run: comity node status",
         )
     namespaces = epoch.members[member].namespaces
-    written = {name for namespace in namespaces for name in assets_below(core.store, namespace, coalition)}
+    written = {
+        name for namespace in namespaces for name in iter_domain_assets(core.store, namespace, coalition)
+    }
     own = core.identity.member
     # A member that leaves has a say over data of the others. If another member leaves, this organization's data count.
     concerned = [writer for writer in epoch.members.values() if (writer.id == own) is not (member == own)]
@@ -46,10 +48,12 @@ def departure(core: CoalitionCore, member: str) -> DepartureImpact:
         head
         for writer in concerned
         for namespace in writer.namespaces
-        for heads in heads_by_asset(core.store, namespace, coalition)
+        for heads in iter_heads_by_asset(core.store, namespace, coalition)
         for head in heads
     ]
-    owned = {r.id for r in _read(core, (head.actuation for head in kept)) if _is_owner(member, r)}
+    owned = {
+        r.id for r in _iter_stored_records(core, (head.actuation for head in kept)) if _is_owner(member, r)
+    }
     shared = sorted({head.asset for head in kept if head.actuation in owned})
     return {
         "member": member,
@@ -57,16 +61,19 @@ def departure(core: CoalitionCore, member: str) -> DepartureImpact:
         "shared": len(shared),
         "shared_first": shared[:LISTED_MAX],
         "credentials": sum(
-            (row["member"], row["state"]) == (member, "in force") for row in credentials(core)
+            (row["member"], row["state"]) == (member, "in force") for row in list_credential_entries(core)
         ),
         "intents": sum(
-            any(_is_owner(member, r) for r in _read(core, tracked.intent.body.inputs()))
-            for tracked in core.requester.under_way()
+            any(
+                _is_owner(member, r)
+                for r in _iter_stored_records(core, tracked.intent.body.collect_input_ids())
+            )
+            for tracked in core.requester.list_active_intents()
         ),
     }
 
 
-def _read(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
+def _iter_stored_records(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
     """The records with these ids that are held, a few at a time."""
     wanted = iter(ids)
     while portion := list(islice(wanted, QUERY_ROWS_MAX)):

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import EVERY, labels_of
-from comity.attestation.policy.exports import ExportSettings, lines_of
+from comity.attestation.evaluation.inherited_classes import EVERY, get_column_labels
+from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.client.export_schemas import (
     ColumnState,
     ExportColumn,
@@ -17,29 +17,29 @@ from comity.node.client.export_schemas import (
     ReturnedColumns,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.assets import governance_in, named_here
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name, require_governance
 from comity.node.derived_state.export_entries import is_retired
 from comity.node.derived_state.exports import (
+    build_review_command,
+    explain_export_indicator,
+    get_export_kind,
+    has_closed_policy,
     has_exact_entry,
-    is_closed,
-    kind_in,
-    lacks_entry,
-    review_command,
-    sign_for,
+    is_likely_export_without_entry,
 )
-from comity.node.derived_state.returned_columns import all_notes, note_of
-from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.returned_columns import find_returned_columns, load_all_returned_columns
+from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.unclassified_assets import (
-    find_observed_personal_columns,
     find_personal_columns,
+    find_reported_personal_columns,
     may_be_unclassified,
 )
-from comity.node.derived_state.undeclared_columns import classes_of_version
-from comity.node.store.queries import assets_below
+from comity.node.derived_state.undeclared_columns import compute_column_classes
+from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PERSONAL, folded, keys_of
-from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -52,180 +52,203 @@ class _InputTable:
     personal: set[str]
 
 
-def exports_of(core: CoalitionCore) -> ExportsResponse:
+def list_exports(core: CoalitionCore) -> ExportsResponse:
     """The own assets that leave or seem to: those that a step has noted, and those with a version.
 
     Raises:
         Refused: `governance_missing`.
     """
-    governance = governance_in(core)
+    governance = require_governance(core)
     exports = list(_find_exports(core, governance))
-    others = _own_assets(core).difference(export.asset for export in exports)
-    read = _assets_read(core)
-    unread = dict(_unread(core, governance, sorted(others - read)))
-    unclassified = dict(_find_unclassified(core, {export.asset for export in exports}, read))
-    inactive = {export.asset for export in exports if _is_inactive(core, governance, export)}
+    others = _list_own_assets(core).difference(export.asset for export in exports)
+    read = _collect_input_assets(core)
+    unread = dict(_iter_unread_personal_assets(core, governance, sorted(others - read)))
+    unclassified = dict(_iter_unclassified_assets(core, {export.asset for export in exports}, read))
+    inactive = {export.asset for export in exports if _is_export_inactive(core, governance, export)}
     active = [export for export in exports if export.asset not in inactive]
-    return ExportsResponse(active, unread, review_command(core), unclassified, sorted(inactive))
+    return ExportsResponse(active, unread, build_review_command(core), unclassified, sorted(inactive))
 
 
-def _is_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
+def _is_export_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
     """Return whether an export appears to be deleted or renamed.
 
     The node cannot see the project, so it assumes this only for assets whose table the policy would refuse to store.
     """
-    if sharing_coalitions(core, export.asset):
+    if list_sharing_coalitions(core, export.asset):
         return False
-    if any(map(is_retired, governance.rules_for(export.asset))):
+    if any(map(is_retired, governance.list_asset_rules(export.asset))):
         return True
-    if export.kind not in ("unplaced", "unlisted") or not is_closed(core):
+    if export.kind not in ("unplaced", "unlisted") or not has_closed_policy(core):
         return False
-    note = note_of(core, export.asset)
+    note = find_returned_columns(core, export.asset)
     return note is not None and core.name in note.exact_entry_in and not has_exact_entry(core, export.asset)
 
 
-def _find_unclassified(
+def _iter_unclassified_assets(
     core: CoalitionCore, exports: set[str], read: set[str]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield the unclassified assets with their personal columns. `read` are the assets that records show as inputs."""
-    if not is_closed(core):
+    if not has_closed_policy(core):
         return
-    notes, governance = all_notes(core), governance_in(core)
-    for asset in sorted({*notes, *_own_assets(core)} - exports):
+    notes, governance = load_all_returned_columns(core), require_governance(core)
+    for asset in sorted({*notes, *_list_own_assets(core)} - exports):
         _, note = notes.get(asset, (0, ReturnedColumns(asset, [])))
-        if not _is_responsible(core, governance, asset) or not may_be_unclassified(core, asset):
+        if not _is_responsible_coalition(core, governance, asset) or not may_be_unclassified(core, asset):
             continue
         # Releases up to 0.5.0 did not track readers.
         if note.reader == "unknown" and asset in read:
             continue
-        version = _newest(core, asset)
+        version = _get_latest_version(core, asset)
         if (
             columns := find_personal_columns(core, version)
             if version
-            else find_observed_personal_columns(core, note)
+            else find_reported_personal_columns(core, note)
         ):
             yield asset, columns
 
 
-def export_states(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
+def iter_active_exports(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
     exports = _find_exports(core, governance)
-    return (export for export in exports if not _is_inactive(core, governance, export))
+    return (export for export in exports if not _is_export_inactive(core, governance, export))
 
 
 def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
-    notes = {asset: (at, note) for asset, (at, note) in all_notes(core).items() if note.has_result}
-    for asset in sorted({*notes, *_own_assets(core)}):
+    notes = {
+        asset: (at, note) for asset, (at, note) in load_all_returned_columns(core).items() if note.has_result
+    }
+    for asset in sorted({*notes, *_list_own_assets(core)}):
         noted_at, note = notes.get(asset, (0, None))
-        kind = _kind_of(core, governance, asset, note.sign if note is not None else "")
+        kind = _determine_export_kind(core, governance, asset, note.sign if note is not None else "")
         if kind is None:
             continue
-        note = note or _from_version(core, asset)
-        columns = list(_columns(core, governance, note, kind))
-        sign = sign_for(core, asset, note.sign)
+        note = note or _read_columns_from_version(core, asset)
+        columns = list(_iter_export_columns(core, governance, note, kind))
+        sign = explain_export_indicator(core, asset, note.sign)
         yield ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen)
 
 
-def _own_assets(core: CoalitionCore) -> set[str]:
-    return set(assets_below(core.store, core.identity.member, core.coalition))
+def _list_own_assets(core: CoalitionCore) -> set[str]:
+    return set(iter_domain_assets(core.store, core.identity.member, core.coalition))
 
 
-def _kind_of(core: CoalitionCore, governance: Governance, asset: str, sign: str) -> ExportKind | None:
-    kind = kind_in(governance, asset)
+def _determine_export_kind(
+    core: CoalitionCore, governance: Governance, asset: str, sign: str
+) -> ExportKind | None:
+    kind = get_export_kind(governance, asset)
     if kind is not None:
         return kind
-    return "unplaced" if _is_responsible(core, governance, asset) and lacks_entry(core, asset, sign) else None
+    return (
+        "unplaced"
+        if _is_responsible_coalition(core, governance, asset)
+        and is_likely_export_without_entry(core, asset, sign)
+        else None
+    )
 
 
-def _is_responsible(core: CoalitionCore, governance: Governance, asset: str) -> bool:
+def _is_responsible_coalition(core: CoalitionCore, governance: Governance, asset: str) -> bool:
     """An asset without an entry belongs to the organization's own coalition, or to its only one."""
-    return core.is_alone or len(core.coalitions.present()) == 1 or governance.governs(asset)
+    return (
+        core.is_sole_member or len(core.coalitions.list_active_cores()) == 1 or governance.is_governed(asset)
+    )
 
 
-def _newest(core: CoalitionCore, asset: str) -> VerifiedRecord[MaterializationRecord] | None:
+def _get_latest_version(core: CoalitionCore, asset: str) -> VerifiedRecord[MaterializationRecord] | None:
     """The newest version of any partition."""
     versions = core.holdings.get_all(
-        [head.actuation for head in standing_heads(core, asset)[-1:]], MaterializationRecord
+        [head.actuation for head in list_effective_heads(core, asset)[-1:]], MaterializationRecord
     )
     return next(iter(versions), None)
 
 
-def _from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
+def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
     """The columns of an asset that no step has noted, from its newest record."""
-    version = _newest(core, asset)
+    version = _get_latest_version(core, asset)
     if version is None:
         return ReturnedColumns(asset, [])
     inputs = sorted(
         {read.body.asset for read in core.holdings.get_all(version.body.inputs, MaterializationRecord)}
     )
-    return ReturnedColumns(asset, list(map(column_as_written, version.body.content.columns)), inputs=inputs)
+    return ReturnedColumns(
+        asset, list(map(unescape_column_name, version.body.content.columns)), inputs=inputs
+    )
 
 
-def _table(core: CoalitionCore, asset: str) -> _InputTable | None:
+def _load_input_table(core: CoalitionCore, asset: str) -> _InputTable | None:
     """An input as the first coalition has it that holds a version."""
-    for holder in (core, *core.coalitions.beside(core)):
-        if (version := _newest(holder, asset)) is None:
+    for holder in (core, *core.coalitions.list_other_cores(core)):
+        if (version := _get_latest_version(holder, asset)) is None:
             continue
-        classed = classes_of_version(holder, version)
+        classed = compute_column_classes(holder, version)
         keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
-        columns = {folded(name): column_as_written(name) for name in version.body.content.columns}
-        personal = {folded(name) for name in version.body.content.columns if keys & {EVERY, *keys_of(name)}}
-        return _InputTable(named_here(core, asset), columns, personal)
+        columns = {fold_case(name): unescape_column_name(name) for name in version.body.content.columns}
+        personal = {
+            fold_case(name)
+            for name in version.body.content.columns
+            if keys & {EVERY, *compute_matching_keys(name)}
+        }
+        return _InputTable(format_local_asset_name(core, asset), columns, personal)
     return None
 
 
-def _columns(
+def _iter_export_columns(
     core: CoalitionCore, governance: Governance, note: ReturnedColumns, kind: ExportKind
 ) -> Iterator[ExportColumn]:
-    inputs = [table for asset in note.inputs if (table := _table(core, asset)) is not None]
-    lines = [lines_of(export) for export in governance.exports_for(note.asset)]
+    inputs = [table for asset in note.inputs if (table := _load_input_table(core, asset)) is not None]
+    lines = [get_export_settings(export) for export in governance.list_exports(note.asset)]
     shapes = {shape.name: shape for shape in note.shapes}
-    named = labels_of(governance, (), map(column_spelled, note.columns), note.asset)
+    named = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
     for name in note.columns:
-        spelled = column_spelled(name)
-        origins = [folded(column_spelled(source)) for source in note.sources.get(name) or [name]]
+        spelled = escape_column_name(name)
+        origins = [fold_case(escape_column_name(source)) for source in note.sources.get(name) or [name]]
         sources = [(table, origin) for table in inputs for origin in origins if origin in table.columns]
         is_personal = any(origin in table.personal for table, origin in sources)
         is_personal |= any(label[0] == PERSONAL for label in named[spelled])
         is_personal |= name in note.personal
-        state = _state(lines, spelled, is_personal=is_personal)
+        state = _determine_column_state(lines, spelled, is_personal=is_personal)
         if kind == "any" and state == "undecided":
             state = "withheld"
         words = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
         yield ExportColumn(name, state, shapes.get(name), is_personal, words, name in note.personal)
 
 
-def _state(lines: Sequence[ExportSettings], column: str, *, is_personal: bool) -> ColumnState:
+def _determine_column_state(
+    lines: Sequence[ExportSettings], column: str, *, is_personal: bool
+) -> ColumnState:
     if not lines:
         return "undecided"
-    if not all(line.lists(column) for line in lines):
-        is_decided = any(folded(column) in map(folded, line.export.withheld) for line in lines)
+    if not all(line.is_allowlisted(column) for line in lines):
+        is_decided = any(fold_case(column) in map(fold_case, line.export.withheld) for line in lines)
         return "withheld" if is_decided else "undecided"
     classes = [PERSONAL] if is_personal else []
-    if any(line.replaces(column, classes) for line in lines):
+    if any(line.is_replaced(column, classes) for line in lines):
         return "replaced"
-    if all(folded(column) in line.personal for line in lines):
+    if all(fold_case(column) in line.personal for line in lines):
         return "kept_personal"
-    is_stopped = is_personal and not all(line.decides(column, classes) for line in lines)
+    is_stopped = is_personal and not all(line.allows_classified_column(column, classes) for line in lines)
     return "undecided" if is_stopped else "kept"
 
 
-def _unread(
+def _iter_unread_personal_assets(
     core: CoalitionCore, governance: Governance, assets: Iterable[str]
 ) -> Iterator[tuple[str, list[str]]]:
     """The assets with personal columns that no step has read. Somebody outside of Comity may use them."""
     for asset in assets:
-        if not governance.governs(asset):
+        if not governance.is_governed(asset):
             continue
-        table = _table(core, asset)
+        table = _load_input_table(core, asset)
         if table is not None and table.personal:
             yield asset, [name for key, name in table.columns.items() if key in table.personal]
 
 
-def _assets_read(core: CoalitionCore) -> set[str]:
+def _collect_input_assets(core: CoalitionCore) -> set[str]:
     """The inputs of the newest own versions and of the noted exports, in all coalitions."""
-    read = {asset for _, note in all_notes(core).values() for asset in note.inputs}
-    for coalition in core.coalitions.present():
-        versions = (version for asset in _own_assets(coalition) if (version := _newest(coalition, asset)))
+    read = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
+    for coalition in core.coalitions.list_active_cores():
+        versions = (
+            version
+            for asset in _list_own_assets(coalition)
+            if (version := _get_latest_version(coalition, asset))
+        )
         inputs = {input_id for version in versions for input_id in version.body.inputs}
         read.update(
             version.body.asset for version in coalition.holdings.get_all(inputs, MaterializationRecord)

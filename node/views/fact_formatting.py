@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 NAMED_MAX: Final = 12
 """Names in a row: about two lines on a screen."""
@@ -19,11 +19,11 @@ LINES_MAX: Final = 20
 _MARK: Final = "\0"
 
 
-def name(text: str) -> str:
+def mark_name(text: str) -> str:
     return _MARK + text.replace(_MARK, r"\x00") + _MARK
 
 
-def row(items: Iterable[str], most: int = NAMED_MAX) -> str:
+def join_items(items: Iterable[str], most: int = NAMED_MAX) -> str:
     """Things in a row, each once: `a, b, and c`, or the first ones and the number of the others."""
     shown = list(dict.fromkeys(filter(None, items)))
     if len(shown) > most + 1:
@@ -32,32 +32,36 @@ def row(items: Iterable[str], most: int = NAMED_MAX) -> str:
     return last_separator.join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
 
 
-def columns(spelled: Iterable[str]) -> str:
-    return row(name(column_as_written(column)) for column in spelled)
+def format_columns(spelled: Iterable[str]) -> str:
+    return join_items(mark_name(unescape_column_name(column)) for column in spelled)
 
 
-def assets(ids: Iterable[str]) -> str:
+def format_assets(ids: Iterable[str]) -> str:
     """Assets without the names of their writers. An extract has the name of its source."""
-    return row((name(AssetName.of_id(source_of(asset) or asset).path) for asset in ids), ASSETS_MAX)
+    return join_items(
+        (mark_name(AssetName.from_id(get_extract_source(asset) or asset).path) for asset in ids), ASSETS_MAX
+    )
 
 
-def subject(spiffe: str) -> str:
+def format_subject(spiffe: str) -> str:
     """A SPIFFE id. A review can name any text as an author, and such a text stays a name."""
     match = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
-    return f"{name(match[2])} at {match[1]}" if match else name(spiffe)
+    return f"{mark_name(match[2])} at {match[1]}" if match else mark_name(spiffe)
 
 
-def by_asset(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
+def merge_asset_lines(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
     """The lines about some assets, each once. A line names its assets, unless it holds for all."""
     of_line: Mapping[str, dict[str, None]] = defaultdict(dict)
     for asset, lines in asset_lines:
         for line in lines:
             of_line[line][asset] = None
     total = len({asset for asset, _ in asset_lines})
-    return [line if len(some) == total else f"For {assets(some)}: {line}" for line, some in of_line.items()]
+    return [
+        line if len(some) == total else f"For {format_assets(some)}: {line}" for line, some in of_line.items()
+    ]
 
 
-def parts(lines: Sequence[str]) -> list[list[Any]]:
+def to_api_segments(lines: Sequence[str]) -> list[list[Any]]:
     """Lines as the API has them: lists of Comity's words, and of objects with a `name`."""
     if len(lines) > LINES_MAX + 1:
         lines = [*lines[:LINES_MAX], f"{len(lines) - LINES_MAX} more lines are not shown."]

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
 from comity.node.client.expiry_schemas import (
     FREE_BYTES_MIN,
     FREE_BYTES_WARN,
@@ -18,21 +18,21 @@ from comity.node.client.expiry_schemas import (
     RENEWAL_S,
     HealthProblem,
 )
-from comity.node.coalition.expiring_items import endings_among, own_endings
+from comity.node.coalition.expiring_items import find_expiring_items, list_expiring_items
 from comity.node.coalition.expiry_messages import (
     ENDING_CHECKS,
     ENDS,
-    ending_problem,
-    ending_sentence,
-    home_option,
+    build_expiry_problem,
+    format_expiry_message,
+    format_home_option,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
 from comity.protocol.limits import ASK_PAST_S
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
     from comity.node.client.responses import NodeStatus
@@ -54,100 +54,109 @@ CHECKS: Final = (
 _STATUS: Final = "comity node status"
 
 
-def status_with_health(
+def build_status_with_health(
     core: CoalitionCore,
     connected: frozenset[str],
     addresses: tuple[str, ...],
     seen: Mapping[str, PeerConnection],
 ) -> NodeStatus:
     """As `node_state.status`, with the problems."""
-    status = node_state.status(core, connected, addresses, seen)
-    is_present = core in core.coalitions.present()
+    status = node_state.build_node_status(core, connected, addresses, seen)
+    is_present = core in core.coalitions.list_active_cores()
     status["problems"] = (
-        [*_of_endings(core), *_of_partners(core), *_of_members(status), *_of_machine(core)]
+        [
+            *_iter_expiry_problems(core),
+            *_iter_partner_certificate_problems(core),
+            *_iter_status_problems(status),
+            *_iter_host_problems(core),
+        ]
         if is_present
         else []
     )
     return status
 
 
-def health(
+def list_health_problems(
     core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]
 ) -> list[HealthProblem]:
     """The problems of the node in one coalition. A coalition that the organization has left has none."""
-    return status_with_health(core, connected, (), seen).get("problems", [])
+    return build_status_with_health(core, connected, (), seen).get("problems", [])
 
 
-def _problem(
+def _build_problem(
     check: str, sentence: str, command: str = "", about: str = "", *, is_wrong: bool = False
 ) -> HealthProblem:
     verdict: Literal["warning", "wrong"] = "wrong" if is_wrong else "warning"
     return {"check": check, "verdict": verdict, "about": about, "sentence": sentence, "command": command}
 
 
-def _of_endings(core: CoalitionCore) -> Iterator[HealthProblem]:
+def _iter_expiry_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
     now, home = core.clock.now(), NodeDirectory(core.home) if core.home is not None else None
-    noticed = (ending for ending in own_endings(core) if ending.is_noticed)
+    noticed = (ending for ending in list_expiring_items(core) if ending.is_noticed)
     due = [
         ending
         for ending in noticed
         if ending.is_due(now, RENEWAL_S if ending.kind == "certificate" else NOTICE_S)
     ]
     due.sort(key=lambda ending: not ending.is_default)
-    yield from (ending_problem(ending, now, home) for ending in due[:ENDINGS_NAMED_MAX])
+    yield from (build_expiry_problem(ending, now, home) for ending in due[:ENDINGS_NAMED_MAX])
     if more := len(due[ENDINGS_NAMED_MAX:]):
-        command = f"comity renew --check{home_option(home)}"
-        yield _problem(ENDS, f"{more} more items have expired or will expire soon", command)
+        command = f"comity renew --check{format_home_option(home)}"
+        yield _build_problem(ENDS, f"{more} more items have expired or will expire soon", command)
 
 
-def _of_partners(core: CoalitionCore) -> Iterator[HealthProblem]:
+def _iter_partner_certificate_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
     """The partners' certificates that end soon. After its end, a certificate is the problem of its member."""
     now = core.clock.now()
-    for member, nodes in nodes_of_members(core.holdings, now).items():
-        endings = endings_among(core, nodes.values()) if member != core.identity.member else ()
+    for member, nodes in get_node_certificates_by_member(core.holdings, now).items():
+        endings = find_expiring_items(core, nodes.values()) if member != core.identity.member else ()
         for ending in (ending for ending in endings if ending.is_due(now)):
-            text = f"at {member}, {ending_sentence(ending, now)}. Ask that member to run `comity renew`"
-            yield _problem(ENDS, text, about=member)
+            text = f"at {member}, {format_expiry_message(ending, now)}. Ask that member to run `comity renew`"
+            yield _build_problem(ENDS, text, about=member)
 
 
-def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:
+def _iter_status_problems(status: NodeStatus) -> Iterator[HealthProblem]:
     if not status["quorum_reachable"]:
-        yield _problem(
+        yield _build_problem(
             "quorum", status["undecidable"] or "no decisions can be made right now", _STATUS, is_wrong=True
         )
     if not status["governance_complete"]:
-        yield _problem(
+        yield _build_problem(
             "node", "your node cannot vote because it has not received the coalition's policies", _STATUS
         )
     if not status["engine_accepted"]:
-        yield _problem("engine", "the coalition does not accept your node's version of Comity", is_wrong=True)
+        yield _build_problem(
+            "engine", "the coalition does not accept your node's version of Comity", is_wrong=True
+        )
     if not status["votes"]:
-        yield _problem("node", "your node is not currently voting", _STATUS)
+        yield _build_problem("node", "your node is not currently voting", _STATUS)
     for member in status["members"]:
         name = member["member"]
         if problem := member["problem"] or ("" if member["connected"] else "the node is unreachable"):
-            yield _problem("peer", f"{name}: {problem}", member["cure"], name)
+            yield _build_problem("peer", f"{name}: {problem}", member["cure"], name)
         if member["misbehaviour"]["count"]:
-            yield _problem("peer", f"{name} has signed conflicting records", _STATUS, name)
+            yield _build_problem("peer", f"{name} has signed conflicting records", _STATUS, name)
     if log := status.get("log"):
         for row in log["witnesses"]:
             if row["problem"]:
-                yield _problem("log", f"witness {row['witness']}: {row['problem']}", _STATUS, row["witness"])
+                yield _build_problem(
+                    "log", f"witness {row['witness']}: {row['problem']}", _STATUS, row["witness"]
+                )
     for out in status["coalitions_out"]:
-        yield _problem(
+        yield _build_problem(
             "coalition", f"{out['name']}: {out['problem']}", "comity node doctor", out["name"], is_wrong=True
         )
 
 
-def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
+def _iter_host_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
     if (begins := core.holdings.epoch.body.started) > core.clock.now() + ASK_PAST_S:
         text = (
-            f"the current policies do not take effect until {date_of(begins)}, so no decisions can be made"
+            f"the current policies do not take effect until {format_utc_timestamp(begins)}, so no decisions can be made"
             " before then. A system clock is or was wrong"
         )
-        yield _problem("clock", text, "date -u", is_wrong=True)
-    if core.restored.unconfirmed() is not None:
-        yield _problem(
+        yield _build_problem("clock", text, "date -u", is_wrong=True)
+    if core.restored.find_unconfirmed_restore() is not None:
+        yield _build_problem(
             "restore",
             "the node was restored from a backup, and the restore has not been confirmed",
             core.restored.command,
@@ -159,4 +168,4 @@ def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
         free = shutil.disk_usage(place).free
         if free < FREE_BYTES_WARN:
             text = f"the store's disk has less than {FREE_BYTES_WARN // 1_048_576} MiB free"
-            yield _problem("disk", text, f"df {word(place)}", is_wrong=free < FREE_BYTES_MIN)
+            yield _build_problem("disk", text, f"df {quote_for_shell(place)}", is_wrong=free < FREE_BYTES_MIN)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from comity.attestation.state_machines.invalidation import taken_back
+from comity.attestation.state_machines.invalidation import get_retraction_outcomes
 from comity.node.client.subject_index_schemas import DecisionInput, IndexedPage, IndexedVersion
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_into
-from comity.node.core.heads import own_heads
-from comity.node.derived_state.assets import asset_id
+from comity.node.core.crossings import iter_cross_coalition_inputs
+from comity.node.core.heads import list_environment_heads
+from comity.node.derived_state.assets import resolve_asset_id
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -21,49 +21,56 @@ PAGE_INPUTS: Final = 2_000
 """A page ends after so many records, or after so many inputs. Other work of the node waits meanwhile."""
 
 
-def indexed_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
+def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     """The versions with an index that were filed after a place, of one asset or of all."""
-    wanted, inputs = asset_id(core, asset) if asset else "", 0
+    wanted, inputs = resolve_asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []
-    rows = core.store.versions_with_subjects(core.coalition, after, PAGE_RECORDS)
+    rows = core.store.list_versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:
         version = (
             core.holdings.get(row.id, MaterializationRecord) if row.member == core.identity.member else None
         )
         if version is not None and wanted in ("", version.body.asset):
-            versions.append(_version(core, version))
+            versions.append(_describe_indexed_version(core, version))
             inputs += len(versions[-1]["inputs"])
         if inputs > PAGE_INPUTS:
             return {"versions": versions, "next": row.place}
     return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
 
 
-def _version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> IndexedVersion:
+def _describe_indexed_version(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> IndexedVersion:
     body = version.body
     asked = core.holdings.get(body.intent, Intent)
     intent = asked.body if asked is not None else None
-    crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
+    crossed = (
+        core.coalitions.find_versions_in_slot(slot)[:1]
+        for _, slot in iter_cross_coalition_inputs(core, version)
+    )
     return {
-        **_version_name(version.id, version),
+        **_build_version_reference(version.id, version),
         "at": version.header.at,
         "realm": version.header.realm,
-        "state": _state(core, version),
+        "state": _determine_version_state(core, version),
         "purpose": version.header.governance.purpose if version.header.governance is not None else "",
         "requester": intent.requester if intent is not None else "",
         "code": intent.code.digest.hex() if intent is not None else "",
         "permit": body.permit.hex(),
         "inputs": [
             *(
-                _version_name(source, core.holdings.get(source, MaterializationRecord))
+                _build_version_reference(source, core.holdings.get(source, MaterializationRecord))
                 for source in body.inputs
             ),
-            *(_version_name(source.id, source) for records in crossed for _, source in records),
+            *(_build_version_reference(source.id, source) for records in crossed for _, source in records),
         ],
         "index": (body.subjects or b"").hex(),
     }
 
 
-def _version_name(actuation: bytes, version: VerifiedRecord[MaterializationRecord] | None) -> DecisionInput:
+def _build_version_reference(
+    actuation: bytes, version: VerifiedRecord[MaterializationRecord] | None
+) -> DecisionInput:
     body = version.body if version is not None else None
     return {
         "actuation": actuation.hex(),
@@ -74,10 +81,10 @@ def _version_name(actuation: bytes, version: VerifiedRecord[MaterializationRecor
     }
 
 
-def _state(
+def _determine_version_state(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
-    if outcomes := taken_back(core.holdings, version):
+    if outcomes := get_retraction_outcomes(core.holdings, version):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"
-    heads = own_heads(core, version.body.asset, version.body.partition, version.header.realm)
+    heads = list_environment_heads(core, version.body.asset, version.body.partition, version.header.realm)
     return "current" if any(head.actuation == version.id for head in heads) else "replaced"

@@ -5,38 +5,42 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from comity.attestation.evaluation.evidence import EvidenceResult, appraise
+from comity.attestation.evaluation.evidence import EvidenceResult, appraise_evidence
 from comity.attestation.evidence.verdict import TIER_MAX
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.attestation.state_machines.vote_request_records import gather
-from comity.node.client.json_values import plain
+from comity.attestation.state_machines.vote_request_records import gather_supporting_records
+from comity.node.client.json_values import to_json_value
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.intent_status import governance_of, newest_decision
-from comity.node.derived_state.revocations import state_of
+from comity.node.derived_state.intent_status import find_latest_decision, get_intent_governance
+from comity.node.derived_state.revocations import get_revocation_status
 from comity.protocol.bodies.execution import Attestation, Intent, VoteRequest
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 
-def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:
+def list_appraisal_checks(appraisal: EvidenceResult) -> list[dict[str, Any]]:
     """The checks of an appraisal. The first one that allows no more than the tier decides, unless the tier is 3."""
     limiting = next((line for line in appraisal.lines if line.tier == appraisal.tier < TIER_MAX), None)
     return [{**asdict(line), "deciding": line is limiting} for line in appraisal.lines]
 
 
-def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
+def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
     """The evidence on which an intent was decided, or else its newest; empty if this node holds none.
 
     If the epoch has publishers, it says whether their reference values name its code, and its packages.
     """
-    holdings, decision = core.holdings, newest_decision(core, intent)
+    holdings, decision = core.holdings, find_latest_decision(core, intent)
     tracked = core.requester.peek(intent.id)
     is_decided = decision is not None and (tracked is None or tracked.standing not in UNDECIDED)
     ask = holdings.get(decision.body.ask, VoteRequest) if is_decided and decision is not None else None
-    governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
-    named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
+    governance = (
+        get_intent_governance(core, intent, decision) if ask is not None else holdings.get_governance()
+    )
+    named = (
+        (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.list_by_subject(intent.id)
+    )
     relied: dict[bytes, AnyRecord] = {record.id: record for record in named if record is not None}
-    attestations = [r for r in only(Attestation, relied.values()) if r.member == intent.member]
+    attestations = [r for r in filter_by_body_type(Attestation, relied.values()) if r.member == intent.member]
     if not attestations or governance is None:
         return []
     newest = max(attestations, key=lambda attestation: attestation.header.at)
@@ -45,29 +49,29 @@ def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[
     else:
         # An intent that this node pursues is appraised as its next ask would be.
         t = core.clock.now() if tracked is not None else newest.header.at
-        relied = gather(intent, holdings, t, (newest,)).named
-    rating, _ = appraise(intent, relied, governance.epoch, t, governance.edition)
+        relied = gather_supporting_records(intent, holdings, t, (newest,)).named
+    rating, _ = appraise_evidence(intent, relied, governance.epoch, t, governance.edition)
     shown = {
         "type": newest.body.type,
-        **plain(newest.body.context),
+        **to_json_value(newest.body.context),
         "tier": rating.tier,
         "publishers": list(governance.epoch.body.publishers),
         "freshness": rating.freshness,
-        "lines": lines_shown(rating),
+        "lines": list_appraisal_checks(rating),
         "machine": {"platform": rating.platform.hex(), "firmware": rating.firmware}
         if rating.platform
         else None,
     }
-    return [shown | _recognised(core, newest.body)]
+    return [shown | _match_reference_values(core, newest.body)]
 
 
-def _recognised(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
+def _match_reference_values(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
     publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
     known = [
         record.body
-        for record in core.holdings.every(ReferenceValues)
+        for record in core.holdings.list_by_type(ReferenceValues)
         if record.member in publishers
-        and not state_of(core, record)
+        and not get_revocation_status(core, record)
         and (record.body.not_after == 0 or now < record.body.not_after)
     ]
     code = any(evidence.context.code in values.code for values in known)

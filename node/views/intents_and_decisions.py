@@ -5,33 +5,47 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.attestation.evaluation.claims import permitted_classes
-from comity.node.access_checks.authorization import why_not_begun
-from comity.node.client.json_values import plain, plain_output, plain_term, plain_way
-from comity.node.client.problems import RequestRefusedError, not_found
+from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.node.access_checks.authorization import find_start_blockers
+from comity.node.client.json_values import plain_term, plain_way, to_json_value, to_permitted_part
+from comity.node.client.problems import RequestRefusedError, build_not_found_error
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import approval_row, approvals_of, classes_held
-from comity.node.derived_state.cause_display import causes_shown, with_modes
-from comity.node.derived_state.declined_approvals import classes_wanted, declined, partner_intent_view
-from comity.node.derived_state.intent_status import (
-    data_classes_of,
-    inputs_shown,
-    is_open,
-    is_outdated,
-    mode_of,
-    newest_decision,
-    own_vote,
-    replaced_by,
-    standing_of,
+from comity.node.derived_state.approvers import (
+    build_approval_summary,
+    expand_authority_classes,
+    list_intent_approvals,
 )
-from comity.node.derived_state.step_responses import answer, claimed_outputs
-from comity.node.messages.coded_reasons import need_form, obligation_form
-from comity.node.views.intent_evidence import evidence_shown
-from comity.node.views.paging import LISTED_MAX, newest_stored
+from comity.node.derived_state.cause_display import annotate_causes_with_outcomes, select_causes_to_display
+from comity.node.derived_state.declined_approvals import (
+    get_required_approval_classes,
+    list_declined_approvals,
+    summarize_partner_intent,
+)
+from comity.node.derived_state.intent_status import (
+    find_latest_decision,
+    find_own_vote,
+    find_replacement_intent,
+    get_intent_status,
+    get_output_data_classes,
+    get_strictest_vote_outcome,
+    is_intent_open,
+    is_pending_with_stale_inputs,
+    summarize_intent_inputs,
+)
+from comity.node.derived_state.step_responses import build_outputs_from_claims, build_step_response
+from comity.node.messages.coded_reasons import convert_need_to_reason, convert_obligation_to_reason
+from comity.node.views.intent_evidence import describe_intent_evidence
+from comity.node.views.paging import LISTED_MAX, list_recent_records
 from comity.protocol.bodies.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    Decision,
+    VerifiedRecord,
+    has_body_type,
+    is_decision,
+)
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import (
@@ -54,27 +68,27 @@ PARTITIONS_LISTED_MAX: Final = 8
 """The number of partitions of one asset that a list names."""
 
 
-def intent_row(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
+def build_intent_summary(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
     body = record.body
-    is_own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
-    vote = None if is_own else own_vote(core, record.id)
+    is_own = core.requester.peek(record.id) is not None or core.store.get_intent(record.id) is not None
+    vote = None if is_own else find_own_vote(core, record.id)
     return {
         "intent": record.id.hex(),
         "member": record.member,
         "at": record.header.at,
         "realm": record.header.realm,
-        "standing": standing_of(core, record),
-        "own_vote": mode_of(vote) if vote is not None else "",
+        "standing": get_intent_status(core, record),
+        "own_vote": get_strictest_vote_outcome(vote) if vote is not None else "",
         "requester": body.requester,
         "purpose": body.purpose,
         "run": body.run.run,
         "step": body.run.step,
         "job": body.run.job,
-        "assets": _slots(body),
+        "assets": _list_requested_assets(body),
     }
 
 
-def _slots(body: Intent) -> list[RequestedAsset]:
+def _list_requested_assets(body: Intent) -> list[RequestedAsset]:
     return [
         {
             "asset": group.asset,
@@ -86,37 +100,39 @@ def _slots(body: Intent) -> list[RequestedAsset]:
     ]
 
 
-def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
+def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
     """One intent with its standing, votes, causes, needs and record.
 
     Raises:
         Refused: `not_found`.
     """
     record = core.holdings.get(intent_id)
-    if not is_a(record, Intent):
-        raise not_found(
+    if not has_body_type(record, Intent):
+        raise build_not_found_error(
             intent_id,
             record.header.kind if record is not None else "",
             "an intent",
             f"Intent {intent_id.hex()[:16]} was not found on this node or on any connected member's node.",
             "To see this node's intents, run `comity intent list`.",
         )
-    known, pursued = _voting(core, record)
-    barriers = why_not_begun(core, record)
+    known, pursued = _summarize_voting(core, record)
+    barriers = find_start_blockers(core, record)
     shown: IntentDetails = {
-        **intent_row(core, record),
-        "open": is_open(core, record),
+        **build_intent_summary(core, record),
+        "open": is_intent_open(core, record),
         "stopped": "adverse_held" in barriers,
         "lapsed": bool(barriers - {"adverse_held"}),
-        "replaced_by": replaced_by(core, record),
-        "outdated": is_outdated(core, record),
-        "body": plain(record.body),
-        "inputs": inputs_shown(core, record.body),
-        "data_classes": data_classes_of(core, record.body, core.holdings.governance()),
+        "replaced_by": find_replacement_intent(core, record),
+        "outdated": is_pending_with_stale_inputs(core, record),
+        "body": to_json_value(record.body),
+        "inputs": summarize_intent_inputs(core, record.body),
+        "data_classes": get_output_data_classes(core, record.body, core.holdings.get_governance()),
         "digest": record.header.body.digest.hex(),
-        "evidence": evidence_shown(core, record),
-        "approvals": [approval_row(core, approval, record) for approval in approvals_of(core, record)],
-        "record": _encoded(record),
+        "evidence": describe_intent_evidence(core, record),
+        "approvals": [
+            build_approval_summary(core, approval, record) for approval in list_intent_approvals(core, record)
+        ],
+        "record": _encode_base64(record),
         **known,
         **pursued,  # type: ignore[typeddict-item]  # the route adds `statement`
     }
@@ -124,29 +140,29 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
     return shown
 
 
-def _voting(
+def _summarize_voting(
     core: CoalitionCore, record: VerifiedRecord[Intent]
 ) -> tuple[IntentVotesAndDeclines, OwnIntentFields]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
-    tracked = core.requester.tracked(record.id)
+    tracked = core.requester.get_tracked_intent(record.id)
     if tracked is None:
-        decision = newest_decision(core, record)
-        return partner_intent_view(core, record), (
-            {} if decision is None else {"outcome": outcome_of(decision.body, record.body)}
+        decision = find_latest_decision(core, record)
+        return summarize_partner_intent(core, record), (
+            {} if decision is None else {"outcome": get_decision_outcome(decision.body, record.body)}
         )
-    standing = answer(core, record.id, restrictions=True)
+    standing = build_step_response(core, record.id, restrictions=True)
     needs = [plain_term(need) for need in standing.needs]
     known: IntentVotesAndDeclines = {
-        "causes": with_modes(core, standing.causes),
+        "causes": annotate_causes_with_outcomes(core, standing.causes),
         "needs": needs,
         "votes": standing.votes,
-        "declined": declined(core, record, classes_wanted(needs)),
+        "declined": list_declined_approvals(core, record, get_required_approval_classes(needs)),
         "permit": tracked.permit.id.hex() if tracked.permit is not None else "",
         "refusal": tracked.refusal.id.hex() if tracked.refusal is not None else "",
     }
     return known, {
         "outcome": standing.outcome,
-        "outputs": [plain_output(output) for output in standing.outputs],
+        "outputs": [to_permitted_part(output) for output in standing.outputs],
         "expires": standing.expires,
         "way": standing.way,
         "ways": [plain_way(way) for way in standing.ways],
@@ -158,22 +174,28 @@ def _voting(
 
 def _explain_unwanted_approvals(core: CoalitionCore, shown: IntentDetails) -> None:
     """Say for each valid approval that does not help whose approval is wanted instead."""
-    wanted = classes_wanted(shown["needs"]) if shown["open"] else frozenset[str]()
+    wanted = get_required_approval_classes(shown["needs"]) if shown["open"] else frozenset[str]()
     for row in shown["approvals"]:
-        if wanted and row["state"] == "counts" and not wanted & classes_held(core, row["classes"]):
+        if (
+            wanted
+            and row["state"] == "counts"
+            and not wanted & expand_authority_classes(core, row["classes"])
+        ):
             listed = " or ".join(sorted(wanted))
             row["why"] = (
                 f"the approval must come from the authority class {listed}, not {', '.join(row['classes'])}"
             )
 
 
-def decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
+def list_recent_decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
     """The newest permits and refusals that this node holds."""
-    stored = newest_stored(core, ("permit", "refusal"), most)
-    return [decision_row(core, held) for f in stored if is_decision(held := core.holdings.get(f.id))]
+    stored = list_recent_records(core, ("permit", "refusal"), most)
+    return [
+        build_decision_summary(core, held) for f in stored if is_decision(held := core.holdings.get(f.id))
+    ]
 
 
-def outcome_of(
+def get_decision_outcome(
     decision: Permit | Refusal, intent: Intent | None = None
 ) -> Literal["execute", "restrict", "refuse"]:
     """The outcome of a decision: a permit for a part of the intent restricts."""
@@ -183,36 +205,36 @@ def outcome_of(
     return "restrict" if less or any(claim.mode == "restrict" for claim in decision.claims) else "execute"
 
 
-def decision_row(core: CoalitionCore, record: Decision) -> DecisionSummary:
+def build_decision_summary(core: CoalitionCore, record: Decision) -> DecisionSummary:
     body = record.body
     asked = core.holdings.get(body.intent, Intent)
     return {
         "decision": record.id.hex(),
         "kind": record.header.kind,
-        "outcome": outcome_of(body, asked.body if asked is not None else None),
+        "outcome": get_decision_outcome(body, asked.body if asked is not None else None),
         "member": record.member,
         "intent": body.intent.hex(),
         "t": body.t,
         "expires": body.expires if isinstance(body, Permit) else 0,
         "assets": [group.asset for group in asked.body.classes] if asked is not None else [],
-        "slots": _slots(asked.body) if asked is not None else [],
+        "slots": _list_requested_assets(asked.body) if asked is not None else [],
         "requester": asked.body.requester if asked is not None else "",
         "run": asked.body.run.run if asked is not None else "",
         "step": asked.body.run.step if asked is not None else "",
     }
 
 
-def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
+def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
     """One permit or refusal with every vote that carries it. The id of an intent finds its newest decision.
 
     Raises:
         Refused: `not_found`.
     """
     record = core.holdings.get(decision_id)
-    if is_a(record, Intent):
-        record = newest_decision(core, record)
+    if has_body_type(record, Intent):
+        record = find_latest_decision(core, record)
     if not is_decision(record):
-        raise not_found(
+        raise build_not_found_error(
             decision_id,
             record.header.kind if record is not None else "",
             "a decision or an intent",
@@ -227,24 +249,26 @@ def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
     outputs: list[PermittedPart] = []
     governance: PermitGovernance = {}
     if asked is not None and isinstance(body, Permit):
-        outputs = [plain_output(output) for output in claimed_outputs(asked.body, body.claims)]
-        permitted = permitted_classes(asked.body, body.claims)
+        outputs = [to_permitted_part(output) for output in build_outputs_from_claims(asked.body, body.claims)]
+        permitted = list_permitted_groups(asked.body, body.claims)
         governance = {
-            "governance": [{"asset": output.group.asset} | plain(output.claim.state) for output in permitted]
+            "governance": [
+                {"asset": output.group.asset} | to_json_value(output.claim.state) for output in permitted
+            ]
         }
     return {
-        **decision_row(core, record),
+        **build_decision_summary(core, record),
         "ask": body.ask.hex(),
         "epoch": body.epoch.hex(),
-        "votes": [_vote(core, vote) for vote in votes],
+        "votes": [_describe_vote(core, vote) for vote in votes],
         "votes_missing": sorted({i.hex() for i in body.votes} - {vote.id.hex() for vote in votes}),
         "outputs": outputs,
-        "record": _encoded(record),
+        "record": _encode_base64(record),
         **governance,
     }
 
 
-def _vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVote:
+def _describe_vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVote:
     body = record.body
     return {
         "vote": record.id.hex(),
@@ -257,16 +281,20 @@ def _vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVote:
                 "mode": str(judgement.outcome.mode),
                 "weight": judgement.weight,
                 "live": list(judgement.live),
-                "causes": with_modes(core, causes_shown(core, judgement.outcome.causes, epoch=body.epoch)),
-                "needs": [plain_term(need_form(need)) for need in judgement.outcome.needs],
-                "obligations": [plain_term(obligation_form(term)) for term in judgement.outcome.obligations],
+                "causes": annotate_causes_with_outcomes(
+                    core, select_causes_to_display(core, judgement.outcome.causes, epoch=body.epoch)
+                ),
+                "needs": [plain_term(convert_need_to_reason(need)) for need in judgement.outcome.needs],
+                "obligations": [
+                    plain_term(convert_obligation_to_reason(term)) for term in judgement.outcome.obligations
+                ],
             }
             for judgement in body.judgements
         ],
     }
 
 
-def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
+def build_record_details(core: CoalitionCore, record_id: bytes) -> RecordDetails:
     """Any record that this node holds, decoded.
 
     Raises:
@@ -281,7 +309,7 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
         )
     signed = stored[0]
     try:
-        body = plain(decode_body(signed))
+        body = to_json_value(decode_body(signed))
     except DecodeError as exc:
         body = {"unreadable": str(exc)}
     return {
@@ -289,11 +317,11 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
         "kind": signed.header.kind,
         "member": signed.header.member,
         "at": signed.header.at,
-        "header": plain(signed.header),
+        "header": to_json_value(signed.header),
         "body": body,
-        "record": base64.b64encode(signed.encoded()).decode(),
+        "record": base64.b64encode(signed.to_bytes()).decode(),
     }
 
 
-def _encoded(record: AnyRecord) -> str:
-    return base64.b64encode(record.record.encoded()).decode()
+def _encode_base64(record: AnyRecord) -> str:
+    return base64.b64encode(record.record.to_bytes()).decode()

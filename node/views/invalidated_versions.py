@@ -9,25 +9,29 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from comity.attestation.authority.findings import short
-from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
-from comity.attestation.state_machines.invalidation import out_of_date, taken_back, version_findings
-from comity.node.access_checks.authorization import why_not_read
+from comity.attestation.authority.findings import shorten_record_id
+from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE, is_out_of_date_report
+from comity.attestation.state_machines.invalidation import (
+    get_retraction_outcomes,
+    get_version_findings,
+    is_version_out_of_date,
+)
+from comity.node.access_checks.authorization import find_read_blockers
 from comity.node.client.json_values import plain_term
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
-from comity.node.core.crossings import crossed_into
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.listing_quotas import newest_of_each
-from comity.node.messages.pooled import asking_again
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
-from comity.node.views.version_reports import reports_on
+from comity.node.core.crossings import iter_cross_coalition_inputs
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.listing_quotas import select_latest_per_member
+from comity.node.messages.pooled import suggest_rerunning_query
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_heads_by_asset
+from comity.node.views.version_reports import list_version_reports
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Verification
 from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.pooling.records import ANSWERS, is_pooled_query_pattern, is_site_response_asset
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
@@ -59,79 +63,93 @@ class InvalidatedVersion:
     newest: bool
 
 
-def own_wrong(core: CoalitionCore) -> list[InvalidatedVersion]:
+def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersion]:
     """The own versions that were taken back, then those that are marked or out of date, the newest first."""
     held, member = core.holdings, core.identity.member
-    back = [r for r in held.every(MaterializationRecord) if r.member == member and r.header.outcome in STATES]
+    back = [
+        r
+        for r in held.list_by_type(MaterializationRecord)
+        if r.member == member and r.header.outcome in STATES
+    ]
     wrong: dict[bytes, InvalidatedVersion] = {}
-    for record in newest_of_each(back, LOOKED_AT_MAX):
+    for record in select_latest_per_member(back, LOOKED_AT_MAX):
         state: InvalidationState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
         for version in record.header.subject:
-            wrong[version] = InvalidatedVersion(version, state, _is_newest(core, record, version))
-    marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
-    old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
-    for mark in (*_newest_reports(core, marks), *_newest_reports(core, old)):
+            wrong[version] = InvalidatedVersion(version, state, _is_latest_version(core, record, version))
+    marks = [r for r in held.list_by_type(Observation) if r.body.claim == ANCESTOR_FAILED]
+    old = [r for r in held.list_by_type(Verification) if is_out_of_date_report(r.body)]
+    for mark in (*_select_latest_reports(core, marks), *_select_latest_reports(core, old)):
         for version in mark.header.subject:
             own_version = core.holdings.get(version, MaterializationRecord) if version not in wrong else None
             if own_version is None or own_version.member != member:
                 continue
-            if is_answer(own_version.body.asset):
+            if is_site_response_asset(own_version.body.asset):
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
-            weighed = version_findings(core.holdings, own_version, core.clock.now())
+            weighed = get_version_findings(core.holdings, own_version, core.clock.now())
             if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
                 state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
-                wrong[version] = InvalidatedVersion(version, state, _is_newest(core, own_version, version))
+                wrong[version] = InvalidatedVersion(
+                    version, state, _is_latest_version(core, own_version, version)
+                )
     return list(wrong.values())
 
 
-def _newest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
+def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
     if len(reports) > LOOKED_AT_MAX:
-        assets = heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
+        assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
         answers = {head.actuation for heads in assets for head in heads}
         reports = [report for report in reports if not answers.issuperset(report.header.subject)]
-    return newest_of_each(reports, LOOKED_AT_MAX)
+    return select_latest_per_member(reports, LOOKED_AT_MAX)
 
 
-def _is_newest(core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes) -> bool:
+def _is_latest_version(
+    core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes
+) -> bool:
     """Whether a version is the newest of its partition. `record` is a record with the body of the version.
 
     For results that are kept apart this also looks at production, because such work reads production's newer
     versions.
     """
     body, realm = record.body, record.header.realm
-    if is_for_questions(body.asset):
+    if is_pooled_query_pattern(body.asset):
         return False
-    names = {filed_as(body.asset, realm), *({body.asset} if realm in APART else ())}
-    heads = [h for name in names for h in core.store.heads(name, body.partition, coalition=core.coalition)]
+    names = {build_head_name(body.asset, realm), *({body.asset} if realm in APART else ())}
+    heads = [
+        h for name in names for h in core.store.list_heads(name, body.partition, coalition=core.coalition)
+    ]
     newest = max(heads, key=lambda head: head.generation, default=None)
     return newest is not None and newest.actuation == version
 
 
-def wrong_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersionDetails | None:
+def describe_invalidated_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersionDetails | None:
     """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
-    if not is_a(version, MaterializationRecord) or version.header.outcome != "promoted":
+    if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
         return None
-    if not core.holdings.adverse_about({version.id}):
+    if not core.holdings.list_adverse_records({version.id}):
         return None
-    reports = [r for r in reports_on(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"]
-    states = taken_back(core.holdings, version)
+    reports = [
+        r for r in list_version_reports(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"
+    ]
+    states = get_retraction_outcomes(core.holdings, version)
     failed = [row for row in reports if row["claim"] != ANCESTOR_FAILED]
     if not states and not reports:
         return None
-    is_old = out_of_date(core.holdings, version.id, core.clock.now())
+    is_old = is_version_out_of_date(core.holdings, version.id, core.clock.now())
     state = (
         cast("InvalidationState", min(states))
         if states
         else "barred"
-        if _is_barred(core, version.id)
+        if _is_directly_invalidated(core, version.id)
         else "marked"
     )
     causes = failed or [row for row in reports if row["cause"]] or reports
-    back = [r.header.at for r in core.holdings.adverse_about({version.id}) if r.header.kind == "actuation"]
-    stands = _replacement(core, version)
+    back = [
+        r.header.at for r in core.holdings.list_adverse_records({version.id}) if r.header.kind == "actuation"
+    ]
+    stands = _find_replacement_version(core, version)
     return {
         "actuation": version.id.hex(),
         "asset": version.body.asset,
@@ -140,10 +158,10 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersion
         "member": version.member,
         "state": state,
         "at": max([*(row["at"] for row in causes), *back]),
-        "causes": [plain_term(_report_cause(core, version, row)) for row in causes],
+        "causes": [plain_term(_build_report_cause(core, version, row)) for row in causes],
         "stands": stands,
-        "message": _message(version, state, stands),
-        "deed": _advice(core, version, state, stands, is_old=is_old),
+        "message": _format_state_message(version, state, stands),
+        "deed": _suggest_remedy(core, version, state, stands, is_old=is_old),
         "commands": [
             f"comity verification list {version.id.hex()[:16]}",
             f"comity lineage show {version.id.hex()[:16]}",
@@ -151,63 +169,68 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersion
     }
 
 
-def _replacement(core: CoalitionCore, version: VersionRecord) -> FallbackVersion | None:
+def _find_replacement_version(core: CoalitionCore, version: VersionRecord) -> FallbackVersion | None:
     body = version.body
-    for head in standing_heads(core, body.asset, body.partition, version.header.realm):
-        if head.actuation != version.id and not _is_barred(core, head.actuation):
+    for head in list_effective_heads(core, body.asset, body.partition, version.header.realm):
+        if head.actuation != version.id and not _is_directly_invalidated(core, head.actuation):
             return {"actuation": head.actuation.hex(), "generation": head.generation}
     return None
 
 
-def _is_barred(core: CoalitionCore, version: bytes) -> bool:
+def _is_directly_invalidated(core: CoalitionCore, version: bytes) -> bool:
     """Whether the version itself was found wrong, so that it cannot replace another."""
-    if not core.holdings.adverse_about({version}):
+    if not core.holdings.list_adverse_records({version}):
         return False
     versions = core.holdings.get_all([version], MaterializationRecord)
-    return any(cause.code != OUT for record in versions for cause in why_not_read(core, record))
+    return any(cause.code != OUT for record in versions for cause in find_read_blockers(core, record))
 
 
-def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> CodedReason:
+def _build_report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> CodedReason:
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
 
-    def report_term(code: str, text: str, **about: str) -> CodedReason:
+    def build_reason(code: str, text: str, **about: str) -> CodedReason:
         return CodedReason(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
 
-    if record is not None and says_out_of_date(record.body):
+    if record is not None and is_out_of_date_report(record.body):
         named = str(parameters.get("input", ""))
         why = (
-            f"it was derived from {_input_named(core, version, named)}"
+            f"it was derived from {_describe_input(core, version, named)}"
             if named
             else "a list used to filter it has changed"
         )
-        return report_term(OUT_OF_DATE, f"reported that it is out of date: {why}")
+        return build_reason(OUT_OF_DATE, f"reported that it is out of date: {why}")
     if row["claim"] == ANCESTOR_FAILED:
-        source = _input_named(core, version, str(parameters.get("input", "")))
+        source = _describe_input(core, version, str(parameters.get("input", "")))
         text = f"reported that an input was later invalidated or tainted: {source}"
-        return report_term("input_marked", text, input=source)
+        return build_reason("input_marked", text, input=source)
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
         checks = ", ".join(check["code"] for check in row["checks"])
         looked = f" ({checks})" if checks else ""
-        return report_term(code, f"reported that it failed verification{looked}", checks=checks)
+        return build_reason(code, f"reported that it failed verification{looked}", checks=checks)
     if row["outcome"] != "failed":
-        return report_term(code, f"reported it as {row['outcome']}")
+        return build_reason(code, f"reported it as {row['outcome']}")
     check = str(parameters.get("check", row["claim"]))
-    return report_term(code, f"reported that the check {check} failed", check=check)
+    return build_reason(code, f"reported that the check {check} failed", check=check)
 
 
-def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
+def _describe_input(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
-    named = next((i for i in version.body.inputs if beginning and short(i) == beginning), None)
+    named = next((i for i in version.body.inputs if beginning and shorten_record_id(i) == beginning), None)
     source = core.holdings.get(named, MaterializationRecord)
     if source is None:
         inside = next(
-            (slot[1] for origin, slot in crossed_into(core, version) if short(origin) == beginning), ""
+            (
+                slot[1]
+                for origin, slot in iter_cross_coalition_inputs(core, version)
+                if shorten_record_id(origin) == beginning
+            ),
+            "",
         )
         intent = core.holdings.get(version.body.intent, Intent)
         crossings = (entry for group in intent.body.classes for entry in group.crossings) if intent else ()
-        crossing = next((entry for entry in crossings if short(entry.origin) == beginning), None)
+        crossing = next((entry for entry in crossings if shorten_record_id(entry.origin) == beginning), None)
         if inside or crossing is None:
             return inside or beginning or "an unknown input"
         writer = version.member
@@ -220,7 +243,9 @@ def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) ->
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 
 
-def _message(version: VersionRecord, state: InvalidationState, stands: FallbackVersion | None) -> str:
+def _format_state_message(
+    version: VersionRecord, state: InvalidationState, stands: FallbackVersion | None
+) -> str:
     instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
     match state:
         case "rolled_back":
@@ -233,7 +258,7 @@ def _message(version: VersionRecord, state: InvalidationState, stands: FallbackV
             return f"it can be used only if the rules allow tainted data{instead}"
 
 
-def _advice(
+def _suggest_remedy(
     core: CoalitionCore,
     version: VersionRecord,
     state: InvalidationState,
@@ -243,8 +268,8 @@ def _advice(
 ) -> str:
     if stands is not None and stands["generation"] > version.body.generation:
         return "A newer version has replaced it. No action is needed."
-    if is_for_questions(version.body.asset):
-        return f"{asking_again(version.body.asset)}."
+    if is_pooled_query_pattern(version.body.asset):
+        return f"{suggest_rerunning_query(version.body.asset)}."
     if version.member != core.identity.member:
         return f"Wait for {version.member} to materialize it again, then rerun your steps that read it."
     if is_old:

@@ -24,14 +24,16 @@ class KeyHolderCollector:
         """Read a version that is asked about. The step that wrote it sealed had its key."""
         self._writers[row.id] = row.member
         if version.seal:
-            self._count(who, "write", "", row.at, [row.id])
+            self._record_key_access(who, "write", "", row.at, [row.id])
 
-    def add_giving(self, row: RecordRow, grant: ShareRelease) -> None:
+    def add_key_release(self, row: RecordRow, grant: ShareRelease) -> None:
         """Read a record of keys. Only the writer of a version can know who got its key."""
         versions = [version for version in grant.versions if self._writers.get(version) == row.member]
-        self._count(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
+        self._record_key_access(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
 
-    def _count(self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]) -> None:
+    def _record_key_access(
+        self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]
+    ) -> None:
         if not versions or not self._in_period(at):
             return
         new: KeyHolder = {"who": who, "role": role, "worker": worker, "versions": 0, "first": at, "last": at}
@@ -40,7 +42,7 @@ class KeyHolderCollector:
         holder["versions"] = len(held)
         holder["first"], holder["last"] = min(holder["first"], at), max(holder["last"], at)
 
-    def listed(self) -> list[KeyHolder]:
+    def list_holders(self) -> list[KeyHolder]:
         """The holders, the last first."""
         return sorted(
             (row for row, _ in self._rows.values()), key=lambda row: (-row["last"], row["who"], row["role"])

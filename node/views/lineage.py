@@ -11,26 +11,26 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.evaluation.claims import permitted_classes, read_version
-from comity.attestation.evaluation.recognition import vouchings
-from comity.attestation.state_machines.invalidation import taken_back
+from comity.attestation.evaluation.claims import find_permitted_partition, list_permitted_groups
+from comity.attestation.evaluation.recognition import list_vouched_origins
+from comity.attestation.state_machines.invalidation import get_retraction_outcomes
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.node.access_checks.authorization import why_not_read
+from comity.node.access_checks.authorization import find_read_blockers
 from comity.node.client.json_values import plain_term
 from comity.node.client.list_filters import ListPage
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import proofs_of_two_histories
+from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.covered_assets import OUT
-from comity.node.core.crossings import crossed_into
+from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.assets import ADOPTION
-from comity.node.derived_state.class_obligations import keyed_obligations
-from comity.node.derived_state.version_taints import marks_of
-from comity.node.messages.coded_reasons import governance_form, obligation_form
-from comity.node.messages.vouchers import vouched_rows
+from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
+from comity.node.derived_state.version_taints import list_version_taints
+from comity.node.messages.coded_reasons import build_governance_summary, convert_obligation_to_reason
+from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.store.rows import Head
-from comity.protocol.bodies.engine_media_types import enforced
+from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -41,10 +41,13 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.decision_inputs.record_dependencies import dependencies, with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import (
+    collect_with_dependencies,
+    list_direct_dependencies,
+)
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.errors import VerificationError
-from comity.protocol.serialization.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
@@ -69,7 +72,7 @@ FOREIGN: Final = "foreign_lineage"
 PageSelector: TypeAlias = Callable[[list[VerifiedRecord[MaterializationRecord]]], ListPage]
 
 
-def partitions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
+def list_partition_versions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for slot in slots:
@@ -85,7 +88,7 @@ def partitions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
     return {"asset": slots[0].asset, "partitions": rows}
 
 
-def read_ahead(core: CoalitionCore, target: bytes) -> Iterator[None]:
+def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
     """Read all records that a target depends on into memory, a part at each step.
 
     A version may have ten thousand ancestors. Asks of other members are answered between the steps.
@@ -95,26 +98,26 @@ def read_ahead(core: CoalitionCore, target: bytes) -> Iterator[None]:
         if not queue:
             return
         record = core.holdings.get(queue.pop())
-        fresh = set(dependencies(record)) - seen if record is not None else set[bytes]()
+        fresh = set(list_direct_dependencies(record)) - seen if record is not None else set[bytes]()
         seen |= fresh
         queue += fresh
         if count % READ_AT_ONCE == 0:
             yield
 
 
-def missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
+def find_missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
     """The ids of records that a proof of the target needs and that are missing here."""
-    return with_dependencies((target,), core.holdings.get)[1]
+    return collect_with_dependencies((target,), core.holdings.get)[1]
 
 
-def lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = None) -> Lineage:
+def build_lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = None) -> Lineage:
     """The versions that a target was made from: the nearest first, or the page that `choose` selects.
 
     Raises:
         Refused: `not_found`: this node holds no such actuation.
     """
     first = core.holdings.get(target)
-    if not is_a(first, MaterializationRecord):
+    if not has_body_type(first, MaterializationRecord):
         what = f"This node has no materialization record with the ID {target.hex()[:16]}."
         if first is not None:
             what = (
@@ -132,7 +135,7 @@ def lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = No
             continue
         versions.append(version)
         read = dict.fromkeys(version.body.inputs, cores[wanted])
-        for behind in _crossed_records(cores[wanted], version).values():
+        for behind in _find_cross_coalition_sources(cores[wanted], version).values():
             read |= behind
         queue += [source for source in read if source not in cores]
         cores |= read
@@ -142,7 +145,7 @@ def lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = No
         "target": target.hex(),
         "asset": first.body.asset,
         "partition": first.body.partition,
-        "actuations": [_row_in(core, cores[version.id], version) for version in page.rows],
+        "actuations": [_build_row_with_coalition(core, cores[version.id], version) for version in page.rows],
         "next": page.next,
         "left_out": page.left_out,
         "missing": sorted(missing),
@@ -150,47 +153,55 @@ def lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = No
     }
 
 
-def _crossed_records(
+def _find_cross_coalition_sources(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[bytes, dict[bytes, CoalitionCore]]:
     """For each crossing into a version of this organization, the records behind it, each with its core."""
     by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
-    for origin, slot in crossed_into(core, version):
-        records = sorted(core.coalitions.versions_in(slot), key=lambda pair: not pair[0].is_alone)
+    for origin, slot in iter_cross_coalition_inputs(core, version):
+        records = sorted(
+            core.coalitions.find_versions_in_slot(slot), key=lambda pair: not pair[0].is_sole_member
+        )
         by_origin.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
     return by_origin
 
 
-def _row_in(
+def _build_row_with_coalition(
     core: CoalitionCore, holder: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> LineageVersion:
-    row = version_row(holder, version)
+    row = build_version_row(holder, version)
     if holder is not core:
         row["coalition"] = holder.name
     return row
 
 
-def version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
+def build_version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
     body, state = version.body, version.header.governance
     permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
     known: VersionContextFields = {}
     if state is not None:
-        known["governance"] = _governance(state)
+        known["governance"] = _describe_governance_state(state)
     if permit is not None:
         known["voters"] = sorted({vote.member for vote in holdings.get_all(permit.body.votes, Vote)})
-    if permit is not None and (vouched := vouched_under(core, permit.body, body.asset, body.partition)):
+    if permit is not None and (
+        vouched := list_permit_vouchers(core, permit.body, body.asset, body.partition)
+    ):
         known["vouched"] = vouched
     if intent is not None:
         known["requester"], run = intent.body.requester, intent.body.run
         known["run"], known["step"] = run.run, run.step
         known["adopted"] = (run.orchestrator, run.step) == ADOPTION
-        known["marks"] = marks_of(core, intent, version)
-        if crossings := _crossings(core, intent.body, version):
+        known["marks"] = list_version_taints(core, intent, version)
+        if crossings := _describe_cross_coalition_inputs(core, intent.body, version):
             known["crossings"] = crossings
-    for record in holdings.about(version.id):
-        if is_a(record, Observation) and record.body.claim == FOREIGN and record.member == version.member:
+    for record in holdings.list_by_subject(version.id):
+        if (
+            has_body_type(record, Observation)
+            and record.body.claim == FOREIGN
+            and record.member == version.member
+        ):
             old = {name: str(value) for name, value in record.body.parameters.items()}
             known["foreign"] = {
                 "coalition": old.get("coalition", ""),
@@ -202,8 +213,8 @@ def version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationReco
         "partition": body.partition,
         "generation": body.generation,
         "member": version.member,
-        "state": min(taken_back(holdings, version), default=version.header.outcome or ""),
-        "against": sorted(_codes_against(core, version)),
+        "state": min(get_retraction_outcomes(holdings, version), default=version.header.outcome or ""),
+        "against": sorted(_list_blocking_codes(core, version)),
         "made_at": version.header.at,
         "bound": body.content.bound_by != "nothing",
         "digest": body.content.digest.hex(),
@@ -216,11 +227,11 @@ def version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationReco
         "permit": body.permit.hex(),
         "inputs": [input_id.hex() for input_id in body.inputs],
         **known,
-        **_permitted_as(holdings, body),
+        **_describe_permit_terms(holdings, body),
     }
 
 
-def vouched_under(
+def list_permit_vouchers(
     core: CoalitionCore, permit: Permit, asset: str = "", partition: str | None = None
 ) -> list[VouchedData]:
     """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
@@ -229,20 +240,24 @@ def vouched_under(
     ask = holdings.get(permit.ask, VoteRequest) if holdings.state.count("recognised_epoch") else None
     if epoch is None or intent is None or ask is None or not holdings.get_all(ask.body.relied, Voucher):
         return []
-    governance = holdings.governance() if epoch is holdings.epoch else holdings.governance_at(epoch)
+    governance = holdings.get_governance() if epoch is holdings.epoch else holdings.compile_governance(epoch)
     groups = [
         output.group
-        for output in permitted_classes(intent.body, permit.claims)
+        for output in list_permitted_groups(intent.body, permit.claims)
         if asset in ("", output.group.asset)
-        and (partition is None or output.group.index_of(partition) is not None)
+        and (partition is None or output.group.find_partition_index(partition) is not None)
     ]
-    return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
+    return (
+        build_voucher_rows(list_vouched_origins(permit, groups, holdings.get, governance))
+        if governance is not None
+        else []
+    )
 
 
-def _crossings(
+def _describe_cross_coalition_inputs(
     core: CoalitionCore, intent: Intent, version: VerifiedRecord[MaterializationRecord]
 ) -> list[CrossCoalitionInput]:
-    behind = _crossed_records(core, version)
+    behind = _find_cross_coalition_sources(core, version)
     groups = (group for group in intent.classes if group.asset == version.body.asset)
     states = {crossing.origin: crossing.state for group in groups for crossing in group.crossings}
     return [
@@ -256,8 +271,8 @@ def _crossings(
     ]
 
 
-def _governance(state: GovernanceState) -> VersionGovernance:
-    form = governance_form(state)
+def _describe_governance_state(state: GovernanceState) -> VersionGovernance:
+    form = build_governance_summary(state)
     return {
         "tier": form.tier,
         "realm": form.realm,
@@ -272,32 +287,39 @@ def _governance(state: GovernanceState) -> VersionGovernance:
     }
 
 
-def _codes_against(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> frozenset[str]:
+def _list_blocking_codes(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> frozenset[str]:
     """Why a version may not be used, as codes; empty if nobody reported anything."""
-    if not core.holdings.adverse_about({version.id}) and not core.holdings.slot_rivals(version):
+    if not core.holdings.list_adverse_records({version.id}) and not core.holdings.find_conflicting_versions(
+        version
+    ):
         return frozenset()
-    causes = (cause for cause in why_not_read(core, version) if cause.code != OUT)
-    return frozenset(_code_of(cause) for cause in causes)
+    causes = (cause for cause in find_read_blockers(core, version) if cause.code != OUT)
+    return frozenset(_get_cause_code(cause) for cause in causes)
 
 
-def _code_of(cause: CodedReason) -> str:
+def _get_cause_code(cause: CodedReason) -> str:
     return str(cause.parameters["reason"]) if cause.code == "input_struck" else cause.code
 
 
-def _permitted_as(holdings: RecordSet, version: MaterializationRecord) -> VersionPermitFields:
-    permitted = read_version(version, holdings.get)
+def _describe_permit_terms(holdings: RecordSet, version: MaterializationRecord) -> VersionPermitFields:
+    permitted = find_permitted_partition(version, holdings.get)
     if permitted is None:
         return {}
-    withheld, how = enforced(version, permitted.columns_withheld(holdings.get))
+    withheld, how = summarize_enforcement(version, permitted.list_withheld_columns(holdings.get))
     return {
         **how,
         "mode": str(permitted.claim.mode),
         "columns_withheld": withheld,
-        "obligations": [plain_term(obligation_form(term)) for term in keyed_obligations(permitted)],
+        "obligations": [
+            plain_term(convert_obligation_to_reason(term))
+            for term in add_column_keys_to_obligations(permitted)
+        ],
     }
 
 
-def bundle(core: CoalitionCore, target: bytes) -> bytes:
+def build_record_bundle(core: CoalitionCore, target: bytes) -> bytes:
     """The bundle with which anybody can verify a target.
 
     Raises:
@@ -308,10 +330,10 @@ def bundle(core: CoalitionCore, target: bytes) -> bytes:
             "not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404
         )
     # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
-    accused = [shown.certificate for proof, shown in proofs_of_two_histories(core) if proof.id == target]
-    beside = (record.id for record in core.holdings.every(NodeCertificate) if record.body in accused)
+    accused = [shown.certificate for proof, shown in list_log_fork_proofs(core) if proof.id == target]
+    beside = (record.id for record in core.holdings.list_by_type(NodeCertificate) if record.body in accused)
     try:
-        return export_bundle((target, *beside), core.holdings).encoded()
+        return export_bundle((target, *beside), core.holdings).to_bytes()
     except VerificationError as exc:
         raise RequestRefusedError(
             "lineage_incomplete",

@@ -6,42 +6,42 @@ from typing import TYPE_CHECKING
 
 from comity.attestation.logs.notes import SIGNS, Verifier
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import certificates
+from comity.node.core.cosigning import list_node_certificates
 from comity.node.store.state_rows import CosignedCheckpointRow
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
     from comity.node.client.responses import LogStatus
 
 
-def log_status(core: CoalitionCore) -> LogStatus | None:
+def build_log_status(core: CoalitionCore) -> LogStatus | None:
     """The state of the log in one coalition; None if the node's key has begun no log there."""
     log, store = core.log, core.store
     if not log.origin:
         return None
-    size, newest, witnesses = log.size, log.newest(), log.witnesses()
-    known = {row.witness: (row.size, row.at) for row in log.witnessed()}
+    size, newest, witnesses = log.size, log.get_latest_checkpoint(), log.witnesses()
+    known = {row.witness: (row.size, row.at) for row in log.list_cosignatures()}
     witnessed, cosigned_at = max(known.values(), default=(0, 0))
     position = log.logs[-1].first + witnessed
     # A record can arrive late with an old time. It was not in the log at the last cosignature.
-    times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.leaves(position, position + 1))))
+    times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.read_leaves(position, position + 1))))
     since = (max(times) or core.clock.started) if witnessed < size else 0
-    rest = f"; the rest were added on or after {date_of(since)}" if since else ""
+    rest = f"; the rest were added on or after {format_utc_timestamp(since)}" if since else ""
     summary = (
         f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witnesses are configured'}"
     )
-    others = sorted({certificate.node for certificate in certificates(core)} - {core.identity.node})
+    others = sorted({certificate.node for certificate in list_node_certificates(core)} - {core.identity.node})
     return {
         "origin": log.origin,
-        "key": str(Verifier(log.origin, SIGNS, core.identity.author.signer.public)),
+        "key": str(Verifier(log.origin, SIGNS, core.identity.author.signer.public_key)),
         "size": size,
         "checkpoint": {"size": newest.size, "at": newest.at} if newest is not None else None,
         "witnessed": witnessed,
         "unwitnessed_since": since,
         "summary": "logging has stopped because the disk was reverted to an earlier state"
-        if core.is_set_back
+        if core.is_disk_reverted
         else summary,
-        "set_back": core.is_set_back,
+        "set_back": core.is_disk_reverted,
         "witnesses": [
             # A witness that has cosigned all records is not asked again, so its last problem may be over.
             {"witness": name, "size": cosigned, "at": at, "problem": "" if cosigned == size else problem}
@@ -51,6 +51,6 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
         "cosigned": [
             {"node": node, "origin": row.origin, "size": row.size, "at": row.at}
             for node in others
-            for row in store.every(CosignedCheckpointRow, node)
+            for row in store.find_all(CosignedCheckpointRow, node)
         ],
     }

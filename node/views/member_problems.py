@@ -9,22 +9,22 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.state_machines.node_certificates import (
-    certificates_in_force,
-    ended_certificates,
-    is_rooted,
+    is_signed_by_current_key,
+    list_expired_certificates,
+    list_valid_certificates,
 )
 from comity.gossip.transport import ConnectionFault, PeerFault
-from comity.node.core.coalitions import certificate_end
+from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import proofs_of_two_histories
+from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.core.peers import PeerConnection
 from comity.node.views.connectivity import ConnectionView
 from comity.protocol.bodies import accountability
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
     from comity.node.client.responses import MemberMisbehavior, UnavailableCoalition
@@ -47,74 +47,78 @@ class MemberProblem:
     cure: str = ""
 
 
-def problem_of(
+def find_member_problem(
     core: CoalitionCore, member: str, seen: Mapping[str, PeerConnection], *, connected: bool
 ) -> MemberProblem:
     """The problem of a member, or of this node itself; without a sentence if there is none."""
     if member == core.identity.member:
-        problem = _own_node_problem(core, seen)
-        return problem if problem.sentence else _second_node_problem(core, member)
-    faults = {node: peer.fault for node, peer in seen.items() if member_of(node) == member and peer.fault}
+        problem = _find_own_node_problem(core, seen)
+        return problem if problem.sentence else _find_multiple_nodes_problem(core, member)
+    faults = {node: peer.fault for node, peer in seen.items() if get_member_id(node) == member and peer.fault}
     twice = next((node for node, report in faults.items() if report.fault is ConnectionFault.TWICE), None)
     if twice is not None:
         return MemberProblem(
             f"two nodes with the identity {twice} keep disconnecting each other. {member} must stop one of"
             " them"
         )
-    if problem_of_certificate := _certificate_problem(core, member):
+    if problem_of_certificate := _find_certificate_problem(core, member):
         return problem_of_certificate
-    return _dropped_key_problem(core, member) if connected else _connection_problem(member, faults)
+    return _find_removed_key_problem(core, member) if connected else _find_connection_problem(member, faults)
 
 
-def voting_members(core: CoalitionCore) -> frozenset[str]:
+def find_voting_members(core: CoalitionCore) -> frozenset[str]:
     """The members whose votes count in the newest epoch, if their nodes give any.
 
     The vote of a node counts if a present key of its organization has signed the certificate of the node.
     """
     holdings, identity = core.holdings, core.identity
-    voting = {r.member for r in certificates_in_force(holdings, core.clock.now()) if is_rooted(r, holdings)}
+    voting = {
+        r.member
+        for r in list_valid_certificates(holdings, core.clock.now())
+        if is_signed_by_current_key(r, holdings)
+    }
     used = holdings.get(identity.author.authority)
-    if used is not None and not is_rooted(used, holdings):
+    if used is not None and not is_signed_by_current_key(used, holdings):
         # The node uses a newer certificate after its next start.
         voting.discard(identity.member)
-    return frozenset(voting) - holdings.discounted(holdings.epoch.id)
+    return frozenset(voting) - holdings.find_double_voters(holdings.epoch.id)
 
 
-def undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
+def explain_why_undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
     """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
-    if core.is_set_back:
+    if core.is_disk_reverted:
         return (
             "this node's disk was reverted to an earlier state, or its store was modified. It will not sign"
             f" anything until it has a new key. Stop the node and run `{core.renewing}`"
         )
-    return ConnectionView(core, seen).undecidable()
+    return ConnectionView(core, seen).explain_missing_quorum()
 
 
-def coalitions_out(core: CoalitionCore) -> list[UnavailableCoalition]:
+def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalition]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
     coalitions = core.coalitions
     rows = [(out.name, out.coalition, out.problem) for out in coalitions.out]
-    for other in coalitions.beside(core):
-        if coalitions.successor_of(other) is not None or other.has_left():
+    for other in coalitions.list_other_cores(core):
+        if coalitions.find_successor(other) is not None or other.has_left():
             continue
         epoch, member = other.holdings.epoch, other.identity.member
         if member not in epoch.members:
             reason = f"{member} is not a member as of epoch {epoch.number}"
-            if coalitions.has_dismissed(other):
+            if coalitions.has_unconfirmed_dismissal(other):
                 reason += (
                     ". Steps that this coalition governs are refused until you confirm that you have left it"
                 )
             rows.append((other.name, other.coalition.hex(), reason))
-        elif (ends := certificate_end(other)) is not None and ends <= other.clock.now():
-            rows.append((other.name, other.coalition.hex(), _own_node_problem(other, {}).sentence))
+        elif (ends := get_certificate_expiry(other)) is not None and ends <= other.clock.now():
+            rows.append((other.name, other.coalition.hex(), _find_own_node_problem(other, {}).sentence))
     return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in rows]
 
 
-def _dropped_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
+def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
     """A problem if dropped keys signed all of a member's certificates in force; else `_second_node_problem`."""
-    certificates = [r for r in certificates_in_force(core.holdings, core.clock.now()) if r.member == member]
-    if not certificates or any(is_rooted(record, core.holdings) for record in certificates):
-        return _second_node_problem(core, member)
+    certificates = [r for r in list_valid_certificates(core.holdings, core.clock.now()) if r.member == member]
+    if not certificates or any(is_signed_by_current_key(record, core.holdings) for record in certificates):
+        return _find_multiple_nodes_problem(core, member)
     return MemberProblem(
         "the organization removed the key that signed its node's certificate, so its votes are ignored. It"
         " must renew the certificate and restart its node",
@@ -122,20 +126,24 @@ def _dropped_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
     )
 
 
-def _second_node_problem(core: CoalitionCore, member: str) -> MemberProblem:
+def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProblem:
     """The problem of a member with several nodes that can vote (docs/spec/decision.md section 5.5).
 
     The cure keeps the node that speaks in ballots, or else the one that was certified first. A node keeps its name when
     it gets a new key or is restored.
     """
     holdings = core.holdings
-    in_force = [r for r in certificates_in_force(holdings, core.clock.now()) if r.member == member]
-    nodes = {r.body.node for r in in_force if is_rooted(r, holdings)}
+    in_force = [r for r in list_valid_certificates(holdings, core.clock.now()) if r.member == member]
+    nodes = {r.body.node for r in in_force if is_signed_by_current_key(r, holdings)}
     if len(nodes) <= 1 or len(holdings.epoch.members) == 1:
         return MemberProblem()
-    voice = holdings.epoch.ballot_key(member)
-    issued = (r for r in holdings.every(NodeCertificate) if r.member == member and r.body.node in nodes)
-    kept = min(issued, key=lambda r: (key_id(r.body.key) != voice, r.header.at, r.body.node)).body.node
+    voice = holdings.epoch.get_ballot_key_id(member)
+    issued = (
+        r for r in holdings.list_by_type(NodeCertificate) if r.member == member and r.body.node in nodes
+    )
+    kept = min(
+        issued, key=lambda r: (compute_key_id(r.body.key) != voice, r.header.at, r.body.node)
+    ).body.node
     extra = next(r for r in in_force if r.body.node != kept)
     return MemberProblem(
         f"{member} has {len(nodes)} nodes that can vote. These nodes do not share their votes, so a"
@@ -145,12 +153,12 @@ def _second_node_problem(core: CoalitionCore, member: str) -> MemberProblem:
     )
 
 
-def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
+def _find_own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
     now, identity = core.clock.now(), core.identity
     certificate = core.holdings.get(identity.author.authority, NodeCertificate)
-    ends = certificate_end(core)
+    ends = get_certificate_expiry(core)
     newest = max(
-        (r for r in core.holdings.every(NodeCertificate) if r.header.name == identity.node),
+        (r for r in core.holdings.list_by_type(NodeCertificate) if r.header.name == identity.node),
         key=lambda r: r.header.number,
         default=certificate,
     )
@@ -159,16 +167,17 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
     )
     if ends is not None and ends <= now:
         return MemberProblem(
-            f"this node's certificate expired on {date_of(ends)}, so its votes are ignored", SIGN_AGAIN
+            f"this node's certificate expired on {format_utc_timestamp(ends)}, so its votes are ignored",
+            SIGN_AGAIN,
         )
-    if certificate is not None and not is_rooted(certificate, core.holdings):
+    if certificate is not None and not is_signed_by_current_key(certificate, core.holdings):
         dropped = (
             "your organization removed the key that signed this node's certificate, so the node's votes are"
             " ignored"
         )
         if any(
-            r.body.node == identity.node and is_rooted(r, core.holdings)
-            for r in certificates_in_force(core.holdings, now)
+            r.body.node == identity.node and is_signed_by_current_key(r, core.holdings)
+            for r in list_valid_certificates(core.holdings, now)
         ):
             return MemberProblem(f"{dropped}. Restart the node so that it uses its new certificate")
         return MemberProblem(f"{dropped}. Renew the certificate and restart the node", RENEW)
@@ -178,28 +187,29 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
             f"another node is running with this node's identity, {identity.node}, possibly from a copy of"
             " the node directory. Stop one of them immediately, because they will sign conflicting records",
         )
-    if has_newer and newest is not None and newest.body.key != identity.author.signer.public:
+    if has_newer and newest is not None and newest.body.key != identity.author.signer.public_key:
         return MemberProblem(
             f"your organization has certified a newer key for {identity.node}. If this node directory"
             " contains the new key, restart the node. If the node was restored on another machine, shut"
             " this one down permanently, because the two will sign conflicting records"
         )
-    if (until := core.choosing.silent_until()) is not None:
+    if (until := core.choosing.get_ballot_resume_time()) is not None:
         return MemberProblem(
             "this node's clock was ahead, so it cannot take part in ballots on the next configuration"
-            f" version (epoch) until {date_of(min(until, LAST_DATE))}"
+            f" version (epoch) until {format_utc_timestamp(min(until, LAST_DATE))}"
         )
     return MemberProblem()
 
 
-def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | None:
+def _find_certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | None:
     now = core.clock.now()
-    if any(record.member == member for record in certificates_in_force(core.holdings, now)):
+    if any(record.member == member for record in list_valid_certificates(core.holdings, now)):
         return None
-    ended = [r.body.not_after for r in ended_certificates(core.holdings, now) if r.member == member]
+    ended = [r.body.not_after for r in list_expired_certificates(core.holdings, now) if r.member == member]
     if ended:
         return MemberProblem(
-            f"the latest certificate that this node has for the member expired on {date_of(max(ended))}. The"
+            "the latest certificate that this node has for the member expired on"
+            f" {format_utc_timestamp(max(ended))}. The"
             " member must renew it, and its node will then send the new certificate automatically",
             SIGN_AGAIN,
         )
@@ -210,7 +220,7 @@ def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | No
     )
 
 
-def _connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
+def _find_connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
     for node, peer_fault in sorted(faults.items()):
         if peer_fault.fault is ConnectionFault.OTHER_KEY:
             return MemberProblem(
@@ -231,11 +241,11 @@ def _connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberP
     return MemberProblem()
 
 
-def proofs_held(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
+def summarize_misbehavior_proofs(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
     """The valid proofs against each member: their number, and the first `PROOFS_SHOWN_MAX`, those about logs first."""
-    accused, of_logs = core.holdings.accused.proofs(), dict[str, dict[bytes, str]]()
-    for proof, shown in proofs_of_two_histories(core):
-        of_logs.setdefault(member_of(shown.certificate.node), {})[proof.id] = shown.certificate.node
+    accused, of_logs = core.holdings.accused.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
+    for proof, shown in list_log_fork_proofs(core):
+        of_logs.setdefault(get_member_id(shown.certificate.node), {})[proof.id] = shown.certificate.node
     held: dict[str, MemberMisbehavior] = {}
     for member in sorted({*accused, *of_logs}):
         ids = [*of_logs.get(member, ()), *sorted(accused.get(member, ()))]

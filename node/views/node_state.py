@@ -13,26 +13,30 @@ from typing import TYPE_CHECKING, Any, Final
 from comity import __version__
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.governance_schemas import GovernedAssetsResponse
-from comity.node.client.json_values import plain, plain_term
+from comity.node.client.json_values import plain_term, to_json_value
 from comity.node.client.problems import RequestRefusedError
-from comity.node.coalition.fault_tolerance import tolerance
+from comity.node.coalition.fault_tolerance import describe_fault_tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
-from comity.node.derived_state.revocations import credential_state, replaced_since, state_of
-from comity.node.messages.coded_reasons import need_form
+from comity.node.derived_state.revocations import (
+    compute_credential_state,
+    compute_replacement_times,
+    get_revocation_status,
+)
+from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.node.views.connectivity import ConnectionView
-from comity.node.views.log_state import log_status
+from comity.node.views.log_state import build_log_status
 from comity.node.views.member_problems import (
-    coalitions_out,
-    problem_of,
-    proofs_held,
-    undecidable,
-    voting_members,
+    explain_why_undecidable,
+    find_member_problem,
+    find_voting_members,
+    list_unavailable_coalitions,
+    summarize_misbehavior_proofs,
 )
 from comity.protocol.bodies.governance import AssetRule, Credential, NodeCertificate, Policy
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.verified import is_a
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.verified import has_body_type
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import (
@@ -56,7 +60,7 @@ STATUS_WAITING_MAX: Final = 5
 # The node and its coalition
 
 
-def status(
+def build_node_status(
     core: CoalitionCore,
     connected: frozenset[str],
     addresses: tuple[str, ...],
@@ -68,10 +72,12 @@ def status(
     """
     epoch, me = core.holdings.epoch, core.identity
     reachable = (connected | {me.member}) & set(epoch.members)
-    voting, proofs = voting_members(core), proofs_held(core)
-    problems = {name: problem_of(core, name, seen, connected=name in reachable) for name in epoch.members}
-    apart, sight = undecidable(core, seen), ConnectionView(core, seen)
-    meeting, sentences = sight.now()
+    voting, proofs = find_voting_members(core), summarize_misbehavior_proofs(core)
+    problems = {
+        name: find_member_problem(core, name, seen, connected=name in reachable) for name in epoch.members
+    }
+    apart, sight = explain_why_undecidable(core, seen), ConnectionView(core, seen)
+    meeting, sentences = sight.assess_connectivity()
     return {
         "member": me.member,
         "node": me.node,
@@ -80,12 +86,12 @@ def status(
         "epoch": epoch.number,
         "engine": core.holdings.engine.hex(),
         "engine_accepted": core.holdings.engine in epoch.body.engines,
-        "governance_complete": core.holdings.governance() is not None,
+        "governance_complete": core.holdings.get_governance() is not None,
         "listens": list(addresses),
         "started": core.clock.started,
         "now": core.clock.now(),
         # The node does not know what it was asked before it started, so it does not vote on older asks.
-        "votes": core.voter.votes(core.clock.now()) and not core.is_set_back,
+        "votes": core.voter.is_ready_to_vote(core.clock.now()) and not core.is_disk_reverted,
         "members": [
             {
                 "member": name,
@@ -93,14 +99,14 @@ def status(
                 "self": name == me.member,
                 "since": core.clock.started
                 if name == me.member
-                else _connection_changed_at(name, reachable, seen),
+                else _find_connection_change_time(name, reachable, seen),
                 "counted": name in voting,
                 "misbehaviour": proofs.get(name, {"count": 0, "proofs": []}),
                 "problem": problems[name].sentence,
                 "cure": problems[name].cure,
-                "nodes": _nodes_seen(name, reachable, seen),
-                "versions": [__version__] if name == me.member else _versions(core, name),
-                "relay": sight.relay_of(name),
+                "nodes": _list_peer_nodes(name, reachable, seen),
+                "versions": [__version__] if name == me.member else _list_comity_versions(core, name),
+                "relay": sight.find_relay(name),
                 "dials_out": name not in sight.published,
             }
             for name in sorted(epoch.members)
@@ -115,41 +121,45 @@ def status(
         "cannot_meet": [list(pair) for pair in meeting.apart],
         "depends_on": meeting.depends_on,
         "meeting": [sentence for sentence in sentences if sentence not in apart],
-        "coalitions_out": coalitions_out(core),
+        "coalitions_out": list_unavailable_coalitions(core),
         "faults_tolerated": epoch.faults,
-        "tolerance": tolerance(len(epoch.members), epoch.quorum),
-        "intents": core.standings(),
-        "waiting": _newest_waiting(core),
-        "log": log_status(core),
+        "tolerance": describe_fault_tolerance(len(epoch.members), epoch.quorum),
+        "intents": core.count_intents_by_status(),
+        "waiting": _list_recent_waiting_intents(core),
+        "log": build_log_status(core),
     }
 
 
-def _nodes_seen(
+def _list_peer_nodes(
     member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
 ) -> list[PeerNode]:
     return [
         {"node": node, "connected": peer.connected and member in reachable, "since": peer.since}
         for node, peer in sorted(seen.items())
-        if member_of(node) == member and peer.since
+        if get_member_id(node) == member and peer.since
     ]
 
 
-def _connection_changed_at(
+def _find_connection_change_time(
     member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
 ) -> int:
     """Since when a member is connected or not; 0 if it was never connected since this node started."""
     up = member in reachable
-    times = [s.since for node, s in seen.items() if member_of(node) == member and s.connected == up]
+    times = [s.since for node, s in seen.items() if get_member_id(node) == member and s.connected == up]
     return (min if up else max)(times, default=0)
 
 
-def _versions(core: CoalitionCore, member: str) -> list[str]:
-    return sorted({text for node, text in core.node_versions.items() if text and member_of(node) == member})
+def _list_comity_versions(core: CoalitionCore, member: str) -> list[str]:
+    return sorted(
+        {text for node, text in core.node_versions.items() if text and get_member_id(node) == member}
+    )
 
 
-def _newest_waiting(core: CoalitionCore) -> list[WaitingIntentBrief]:
+def _list_recent_waiting_intents(core: CoalitionCore) -> list[WaitingIntentBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
-    tracked_intents = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
+    tracked_intents = [
+        tracked for tracked in core.requester.list_active_intents() if tracked.standing in UNDECIDED
+    ]
     tracked_intents.sort(key=lambda tracked: (tracked.intent.header.at, tracked.intent.id), reverse=True)
     return [
         {
@@ -157,16 +167,16 @@ def _newest_waiting(core: CoalitionCore) -> list[WaitingIntentBrief]:
             "standing": tracked.standing,
             "at": tracked.intent.header.at,
             "assets": [group.asset for group in tracked.intent.body.classes],
-            "needs": [plain_term(need_form(need)) for need in tracked.needs],
+            "needs": [plain_term(convert_need_to_reason(need)) for need in tracked.needs],
         }
         for tracked in tracked_intents[:STATUS_WAITING_MAX]
     ]
 
 
-def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
+def describe_coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
     """The members, the rules, and how many faults the coalition tolerates. `addresses` are by node name."""
     epoch = core.holdings.epoch
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     return {
         "name": epoch.body.coalition_name,
         "coalition": core.coalition.hex(),
@@ -176,26 +186,30 @@ def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coa
         "started": epoch.body.started,
         "quorum": epoch.quorum,
         "faults_tolerated": epoch.faults,
-        "tolerance": tolerance(len(epoch.members), epoch.quorum),
+        "tolerance": describe_fault_tolerance(len(epoch.members), epoch.quorum),
         "members": [
             {
                 "member": member.id,
                 "namespaces": list(member.namespaces),
-                "keys": [plain(key) for key in member.keys],
-                "nodes": _nodes(core, member.id, addresses),
+                "keys": [to_json_value(key) for key in member.keys],
+                "nodes": _list_certified_nodes(core, member.id, addresses),
             }
             for member in epoch.members.values()
         ],
         "publishers": list(epoch.body.publishers),
         "engines": [engine.hex() for engine in epoch.body.engines],
-        "authority_classes": [plain(entry) for entry in governance.taxonomy.classes] if governance else [],
-        "policies": [_policy(core, digest) for digest in epoch.body.policies],
+        "authority_classes": [to_json_value(entry) for entry in governance.taxonomy.classes]
+        if governance
+        else [],
+        "policies": [_describe_policy(core, digest) for digest in epoch.body.policies],
     }
 
 
-def _nodes(core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...]]) -> list[CertifiedNode]:
+def _list_certified_nodes(
+    core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...]]
+) -> list[CertifiedNode]:
     nodes: dict[str, tuple[int, CertifiedNode]] = {}
-    for record in core.holdings.every(NodeCertificate):
+    for record in core.holdings.list_by_type(NodeCertificate):
         body = record.body
         if record.member != member:
             continue
@@ -204,7 +218,7 @@ def _nodes(core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...
             "certificate": record.id.hex(),
             "not_after": body.not_after,
             "in_force": body.not_before <= core.clock.now() < body.not_after,
-            "revoked": state_of(core, record) == "revoked",
+            "revoked": get_revocation_status(core, record) == "revoked",
             "addresses": list(addresses.get(body.node, ())),
         }
         held = nodes.get(body.node)
@@ -213,9 +227,9 @@ def _nodes(core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...
     return [nodes[name][1] for name in sorted(nodes)]
 
 
-def _policy(core: CoalitionCore, digest: bytes) -> PolicyEntry:
-    record = core.holdings.with_body("policy", digest)
-    if not is_a(record, Policy):
+def _describe_policy(core: CoalitionCore, digest: bytes) -> PolicyEntry:
+    record = core.holdings.find_by_body_digest("policy", digest)
+    if not has_body_type(record, Policy):
         return {"digest": digest.hex(), "held": False}
     body = record.body
     return {
@@ -224,15 +238,15 @@ def _policy(core: CoalitionCore, digest: bytes) -> PolicyEntry:
         "name": record.header.name,
         "record": record.id.hex(),
         "published_by": record.member,
-        "assets": [_rule(rule) for rule in body.assets],
-        "purposes": [plain(purpose) for purpose in body.purposes],
+        "assets": [_describe_asset_rule(rule) for rule in body.assets],
+        "purposes": [to_json_value(purpose) for purpose in body.purposes],
         "weight_min": body.weight_min,
         "observation_weight": body.observation_weight,
         "rules": body.rules,
     }
 
 
-def _rule(rule: AssetRule) -> GovernedAssets:
+def _describe_asset_rule(rule: AssetRule) -> GovernedAssets:
     return {
         "pattern": rule.pattern,
         "data_class": rule.data_class,
@@ -241,11 +255,11 @@ def _rule(rule: AssetRule) -> GovernedAssets:
     }
 
 
-def governed(core: CoalitionCore) -> dict[str, Any] | None:
+def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
     """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
     for coalition in core.coalitions:
-        governance = coalition.holdings.governance()
+        governance = coalition.holdings.get_governance()
         if governance is None:
             return None
         patterns |= {rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets}
@@ -256,13 +270,13 @@ def governed(core: CoalitionCore) -> dict[str, Any] | None:
     return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
 
 
-def governed_form(core: CoalitionCore) -> GovernedAssetsResponse:
+def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsResponse:
     """`governed` for workers, who cannot read the home, with the assets under observation.
 
     Raises:
         Refused: `governance_missing`.
     """
-    fields = governed(core)
+    fields = collect_governed_patterns(core)
     if fields is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
@@ -270,21 +284,21 @@ def governed_form(core: CoalitionCore) -> GovernedAssetsResponse:
     return GovernedAssetsResponse(**fields, observed=list(core.read_audit_mode().patterns))
 
 
-def credentials(core: CoalitionCore) -> list[CredentialEntry]:
+def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
     """The credentials that this node holds, this organization's first."""
     rows: list[CredentialEntry] = []
     now = core.clock.now()
-    replaced = replaced_since(core, now)
-    governance = core.holdings.governance()
+    replaced = compute_replacement_times(core, now)
+    governance = core.holdings.get_governance()
     known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
-    for record in core.holdings.every(Credential):
+    for record in core.holdings.list_by_type(Credential):
         body = record.body
-        terms: CredentialTerms = plain(body)
+        terms: CredentialTerms = to_json_value(body)
         rows.append(
             {
                 "credential": record.id.hex(),
                 "member": record.member,
-                **credential_state(core, record, replaced, now),
+                **compute_credential_state(core, record, replaced, now),
                 "under": record.authority.hex() if record.authority is not None else "",
                 "classes_unknown": sorted(set(body.classes) - known) if known else [],
                 **terms,

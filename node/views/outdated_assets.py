@@ -6,25 +6,25 @@ from itertools import islice
 from typing import Final
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.state_machines.releases import copy_record_id, release_needs
-from comity.attestation.state_machines.stricter_policies import columns_withheld
+from comity.attestation.state_machines.releases import find_copy_record_id, find_release_needs
+from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
 from comity.node.client.governance_schemas import OutdatedAsset
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing
-from comity.node.derived_state.automation_credentials import usual_realm
-from comity.node.derived_state.newly_masked_columns import columns_replaced
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
+from comity.node.core.heads import resolve_effective_head
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
-from comity.protocol.pooling.records import is_for_questions
+from comity.protocol.pooling.records import is_pooled_query_pattern
 
 PARTITIONS_SEEN: Final = 16
 """Partitions of one asset to look at. Each takes about half a millisecond, and votes wait meanwhile. One of them is
 enough to name the asset."""
 
 
-def outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
+def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
     """The own assets with a column or a copy that a governance, in force or drafted, would withhold.
 
     If an asset has many partitions, evenly spaced ones are examined.
@@ -33,32 +33,36 @@ def outdated_assets(core: CoalitionCore, governance: Governance) -> list[Outdate
         return []
     assets: list[OutdatedAsset] = []
     for domain in own.namespaces:
-        below = filed_as(domain, usual_realm(core))
-        for slots in heads_by_asset(core.store, below, core.coalition):
-            if is_for_questions(slots[0].asset):
+        below = build_head_name(domain, get_default_environment(core))
+        for slots in iter_heads_by_asset(core.store, below, core.coalition):
+            if is_pooled_query_pattern(slots[0].asset):
                 continue
             seen = (*slots[:: -(-len(slots) // PARTITIONS_SEEN)], slots[-1])
-            outdated = filter(None, (_outdated(core, governance, head) for head in seen))
+            outdated = filter(
+                None, (_check_version_against_policies(core, governance, head) for head in seen)
+            )
             assets += islice(outdated, 1)
     return assets
 
 
-def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> OutdatedAsset | None:
-    stands = standing(core.holdings, head)
+def _check_version_against_policies(
+    core: CoalitionCore, governance: Governance, head: Head
+) -> OutdatedAsset | None:
+    stands = resolve_effective_head(core.holdings, head)
     version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
     if version is None:
         return None
     withheld = dict.fromkeys(
-        columns_withheld(core.holdings, governance, version)
-        + columns_replaced(core.holdings, governance, version)
+        find_newly_withheld_columns(core.holdings, governance, version)
+        + find_newly_masked_columns(core.holdings, governance, version)
     )
     # A fetch leaves no copy that the writer could remove, and the node refuses the next one.
     copied = [
         member
         for member in governance.epoch.members
         if member != version.member
-        and copy_record_id(core.holdings, version, member, in_exchange=True) is not None
-        and release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
+        and find_copy_record_id(core.holdings, version, member, in_exchange=True) is not None
+        and find_release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
     ]
     intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None
     if intent is None:

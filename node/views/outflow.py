@@ -12,16 +12,16 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from comity.attestation.policy.releases import class_within
-from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, only_allows_fetch
+from comity.attestation.policy.releases import is_class_within
+from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import RecordRow, filed_of
-from comity.node.views.uses import in_portions, may_have_run
+from comity.node.store.rows import RecordRow, build_record_row
+from comity.node.views.uses import iter_record_batches, may_have_read_inputs
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer, is_for_questions
+from comity.protocol.pooling.records import EXTRACT_TYPE, is_pooled_query_pattern, is_site_response_asset
 from comity.protocol.serialization.name_escaping import AssetName
 
 PORTION: Final = 200
@@ -45,15 +45,17 @@ class EgressTracker:
         self._signs = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
         """The records that may show an exit, each with its time, its place, and the output that has to begin."""
 
-    def since(self, core: CoalitionCore, since: int) -> Generator[None, None, dict[EgressPath, int]]:
+    def find_egress_since(
+        self, core: CoalitionCore, since: int
+    ) -> Generator[None, None, dict[EgressPath, int]]:
         """The last time of each exit from a time on. Yields between two portions of the records."""
         # A step can begin days after its request.
         asked_since = since - ASK_AGE_S_MAX
         for kind, after in self._read.items():
-            places, assets = core.store.places(kind, asked_since, after), dict[bytes, str]()
+            places, assets = core.store.list_row_numbers(kind, asked_since, after), dict[bytes, str]()
             for first in range(0, len(places), PORTION):
-                for row in core.store.at_places(places[first : first + PORTION]):
-                    yield from self._note(core, row, assets)
+                for row in core.store.get_by_row_numbers(places[first : first + PORTION]):
+                    yield from self._collect_candidates(core, row, assets)
                     self._read[kind] = row.place
                 yield
         last, tried = dict[EgressPath, int](), 0
@@ -62,85 +64,103 @@ class EgressTracker:
             for _, place, output in reversed(signs):
                 if (tried := tried + 1) % PORTION == 0:
                     yield
-                at = max((_exit_time(core, row, output) for row in core.store.at_places([place])), default=0)
+                at = max(
+                    (_find_egress_time(core, row, output) for row in core.store.get_by_row_numbers([place])),
+                    default=0,
+                )
                 if at >= since:
                     last[way] = at
                     break
         return last
 
-    def _note(self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]) -> Iterator[None]:
+    def _collect_candidates(
+        self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
+    ) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
         is_own, exits = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
-            body, header = row.read(Observation), row.read_header()
+            body, header = row.read_body(Observation), row.read_header()
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
-                if only_allows_fetch(body):
+                if is_fetch_permission_only(body):
                     return
                 to = str(body.parameters.get(MEMBER, ""))
-                exits = {(_exit_of_copy(_own_asset(core, version), to), "") for version in header.subject}
+                exits = {
+                    (_build_copy_egress_path(_find_own_asset(core, version), to), "")
+                    for version in header.subject
+                }
         elif row.kind == "actuation":
-            exits = {(EgressPath(_export_in(row), "export", ""), "")} if is_own else exits
-        elif (asked := row.read(Intent)) is not None and is_own:
-            exits = set(_own_exits(asked))
+            exits = {(EgressPath(_get_exported_asset(row), "export", ""), "")} if is_own else exits
+        elif (asked := row.read_body(Intent)) is not None and is_own:
+            exits = set(_iter_own_egress_paths(asked))
         elif asked is not None:
-            for version in asked.inputs():
+            for version in asked.collect_input_ids():
                 if version not in assets:
-                    assets[version] = _own_asset(core, version)
+                    assets[version] = _find_own_asset(core, version)
                     if len(assets) % PORTION == 0:
                         yield
-                if not is_answer(assets[version]):
+                if not is_site_response_asset(assets[version]):
                     exits.add((EgressPath(assets[version], "use", row.member), ""))
         for way, output in exits:
             if way.asset:
                 self._signs[way].append((row.at, row.place, output))
 
 
-def _export_in(row: RecordRow) -> str:
+def _get_exported_asset(row: RecordRow) -> str:
     """The asset of a record if that is a version of an export, and no preview; else empty."""
     header = row.read_header()
     if header is None or header.governance is None or header.outcome != "promoted":
         return ""
     if header.realm.startswith("preview/"):
         return ""
-    if not any(class_within(name, OUTGOING) for name in header.governance.data_classes):
+    if not any(is_class_within(name, OUTGOING) for name in header.governance.data_classes):
         return ""
-    version = row.read(MaterializationRecord)
-    return "" if version is None or is_for_questions(version.asset) else version.asset
+    version = row.read_body(MaterializationRecord)
+    return "" if version is None or is_pooled_query_pattern(version.asset) else version.asset
 
 
-def _exit_of_copy(asset: str, to: str) -> EgressPath:
+def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
     """All answers about a table are one exit, under the table's name."""
     return (
-        EgressPath(AssetName.of_id(asset).parts[1], "answer", to)
-        if is_answer(asset)
+        EgressPath(AssetName.from_id(asset).parts[1], "answer", to)
+        if is_site_response_asset(asset)
         else EgressPath(asset, "copy", to)
     )
 
 
-def _own_exits(asked: Intent) -> Iterator[tuple[EgressPath, str]]:
+def _iter_own_egress_paths(asked: Intent) -> Iterator[tuple[EgressPath, str]]:
     """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
     for group in asked.classes:
         if group.media_type == EXTRACT_TYPE:
             continue
-        if source := source_of(group.asset):
+        if source := get_extract_source(group.asset):
             yield EgressPath(source, "agent", asked.requester), group.asset
         if group.external_effect:
             yield EgressPath(group.asset, "effect", ""), group.asset
 
 
-def _own_asset(core: CoalitionCore, version: bytes) -> str:
+def _find_own_asset(core: CoalitionCore, version: bytes) -> str:
     """The asset of a version; empty unless this organization has made it."""
     own = (record for record in core.store.get([version]) if record.header.member == core.identity.member)
     return next(
-        (body.asset for record in own if (body := filed_of(record, 0).read(MaterializationRecord))), ""
+        (
+            body.asset
+            for record in own
+            if (body := build_record_row(record, 0).read_body(MaterializationRecord))
+        ),
+        "",
     )
 
 
-def _exit_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
+def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
     """The time of a copy or an export, of the start of an own output, or of a partner's request that may have run."""
     if not output:
-        return row.at if row.kind != "intent" or may_have_run(core, row) else 0
-    permits = (filed.id for filed in core.store.filed(row.id) if filed.kind == "permit")
-    rows = (e for permit in permits for some in in_portions(partial(core.store.filed, permit)) for e in some)
-    starts = ((e.at, e.read(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
+        return row.at if row.kind != "intent" or may_have_read_inputs(core, row) else 0
+    permits = (filed.id for filed in core.store.list_rows_by_subject(row.id) if filed.kind == "permit")
+    rows = (
+        e
+        for permit in permits
+        for some in iter_record_batches(partial(core.store.list_rows_by_subject, permit))
+        for e in some
+    )
+    starts = ((e.at, e.read_body(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
     return next((at for at, began in starts if began is not None and began.asset == output), 0)

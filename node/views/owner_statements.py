@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.node.client.json_values import plain
+from comity.node.client.json_values import to_json_value
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.revocations import state_of
+from comity.node.derived_state.revocations import get_revocation_status
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     )
 
 
-def transitions(core: CoalitionCore) -> list[TransitionEntry]:
+def list_transition_entries(core: CoalitionCore) -> list[TransitionEntry]:
     """The transitions that this node holds, this organization's first, each with its state."""
     rows: list[TransitionEntry] = []
     now = core.clock.now()
-    for record in core.holdings.every(Transition):
+    for record in core.holdings.list_by_type(Transition):
         body = record.body
         state: Validity = (
             "not yet" if now < body.not_before else "expired" if now >= body.not_after else "in force"
         )
-        state = state_of(core, record) or state
-        terms: TransitionTerms = plain(body)
+        state = get_revocation_status(core, record) or state
+        terms: TransitionTerms = to_json_value(body)
         rows.append({"transition": record.id.hex(), "member": record.member, "state": state, **terms})
     mine = core.identity.member
     return sorted(
@@ -38,11 +38,11 @@ def transitions(core: CoalitionCore) -> list[TransitionEntry]:
     )
 
 
-def owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
+def list_owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
     """The newest owner policy of each member, this organization's first."""
     known = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
-    for record in core.holdings.every(OwnerPolicy):
+    for record in core.holdings.list_by_type(OwnerPolicy):
         held = newest.get(record.member)
         if held is None or held.header.number < record.header.number:
             newest[record.member] = record
@@ -52,7 +52,7 @@ def owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
             "owner_policy": newest[member].id.hex(),
             "member": member,
             "is_member": member in core.holdings.epoch.members,
-            "consents": [plain(consent) for consent in newest[member].body.consents],
+            "consents": [to_json_value(consent) for consent in newest[member].body.consents],
             "classes_unknown": sorted(
                 {c.data_class for c in newest[member].body.consents} - known - {"*"} if known else set[str]()
             ),

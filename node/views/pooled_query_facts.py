@@ -5,30 +5,40 @@ from __future__ import annotations
 from comity.node.core.core import CoalitionCore
 from comity.node.views import fact_formatting as words
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, PooledQuery, asset_of, offer_named
+from comity.protocol.pooling.records import (
+    ANSWERS,
+    POOLED,
+    Offer,
+    PooledQuery,
+    build_query_asset_id,
+    parse_offer_id,
+)
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
+def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
     """The lines for each label; empty unless the intent makes an answer or pooled figures."""
     code = intent.body.code
-    core = core.coalitions.holder(code.digest, core)
+    core = core.coalitions.find_core_with_record(code.digest, core)
     question = core.holdings.get(code.digest, PooledQuery)
     if question is None:
         return {}
     body = question.body
     assets = {
-        asset_of(intent.member, kind, body.table, core.coalition, question.id) for kind in (ANSWERS, POOLED)
+        build_query_asset_id(intent.member, kind, body.table, core.coalition, question.id)
+        for kind in (ANSWERS, POOLED)
     }
     if assets.isdisjoint(group.asset for group in intent.body.classes):
         return {}
     lines = body.sql.strip().replace("\r\n", "\n").split("\n")
     return {
-        "Question": [f"{question.member} is querying {words.name(body.table)} at {words.row(body.sites)}."],
+        "Question": [
+            f"{question.member} is querying {words.mark_name(body.table)} at {words.join_items(body.sites)}."
+        ],
         # A fact with more lines would be cut.
-        "SQL": list(map(words.name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
+        "SQL": list(map(words.mark_name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
         "Minimum group size": [
             f"An aggregate is sent only if it is based on at least {offer.body.least_group:,} people."
-            for offer in core.holdings.get_all([offer_named(code.revision)], Offer)
+            for offer in core.holdings.get_all([parse_offer_id(code.revision)], Offer)
         ],
     }

@@ -12,35 +12,42 @@ from typing import TYPE_CHECKING, cast
 from comity.attestation.state_machines.releases import (
     MEMBER,
     ReleaseNeeds,
-    agreements,
-    recipients_waited_for,
-    subject_of,
+    compute_release_subject,
+    iter_valid_release_approvals,
+    list_recipients_awaiting_approval,
 )
-from comity.node.access_checks.authorization import unmet_by
+from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.copy_status import (
     CopyStatus,
-    all_results,
-    copy_causes,
-    copy_request,
-    results_in,
+    build_copy_request,
+    iter_all_copy_statuses,
+    iter_partition_copy_statuses,
+    list_copy_blockers,
 )
 from comity.node.access_checks.request import Remedy
-from comity.node.client.governance_schemas import copy_codes
+from comity.node.client.governance_schemas import list_copy_refusal_codes
 from comity.node.client.json_values import plain_term
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing
-from comity.node.derived_state.approvers import signer_name
-from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.core.heads import resolve_effective_head
+from comity.node.derived_state.approvers import get_signer_name
+from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.recipient_lists import find_exclusions
-from comity.node.derived_state.results import approvals_of, has_left, is_copied, merged, own_slots, sharing
+from comity.node.derived_state.results import (
+    is_copied,
+    is_delivered,
+    iter_heads_needing_approval,
+    list_shareable_records,
+    list_version_approvals,
+    merge_release_blockers,
+)
 from comity.node.derived_state.shares import is_shared_with
-from comity.node.derived_state.versions import with_twins
-from comity.node.messages.copy_causes import copy_due, copy_lacks
+from comity.node.derived_state.versions import list_records_across_coalitions
+from comity.node.messages.copy_causes import explain_missing_permissions, explain_pending_copy
 from comity.node.messages.pooled import PADDED
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
-from comity.node.views.intents_and_decisions import intent_row
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_heads_by_asset
+from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -50,15 +57,19 @@ if TYPE_CHECKING:
     from comity.node.client.responses import WaitingSummary
 
 
-def releases(core: CoalitionCore) -> list[ReleaseEntry]:
+def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
     """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
     domains = (domain for member in core.holdings.epoch.members.values() for domain in member.namespaces)
-    newest = _newest_versions(core, domains)
-    rows = [*_agreement_rows(core, newest), *_waiting_rows(core, newest), *_result_rows(core)]
+    newest = _find_latest_versions(core, domains)
+    rows = [
+        *_iter_approved_release_rows(core, newest),
+        *_iter_waiting_release_rows(core, newest),
+        *_iter_version_approval_rows(core),
+    ]
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def waiting_results(core: CoalitionCore, enough: int) -> list[CopyStatus]:
+def list_results_awaiting_approval(core: CoalitionCore, enough: int) -> list[CopyStatus]:
     """The results that wait until a person of this organization approves them, the newest of a slot first.
 
     Args:
@@ -66,20 +77,20 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[CopyStatus]:
     """
     results: list[CopyStatus] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
-    for head in reversed(list(own_slots(core))):
+    for head in reversed(list(iter_heads_needing_approval(core))):
         if len(versions[head.asset]) >= enough:
             continue
-        for result in results_in(core, head):
+        for result in iter_partition_copy_statuses(core, head):
             if result.state == "waiting" and result.lacks.approvals:
                 versions[head.asset].add(result.made.id)
                 results.append(result)
     return results
 
 
-def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
+def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
     """A row of the waiting list for something that still waits after its intent was decided. It has no needs yet."""
     row: dict[str, object] = {
-        **intent_row(core, intent),
+        **build_intent_summary(core, intent),
         # An approval of the intent would not help, so nobody is to find it here.
         "intent": "",
         "standing": "deferred",
@@ -92,21 +103,21 @@ def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Waiting
     return cast("WaitingSummary", row)
 
 
-def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
+def list_copies_awaiting_approval(core: CoalitionCore) -> list[WaitingSummary]:
     """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
-    governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
+    governance, own = core.holdings.get_governance(), core.holdings.epoch.members.get(core.identity.member)
     if governance is None or own is None or not any(bundle.policy.releases for bundle in governance.bundles):
         return []
     needs: dict[str, list[CodedReason]] = {}
-    newest = _newest_versions(core, own.namespaces)
-    for asset, member, lacks in _awaiting_agreement(core, newest):
-        needs.setdefault(asset, []).extend(copy_lacks(asset, member, lacks))
+    newest = _find_latest_versions(core, own.namespaces)
+    for asset, member, lacks in _iter_releases_awaiting_approval(core, newest):
+        needs.setdefault(asset, []).extend(explain_missing_permissions(asset, member, lacks))
     rows: dict[tuple[str, str], WaitingSummary] = {}
     for asset, lacked in needs.items():
         asked = core.holdings.get(newest[asset].body.intent, Intent)
         if asked is None:
             continue
-        summary = deferred_row(core, asked)
+        summary = build_deferred_row(core, asked)
         empty: WaitingSummary = {**summary, "at": newest[asset].header.at, "assets": []}
         row = rows.setdefault((summary["run"], summary["step"]), empty)
         row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
@@ -115,31 +126,37 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     return list(rows.values())
 
 
-def copies_lacking(
+def explain_blocked_copies(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
     asset, asked = version.body.asset, core.holdings.get(version.body.intent, Intent)
     if version.member != core.identity.member or asked is None:
         return []
-    records = with_twins(core, version)
-    waiting = {to for holder, twin in records for to in recipients_waited_for(holder.holdings, twin)}
+    records = list_records_across_coalitions(core, version)
+    waiting = {
+        to for holder, twin in records for to in list_recipients_awaiting_approval(holder.holdings, twin)
+    }
     recipients = {to for to in waiting if not is_copied(core, version, to)}
     recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
     causes: dict[bool, list[CodedReason]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
-    for to in sorted(recipients or {member for _, member, _ in _awaiting_agreement(core, {asset: version})}):
-        if not has_releases and any(holder is not core for holder, _ in sharing(core, version, to)):
+    for to in sorted(
+        recipients or {member for _, member, _ in _iter_releases_awaiting_approval(core, {asset: version})}
+    ):
+        if not has_releases and any(
+            holder is not core for holder, _ in list_shareable_records(core, version, to)
+        ):
             # The receiver's coalition shows it, and commands name that one.
             continue
-        request, has_copy = copy_request(core, version, to), has_left(core, version, to)
-        unmet = list(unmet_by(request))
-        causes[has_copy] += copy_causes(request, unmet, has_copy=has_copy)
+        request, has_copy = build_copy_request(core, version, to), is_delivered(core, version, to)
+        unmet = list(iter_unmet_conditions(request))
+        causes[has_copy] += list_copy_blockers(request, unmet, has_copy=has_copy)
         if is_shared_with(core, asset, to):
             # No copy is ever due: the member's steps fetch the version.
             continue
         if not unmet and not is_copied(core, version, to):
-            causes[has_copy].append(copy_due(asset, is_result=bool(request.results)))
+            causes[has_copy].append(explain_pending_copy(asset, is_result=bool(request.results)))
     states = {
         False: "was written, but it was not copied to some or all partners",
         True: "was copied, but further copies and keys are blocked for some or all partners",
@@ -150,7 +167,7 @@ def copies_lacking(
             "run": asked.body.run.run,
             "step": asked.body.run.step,
             "message": f"{asset} {states[has_copy]}: {'; '.join(sorted({term.message for term in terms}))}",
-            "codes": copy_codes(terms),
+            "codes": list_copy_refusal_codes(terms),
             "has_copy": has_copy,
         }
         for has_copy, terms in causes.items()
@@ -158,15 +175,17 @@ def copies_lacking(
     ]
 
 
-def _newest_versions(
+def _find_latest_versions(
     core: CoalitionCore, domains: Iterable[str]
 ) -> dict[str, VerifiedRecord[MaterializationRecord]]:
     """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
     by_asset: dict[str, VerifiedRecord[MaterializationRecord]] = {}
-    realm = usual_realm(core)
+    realm = get_default_environment(core)
     for domain in domains:
-        for heads in heads_by_asset(core.store, filed_as(domain, realm), core.coalition):
-            stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
+        for heads in iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition):
+            stands = next(
+                filter(None, (resolve_effective_head(core.holdings, head) for head in reversed(heads))), None
+            )
             version = (
                 core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
             )
@@ -175,15 +194,15 @@ def _newest_versions(
     return by_asset
 
 
-def _agreement_rows(
+def _iter_approved_release_rows(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
-    names = {subject_of(asset): asset for asset in newest}
-    own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
+    names = {compute_release_subject(asset): asset for asset in newest}
+    own = core.store.find_by_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
-    held = {record.id: record for subject in names for record in core.holdings.about(subject)}
+    held = {record.id: record for subject in names for record in core.holdings.list_by_subject(subject)}
     held |= {agreement.id: agreement for row in own if (agreement := core.holdings.get(row.id)) is not None}
-    for agreement in agreements(core.holdings, held.values(), core.clock.now()):
+    for agreement in iter_valid_release_approvals(core.holdings, held.values(), core.clock.now()):
         if agreement.body.shown is not None:
             # It is about one version.
             continue
@@ -192,17 +211,17 @@ def _agreement_rows(
             "asset": asset,
             "to": str(agreement.body.parameters[MEMBER]),
             "state": "approved",
-            "who": [signer_name(core, agreement)],
+            "who": [get_signer_name(core, agreement)],
             "until": agreement.body.not_after,
             "at": agreement.header.at,
-            "data_classes": _classes(newest[asset]) if asset else [],
+            "data_classes": _get_data_classes(newest[asset]) if asset else [],
             "record": agreement.id.hex(),
         }
 
 
-def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
+def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
-    for result in all_results(core):
+    for result in iter_all_copy_statuses(core):
         if result.state == "copied":
             continue
         version, state = result.made, result.state
@@ -213,7 +232,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
             "who": [] if result.reason else [*result.lacks.approvals, *result.lacks.owners],
             "until": 0,
             "at": version.header.at,
-            "data_classes": _classes(version),
+            "data_classes": _get_data_classes(version),
             "record": "",
             "version": version.id.hex(),
             "partition": version.body.partition,
@@ -227,22 +246,22 @@ def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
         if version.body.content.media_type in PADDED:
             del row["rows"]
         is_agreed = not result.reason and not result.lacks
-        approvals = approvals_of(core, version, result.to) if is_agreed else []
+        approvals = list_version_approvals(core, version, result.to) if is_agreed else []
         for approval in approvals:
-            who = [signer_name(core, approval)]
+            who = [get_signer_name(core, approval)]
             yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
         if not approvals:
             yield row
 
 
-def _classes(version: VerifiedRecord[MaterializationRecord]) -> list[str]:
+def _get_data_classes(version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     return list(version.header.governance.data_classes) if version.header.governance is not None else []
 
 
-def _waiting_rows(
+def _iter_waiting_release_rows(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
-    for asset, member, lacks in _awaiting_agreement(core, newest):
+    for asset, member, lacks in _iter_releases_awaiting_approval(core, newest):
         yield {
             "asset": asset,
             "to": member,
@@ -250,12 +269,12 @@ def _waiting_rows(
             "who": [*lacks.approvals, *lacks.owners],
             "until": 0,
             "at": newest[asset].header.at,
-            "data_classes": _classes(newest[asset]),
+            "data_classes": _get_data_classes(newest[asset]),
             "record": "",
         }
 
 
-def _awaiting_agreement(
+def _iter_releases_awaiting_approval(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
@@ -266,16 +285,20 @@ def _awaiting_agreement(
             continue
         # The rules of this coalition also hold for copies in those that the version has crossed into.
         members = {
-            member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members
+            member
+            for holder, _ in list_records_across_coalitions(core, version)
+            for member in holder.holdings.epoch.members
         }
         if version.member != own:
             continue
         for member in sorted(members - {own}):
-            request = copy_request(core, version, member)
+            request = build_copy_request(core, version, member)
             exclusions = find_exclusions(core, version, member) if is_shared_with(core, asset, member) else []
             excluding = ReleaseNeeds(owners=tuple(exclusion.owner for exclusion in exclusions))
-            lacks = merged([excluding, *(lack.lacking for lack in request.lacks if lack.core is core)])
+            lacks = merge_release_blockers(
+                [excluding, *(lack.lacking for lack in request.missing_releases if lack.core is core)]
+            )
             if not lacks or lacks.withheld or lacks.each_version:
                 continue
-            if all(unmet.remedy is not Remedy.NEW_VERSION for unmet in unmet_by(request)):
+            if all(unmet.remedy is not Remedy.NEW_VERSION for unmet in iter_unmet_conditions(request)):
                 yield asset, member, lacks

@@ -8,32 +8,38 @@ from typing import Final
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.node.client.code_schemas import AssetCode
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import approvals_of, author_of, why_not_counted
-from comity.node.derived_state.code_reviews import changes_between, code_of_intent
-from comity.node.derived_state.intent_status import governance_at
+from comity.node.derived_state.approvers import (
+    find_invalid_approval_reason,
+    list_intent_approvals,
+    summarize_record_author,
+)
+from comity.node.derived_state.code_reviews import diff_source_versions, summarize_intent_code
+from comity.node.derived_state.intent_status import get_governance_at_time
 from comity.node.views import fact_formatting as words
-from comity.node.views.request_data import DataSummary, data_read
+from comity.node.views.request_data import DataSummary, summarize_inputs
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.decision_inputs.code_reviews import REVIEWED
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 EARLIER_MAX: Final = 100
 """Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""
 
 
-def code_lines(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
+def describe_code_authorship(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
     """The authors and reviews of each output's code."""
-    return words.by_asset([(code["asset"], _author_lines(code)) for code in code_of_intent(core, intent)])
+    return words.merge_asset_lines(
+        [(code["asset"], _iter_authorship_lines(code)) for code in summarize_intent_code(core, intent)]
+    )
 
 
-def _author_lines(code: AssetCode) -> Iterator[str]:
-    authors = words.row(map(words.subject, code["authors"]))
+def _iter_authorship_lines(code: AssetCode) -> Iterator[str]:
+    authors = words.join_items(map(words.format_subject, code["authors"]))
     by_agent = " The rules treat this code as written by an AI agent." if code["by_agent"] else ""
     yield (f"Written by {authors}." if authors else "Your node has no record of the author.") + by_agent
     reviews = [row for row in code["statements"] if (row["claim"], row["state"]) == (REVIEWED, "counts")]
     for review in reviews:
-        who, day = words.subject(review["by"]), _day(review["at"])
+        who, day = words.format_subject(review["by"]), _format_day(review["at"])
         by_ci = (
             f"On {day}, the pipeline {who} reported that a review was recorded on its Git hosting service."
         )
@@ -42,31 +48,33 @@ def _author_lines(code: AssetCode) -> Iterator[str]:
         yield "Your node has no record of a valid review for this code."
 
 
-def _day(seconds: int) -> str:
-    return date_of(seconds)[:10]
+def _format_day(seconds: int) -> str:
+    return format_utc_timestamp(seconds)[:10]
 
 
-def changes(
+def describe_changes_since_approval(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[DataSummary]
 ) -> list[str]:
     """The lines that compare a request with the last approved one for its first output."""
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
-    earlier = core.store.asking(
+    earlier = core.store.find_intent_ids(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_MAX
     )
-    answered = (other for other in earlier if other != intent.id and core.store.about(other, "observation"))
+    answered = (
+        other for other in earlier if other != intent.id and core.store.find_by_subject(other, "observation")
+    )
     for old in filter(None, (core.holdings.get(other, Intent) for other in answered)):
         if old.header.realm != intent.header.realm:
             continue
-        for approval in approvals_of(core, old):
-            if not why_not_counted(core, approval, old, max(approval.header.at, old.header.at)):
-                return _difference_lines(core, governance, old, approval, intent, read)
+        for approval in list_intent_approvals(core, old):
+            if not find_invalid_approval_reason(core, approval, old, max(approval.header.at, old.header.at)):
+                return _describe_differences(core, governance, old, approval, intent, read)
     if len(earlier) == EARLIER_MAX:
-        return [f"None of the last {EARLIER_MAX} requests for {words.assets([asset])} were approved."]
-    return [f"Your node has no record of an earlier valid approval for {words.assets([asset])}."]
+        return [f"None of the last {EARLIER_MAX} requests for {words.format_assets([asset])} were approved."]
+    return [f"Your node has no record of an earlier valid approval for {words.format_assets([asset])}."]
 
 
-def _difference_lines(
+def _describe_differences(
     core: CoalitionCore,
     governance: Governance,
     old: VerifiedRecord[Intent],
@@ -74,10 +82,13 @@ def _difference_lines(
     new: VerifiedRecord[Intent],
     read: Sequence[DataSummary],
 ) -> list[str]:
-    then, was, now = governance_at(core, approval.header.at) or governance, old.body, new.body
-    a, b = _aspects(was, data_read(core, then, old)), _aspects(now, read)
+    then, was, now = get_governance_at_time(core, approval.header.at) or governance, old.body, new.body
+    a, b = (
+        _extract_comparable_aspects(was, summarize_inputs(core, then, old)),
+        _extract_comparable_aspects(now, read),
+    )
 
-    def differ(what: str, describe: Callable[[list[str]], str]) -> list[str]:
+    def describe_added_and_removed(what: str, describe: Callable[[list[str]], str]) -> list[str]:
         new, gone = (
             [name for name in side[what] if name not in other[what]] for side, other in ((b, a), (a, b))
         )
@@ -87,39 +98,45 @@ def _difference_lines(
             if some
         ]
 
-    def columns(entries: list[str]) -> str:
-        return words.columns(entry.partition(" ")[2] for entry in entries)
+    def format_columns(entries: list[str]) -> str:
+        return words.format_columns(entry.partition(" ")[2] for entry in entries)
 
-    def other(what: str) -> list[str]:
+    def describe_if_different(what: str) -> list[str]:
         return [f"The {what} are different."] if a[what] != b[what] else []
 
     differences = {
-        "code": _code_changed(core, was, now),
-        "output names": (differ("writes", words.assets) or other("partitions"))
-        + differ("has an external effect for", words.assets),
-        "columns": differ("requests the columns", columns)
-        + differ("omits the column list for", words.assets),
-        "purpose": [f"The purpose was previously {words.name(was.purpose)}."]
+        "code": _describe_code_changes(core, was, now),
+        "output names": (
+            describe_added_and_removed("writes", words.format_assets) or describe_if_different("partitions")
+        )
+        + describe_added_and_removed("has an external effect for", words.format_assets),
+        "columns": describe_added_and_removed("requests the columns", format_columns)
+        + describe_added_and_removed("omits the column list for", words.format_assets),
+        "purpose": [f"The purpose was previously {words.mark_name(was.purpose)}."]
         if was.purpose != now.purpose
         else [],
-        "inputs": differ("reads", words.assets) + differ("reads the columns", columns)
-        or other("input versions"),
-        "requester": [f"The requester was previously {words.subject(was.requester)}."]
+        "inputs": describe_added_and_removed("reads", words.format_assets)
+        + describe_added_and_removed("reads the columns", format_columns)
+        or describe_if_different("input versions"),
+        "requester": [f"The requester was previously {words.format_subject(was.requester)}."]
         if was.requester != now.requester
         else [],
         "coalition rules": ["The coalition's rules have changed."]
         if then.epoch.body.policies != governance.epoch.body.policies
         else [],
     }
-    same = words.row(what for what, lines in differences.items() if not lines)
+    same = words.join_items(what for what, lines in differences.items() if not lines)
     return [
-        f"{words.subject(author_of(core, approval)['by'])} approved a request on {_day(approval.header.at)}.",
+        (
+            f"{words.format_subject(summarize_record_author(core, approval)['by'])} approved a request on"
+            f" {_format_day(approval.header.at)}."
+        ),
         *(line for lines in differences.values() for line in lines),
         *([f"Unchanged: {same}."] if same else []),
     ]
 
 
-def _aspects(intent: Intent, read: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
+def _extract_comparable_aspects(intent: Intent, read: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
     """The sets in which two requests are compared, each in its order. A column has its asset before it."""
     groups = intent.classes
     aspects = {
@@ -131,23 +148,25 @@ def _aspects(intent: Intent, read: Sequence[DataSummary]) -> dict[str, dict[str,
         "reads": (data.asset for data in read if data.asset),
         "reads the columns": (f"{data.asset} {name}" for data in read for name, _ in data.columns if name),
         "input versions": map(
-            bytes.hex, (*intent.inputs(), *(c.origin for g in groups for c in g.crossings))
+            bytes.hex, (*intent.collect_input_ids(), *(c.origin for g in groups for c in g.crossings))
         ),
     }
     return {what: dict.fromkeys(some) for what, some in aspects.items()}
 
 
-def _code_changed(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
+def _describe_code_changes(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
     """The files that differ. An intent without a source has only the digest of its whole project."""
     before = {group.asset: group.source for group in was.classes}
     pairs = {(before[new.asset], new.source): new.asset for new in now.classes if new.asset in before}
     diffs = [
-        changes_between(core, asset, old, new) if old and new else None
+        diff_source_versions(core, asset, old, new) if old and new else None
         for (old, new), asset in pairs.items()
         if (old != new if old and new else was.code.digest != now.code.digest)
     ]
     known = [diff for diff in diffs if diff is not None]
-    files = words.row(words.name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"]))
+    files = words.join_items(
+        words.mark_name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"])
+    )
     has_more = len(known) < len(diffs) or any(diff["more"] for diff in known)
     if files:
         return [f"The code has changed in {files}{', and in other files' if has_more else ''}."]

@@ -13,30 +13,30 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, cast
 
-from comity.attestation.authority.findings import short
-from comity.attestation.state_machines.deletions import EXCHANGE, STORE, deletions
-from comity.attestation.state_machines.invalidation import out_of_date
+from comity.attestation.authority.findings import shorten_record_id
+from comity.attestation.state_machines.deletions import EXCHANGE, STORE, list_deletion_records
+from comity.attestation.state_machines.invalidation import is_version_out_of_date
 from comity.attestation.state_machines.releases import (
     MEMBER,
     RELEASED_TO,
-    approvals_named,
     is_fetch,
-    only_allows_fetch,
+    is_fetch_permission_only,
+    list_copy_approval_ids,
 )
 from comity.node.client.governance_schemas import EVERYBODY
-from comity.node.client.problems import first_of, not_found
+from comity.node.client.problems import build_not_found_error, format_truncated_list
 from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import key_of
-from comity.node.derived_state.approvers import signer_name
-from comity.node.derived_state.assets import asset_id, named_here
-from comity.node.derived_state.audit_mode_outcomes import seen_in
-from comity.node.derived_state.record_lookup import target_of
-from comity.node.derived_state.versions import with_twins
+from comity.node.core.crossings import compute_crossing_key
+from comity.node.derived_state.approvers import get_signer_name
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
+from comity.node.derived_state.record_lookup import resolve_record_id
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.messages.version_states import NOT_REACHED
-from comity.node.store.rows import RecordRow, in_pages
+from comity.node.store.rows import RecordRow, iter_pages
 from comity.node.views.key_holders import KeyHolderCollector
-from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -47,12 +47,12 @@ from comity.protocol.bodies.execution import (
     Vote,
 )
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.exchange.sealing import keys_subject
+from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.protocol.limits import INT_MAX
-from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.name_escaping import asset_and_partition, parts_of
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.pooling.records import EXTRACT_TYPE, is_site_response_asset
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.name_escaping import parse_asset_partition, split_asset_name
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import (
@@ -97,73 +97,75 @@ class _UsesTarget:
     partition: str = ""
     wanted: frozenset[bytes] | None = None
 
-    def has(self, versions: Iterable[bytes]) -> bool:
+    def includes_any(self, versions: Iterable[bytes]) -> bool:
         return self.wanted is None or not self.wanted.isdisjoint(versions)
 
 
-def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UsesTarget]:
+def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _UsesTarget]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
         Refused: as `target_of`, or the id is not that of a version.
     """
-    path, partition = asset_and_partition(name)
-    asset = asset_id(core, path)
-    known = next(_versions(core, asset), None)
+    path, partition = parse_asset_partition(name)
+    asset = resolve_asset_id(core, path)
+    known = next(_iter_version_batches(core, asset), None)
     if known and not partition:
         return _UsesTarget(asset)
     if known and partition:
         ids: set[bytes] = set()
-        for page in _versions(core, asset):
+        for page in _iter_version_batches(core, asset):
             ids |= {
                 row.id
                 for row in page
-                if (body := row.read(MaterializationRecord)) and body.partition == partition
+                if (body := row.read_body(MaterializationRecord)) and body.partition == partition
             }
             yield
         if ids:
             return _UsesTarget(asset, partition, frozenset(ids))
     elif (
-        _audit_readers(core, asset, Period())
-        or core.store.observations(asset)
+        _list_audit_mode_outputs(core, asset, Period())
+        or core.store.list_observations(asset)
         or _is_offered_file(core, asset)
     ):
         return _UsesTarget(asset)
-    target = target_of(core, name)
+    target = resolve_record_id(core, name)
     record = core.holdings.get(target)
     if record is None or not isinstance(record.body, MaterializationRecord):
         kind = record.header.kind if record is not None else ""
         missing = f"This node has no record with the ID {target.hex()}."
-        raise not_found(target, kind, "an asset or a version", missing, "")
+        raise build_not_found_error(target, kind, "an asset or a version", missing, "")
     return _UsesTarget(record.body.asset, record.body.partition, frozenset({target}))
 
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     """Whether the newest request for an asset was to read a file that is offered under its name."""
-    newest = core.holdings.get_all(core.store.asking(core.coalition, asset=asset, limit=1), Intent)
+    newest = core.holdings.get_all(core.store.find_intent_ids(core.coalition, asset=asset, limit=1), Intent)
     groups = (group for intent in newest for group in intent.body.classes)
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
 
-def _versions(core: CoalitionCore, asset: str) -> Iterator[list[RecordRow]]:
-    return in_portions(partial(core.store.versions, core.coalition, asset))
+def _iter_version_batches(core: CoalitionCore, asset: str) -> Iterator[list[RecordRow]]:
+    return iter_record_batches(partial(core.store.list_versions, core.coalition, asset))
 
 
-def in_portions(query: Callable[[int, int], list[RecordRow]]) -> Iterator[list[RecordRow]]:
-    return in_pages(query, PORTION)
+def iter_record_batches(query: Callable[[int, int], list[RecordRow]]) -> Iterator[list[RecordRow]]:
+    return iter_pages(query, PORTION)
 
 
-def _copies(core: CoalitionCore, version: bytes, signer: str = "") -> Iterator[tuple[int, str, Observation]]:
+def _iter_partner_copies(
+    core: CoalitionCore, version: bytes, signer: str = ""
+) -> Iterator[tuple[int, str, Observation]]:
     """The copies that partners got of a version, each with its time, the partner, and its first record.
 
     A partner's first fetch is one of them. A restored node can record a copy again before a partner sends the first
     record back. With `signer`, only that member's records are read.
     """
     first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
-    for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
-        body = row.read(Observation) if row.kind == "observation" else None
+    for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
+        body = row.read_body(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
-            if only_allows_fetch(body) or signer not in ("", row.member):
+            if is_fetch_permission_only(body) or signer not in ("", row.member):
                 continue
             member = str(body.parameters.get(MEMBER, ""))
             key = member, is_fetch(body)
@@ -172,29 +174,33 @@ def _copies(core: CoalitionCore, version: bytes, signer: str = "") -> Iterator[t
     return iter(first.values())
 
 
-def _approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
+def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
-    named = approvals_named(copy)
+    named = list_copy_approval_ids(copy)
     record = core.holdings.get(version, MaterializationRecord) if named else None
-    records = with_twins(core, record) if record is not None else []
-    about = ((holder, answer) for holder, twin in records for answer in holder.holdings.about(twin.id))
-    return sorted({signer_name(holder, answer) for holder, answer in about if answer.id.hex() in named})
+    records = list_records_across_coalitions(core, record) if record is not None else []
+    about = (
+        (holder, answer) for holder, twin in records for answer in holder.holdings.list_by_subject(twin.id)
+    )
+    return sorted({get_signer_name(holder, answer) for holder, answer in about if answer.id.hex() in named})
 
 
-def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
+def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
     """The looks of own people at the rows of a version, each with its time and the person."""
-    for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
+    for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
         body = (
-            row.read(Observation) if (row.kind, row.member) == ("observation", core.identity.member) else None
+            row.read_body(Observation)
+            if (row.kind, row.member) == ("observation", core.identity.member)
+            else None
         )
         if body is not None and body.claim == LOOKED and (look := core.holdings.get(row.id)) is not None:
-            yield row.at, signer_name(core, look)
+            yield row.at, get_signer_name(core, look)
 
 
 # Uses
 
 
-def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses | None]:
+def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses | None]:
     """The uses of an asset, and the copies that partners got.
 
     Args:
@@ -203,25 +209,27 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
     Raises:
         Refused: `not_found`, with the nearest name.
     """
-    named = yield from _find_subject(core, name)
+    named = yield from _resolve_target(core, name)
     tally = _UsesCollector(core, named, period)
     readers: set[int] = set()
     versions: dict[bytes, str] = {}
-    for page in _versions(core, named.asset):
+    for page in _iter_version_batches(core, named.asset):
         for row in page:
             tally.add_version(row)
-        versions |= {row.id: named.asset for row in page if named.has([row.id])}
-        readers |= core.store.readers(row.id for row in page)
+        versions |= {row.id: named.asset for row in page if named.includes_any([row.id])}
+        readers |= core.store.find_reader_row_numbers(row.id for row in page)
         yield None
     places = sorted(readers)
     for first in range(0, len(places), PORTION):
-        for row in core.store.at_places(places[first : first + PORTION]):
+        for row in core.store.get_by_row_numbers(places[first : first + PORTION]):
             tally.add_reader(row)
         yield None
-    yield from tally.add_requests()
-    for page in in_portions(partial(core.store.filed, keys_subject(named.asset))):
+    yield from tally.add_steps_without_result()
+    for page in iter_record_batches(
+        partial(core.store.list_rows_by_subject, compute_key_release_subject(named.asset))
+    ):
         for row in page:
-            tally.add_giving(row)
+            tally.add_share_release(row)
         yield None
     onward = yield from _find_onward_deliveries(core, named.asset, versions, period)
     rows = sorted(tally.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
@@ -238,11 +246,11 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         "onward": onward,
         "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(tally.looks) - LISTED_MAX),
-        "keys": tally.keys.listed(),
+        "keys": tally.keys.list_holders(),
         "unknown": [
-            *_unrecorded_use_notes(core, named.asset, period),
-            *tally.unknown(copies),
-            *_crossing_note(core),
+            *_describe_unrecorded_uses(core, named.asset, period),
+            *tally.iter_caveats(copies),
+            *_describe_cross_coalition_transfers(core),
         ],
     }
 
@@ -251,16 +259,16 @@ def _find_onward_deliveries(
     core: CoalitionCore, asset: str, versions: dict[bytes, str], period: Period
 ) -> Generator[None, None, list[OnwardDelivery]]:
     """Find the copies that other members gave to third parties, of anything derived from these versions."""
-    if all(coalition.is_alone for coalition in core.coalitions):
+    if all(coalition.is_sole_member for coalition in core.coalitions):
         return []
-    owner = core.holdings.epoch.writer_of(asset)
+    owner = core.holdings.epoch.find_asset_writer(asset)
     times: dict[tuple[str, str, str], dict[bytes, int]] = {}
-    for portion in _descendants(core, versions):
+    for portion in _iter_descendant_batches(core, versions):
         for derived in portion:
             writer = derived.row.member
             if not derived.is_new or writer == owner:
                 continue
-            for at, receiver, _ in _copies(derived.holder, derived.row.id, writer):
+            for at, receiver, _ in _iter_partner_copies(derived.holder, derived.row.id, writer):
                 if at in period and receiver != owner:
                     times.setdefault((derived.made.asset, writer, receiver), {})[derived.row.id] = at
         yield None
@@ -301,34 +309,36 @@ class _UsesCollector:
 
     def add_version(self, row: RecordRow) -> None:
         """Read a version of the asset, and the records of its copies and of looks at it."""
-        body = row.read(MaterializationRecord)
+        body = row.read_body(MaterializationRecord)
         if body is None:
             return
         self._versions.add(row.id)
         self._unbound += body.content.bound_by == "nothing"
-        if not self._subject.has([row.id]):
+        if not self._subject.includes_any([row.id]):
             return
-        self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
+        self.keys.add_version(
+            row, body, self._get_credential_holder(body.metering.authority)[0] if body.seal else ""
+        )
         self._slots[row.id] = row.member, body.partition, body.generation
-        for at, member, copy in _copies(self._core, row.id):
+        for at, member, copy in _iter_partner_copies(self._core, row.id):
             self._copy_records[row.id, member, is_fetch(copy)] = copy
             self._add_copy(row.id, member, at, fetched=is_fetch(copy))
-        for at, who in _looks(self._core, row.id):
+        for at, who in _iter_previews(self._core, row.id):
             if at in self._period:
                 self.looks.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
 
-    def add_giving(self, row: RecordRow) -> None:
+    def add_share_release(self, row: RecordRow) -> None:
         """Read a record of keys or of files that the writer's node gave."""
-        grant = row.read(ShareRelease) if row.kind == "share_release" else None
+        grant = row.read_body(ShareRelease) if row.kind == "share_release" else None
         if grant is None:
             return
         if not grant.files:
-            self.keys.add_giving(row, grant)
+            self.keys.add_key_release(row, grant)
             return
         permit = self._core.holdings.get(grant.permit, Permit)
-        member = permit.member if permit is not None else member_of(grant.to or "")
+        member = permit.member if permit is not None else get_member_id(grant.to or "")
         for version in filter(self._slots.__contains__, grant.versions):
             if self._slots[version][0] == row.member:
                 self._add_copy(version, member, row.at, fetched=True)
@@ -347,7 +357,7 @@ class _UsesCollector:
             "partition": partition,
             "generation": generation,
             "actuation": version.hex(),
-            "approved_by": _approvers(self._core, version, copy) if copy is not None else [],
+            "approved_by": _list_copy_approvers(self._core, version, copy) if copy is not None else [],
             "fetched": fetched,
         }
 
@@ -359,7 +369,7 @@ class _UsesCollector:
             self._add_result(row)
 
     def _add_result(self, row: RecordRow) -> None:
-        version, heading = row.read(MaterializationRecord), row.read_header()
+        version, heading = row.read_body(MaterializationRecord), row.read_header()
         if version is None or heading is None or heading.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(version.intent) is not None:
@@ -368,30 +378,30 @@ class _UsesCollector:
         elif version.intent not in self._requests and row.member == self._core.identity.member:
             self._unasked[version.intent] = row.at
         key = (version.intent, version.asset)
-        if key in self._counted or not self._subject.has(version.inputs):
+        if key in self._counted or not self._subject.includes_any(version.inputs):
             return
         self._counted.add(key)
         if row.at in self._period:
             purpose = heading.governance.purpose if heading.governance is not None else ""
-            self._count(row, version.intent, version.metering.authority, purpose, version.asset)
+            self._count_use(row, version.intent, version.metering.authority, purpose, version.asset)
 
-    def add_requests(self) -> Iterator[None]:
+    def add_steps_without_result(self) -> Iterator[None]:
         """Add the steps that could read the asset and have no result here."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
         wanted = self._subject.wanted or self._versions
         for number, row in enumerate(open_requests):
-            asked = row.read(Intent)
-            if asked is not None and may_have_run(self._core, row):
+            asked = row.read_body(Intent)
+            if asked is not None and may_have_read_inputs(self._core, row):
                 for group in asked.classes:
-                    if not group.all_inputs().isdisjoint(wanted):
-                        self._count(
+                    if not group.collect_input_ids().isdisjoint(wanted):
+                        self._count_use(
                             row, row.id, asked.credential, asked.purpose, group.asset, without_result=1
                         )
             if number % PORTION == 0:
                 yield
 
-    def _person(self, authority: bytes) -> tuple[str, str]:
+    def _get_credential_holder(self, authority: bytes) -> tuple[str, str]:
         if authority not in self._people:
             held = self._core.holdings.get(authority, Credential)
             self._people[authority] = (
@@ -399,7 +409,7 @@ class _UsesCollector:
             )
         return self._people[authority]
 
-    def _count(
+    def _count_use(
         self,
         row: RecordRow,
         intent: bytes,
@@ -408,9 +418,9 @@ class _UsesCollector:
         asset: str,
         without_result: int = 0,
     ) -> None:
-        who, kind = self._person(authority)
-        if is_answer(asset):
-            asset = "/".join([*parts_of(asset)[:-1], "*"])
+        who, kind = self._get_credential_holder(authority)
+        if is_site_response_asset(asset):
+            asset = "/".join([*split_asset_name(asset)[:-1], "*"])
         # A person may have had several credentials.
         use = self.rows.get(key := (row.member, who, purpose, asset))
         if use is None:
@@ -432,7 +442,7 @@ class _UsesCollector:
         if row.at >= use["last"]:
             use["last"], use["intent"] = row.at, intent.hex()
 
-    def unknown(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
+    def iter_caveats(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
         """Sentences about uses that no record here tells of."""
         if self._unbound:
             yield (
@@ -443,36 +453,42 @@ class _UsesCollector:
         removed = max((at for intent, at in self._unasked.items() if intent not in self._requests), default=0)
         if removed >= max(1, self._period.since):
             yield (
-                f"Requests up to {date_of(removed)} were removed by `comity node prune`, so steps from that"
+                f"Requests up to {format_utc_timestamp(removed)} were removed by `comity node prune`,"
+                " so steps from that"
                 " period that wrote no output are not listed."
             )
-        writer = self._core.holdings.epoch.writer_of(self._subject.asset)
-        if self.keys.listed() and writer != self._core.identity.member:
+        writer = self._core.holdings.epoch.find_asset_writer(self._subject.asset)
+        if self.keys.list_holders() and writer != self._core.identity.member:
             yield "Only the writer's node has the complete list of who received a key."
-        partners = sorted({_partner(row["to"]) for row in copies})
+        partners = sorted({_format_partner(row["to"]) for row in copies})
         if partners:
-            yield f"These partners can also use their copies outside of governed steps: {first_of(partners)}."
+            yield (
+                "These partners can also use their copies outside of governed steps:"
+                f" {format_truncated_list(partners)}."
+            )
 
 
-def _partner(member: str) -> str:
+def _format_partner(member: str) -> str:
     return "every member" if member == EVERYBODY else member
 
 
-def may_have_run(core: CoalitionCore, request: RecordRow) -> bool:
+def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
     """Whether a step without a result here may have read its inputs.
 
     An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
     refusal is known: partners send all of their refusals, and few of their permits.
     """
-    about = core.store.filed(request.id)
+    about = core.store.list_rows_by_subject(request.id)
     decided = {row.kind: row.id for row in about if row.member == request.member}
     if request.member == core.identity.member:
         permits = [row.id for row in about if row.kind == "permit"]
-        return any(row.kind == "start" for permit in permits for row in core.store.filed(permit))
+        return any(
+            row.kind == "start" for permit in permits for row in core.store.list_rows_by_subject(permit)
+        )
     if "permit" in decided or "refusal" in decided:
         return "permit" in decided
     own_votes = (row for row in about if row.kind == "vote" and row.member == core.identity.member)
-    votes = filter(None, (row.read(Vote) for row in own_votes))
+    votes = filter(None, (row.read_body(Vote) for row in own_votes))
     newest = max(votes, key=lambda vote: vote.t, default=None)
     return newest is not None and any(
         judgement.outcome.mode in ("execute", "restrict") for judgement in newest.judgements
@@ -482,28 +498,30 @@ def may_have_run(core: CoalitionCore, request: RecordRow) -> bool:
 # Assets that were made from it
 
 
-def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[DerivedAssetsResponse | None]:
+def collect_derived_assets(
+    core: CoalitionCore, name: str, period: Period
+) -> Iterator[DerivedAssetsResponse | None]:
     """The assets that were made from an asset, directly or through several steps, also by partners.
 
     Raises:
         Refused: as in `uses`.
     """
-    named = yield from _find_subject(core, name)
+    named = yield from _resolve_target(core, name)
     versions = set(named.wanted or ())
     if named.wanted is None:
-        for page in _versions(core, named.asset):
+        for page in _iter_version_batches(core, named.asset):
             versions |= {row.id for row in page}
             yield None
     rows: dict[str, DerivedAsset] = {}
     old: dict[str, OutOfDateAsset] = {}
-    yield from _add_all_out_of_date(old, ((core, version) for version in sorted(versions)), period)
-    for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
-        yield from _add_all_out_of_date(
+    yield from _add_out_of_date_versions(old, ((core, version) for version in sorted(versions)), period)
+    for portion in _iter_descendant_batches(core, dict.fromkeys(versions, named.asset)):
+        yield from _add_out_of_date_versions(
             old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period
         )
         for descendant in portion:
             if descendant.made.asset != named.asset and descendant.row.at in period:
-                _add_made(rows, descendant)
+                _add_derived_asset(rows, descendant)
         yield None
     yield {
         "asset": named.asset,
@@ -511,45 +529,51 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Derive
         "made": list(rows.values()),
         "out_of_date": list(old.values()),
         "unknown": [
-            *_unrecorded_use_notes(core, named.asset, period),
-            *_copies_note(rows.values()),
-            *_crossing_note(core),
+            *_describe_unrecorded_uses(core, named.asset, period),
+            *_describe_partner_copies(rows.values()),
+            *_describe_cross_coalition_transfers(core),
             *([NOT_REACHED] if old else []),
             *([_OF_OTHERS] if any(entry["member"] != core.identity.member for entry in old.values()) else []),
         ],
     }
 
 
-def _add_all_out_of_date(
+def _add_out_of_date_versions(
     rows: dict[str, OutOfDateAsset], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
-    reported = (pair for pair in versions if pair[0].holdings.adverse_about({pair[1]}))
+    reported = (pair for pair in versions if pair[0].holdings.list_adverse_records({pair[1]}))
     for number, (core, version) in enumerate(reported, 1):
-        _add_out_of_date(rows, core, version, period)
+        _add_version_if_out_of_date(rows, core, version, period)
         if number % WEIGHED_TOGETHER == 0:
             yield
 
 
-def _add_out_of_date(
+def _add_version_if_out_of_date(
     rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
 ) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
-    if not out_of_date(core.holdings, version, core.clock.now()):
+    if not is_version_out_of_date(core.holdings, version, core.clock.now()):
         return
     actuation = core.holdings.get(version, MaterializationRecord)
     if actuation is None or actuation.header.at not in period:
         return
-    records = [(holder, twin.id) for holder, twin in with_twins(core, actuation)]
-    copies = [(member, copy) for holder, i in records for _, member, copy in _copies(holder, i)]
+    records = [(holder, twin.id) for holder, twin in list_records_across_coalitions(core, actuation)]
+    copies = [(member, copy) for holder, i in records for _, member, copy in _iter_partner_copies(holder, i)]
     # A fetch leaves no copy that the writer could delete.
     copied = {member for member, copy in copies if not is_fetch(copy)}
     readers = (
-        (holder, row) for holder, i in records for row in holder.store.at_places(holder.store.readers([i]))
+        (holder, row)
+        for holder, i in records
+        for row in holder.store.get_by_row_numbers(holder.store.find_reader_row_numbers([i]))
     )
-    had = {row.member for holder, row in readers if row.kind != "intent" or may_have_run(holder, row)}
+    had = {row.member for holder, row in readers if row.kind != "intent" or may_have_read_inputs(holder, row)}
     writer = actuation.member
     in_exchange, in_store = (
-        [record for holder, twin in records for record in deletions(holder.holdings, twin, writer, place)]
+        [
+            record
+            for holder, twin in records
+            for record in list_deletion_records(holder.holdings, twin, writer, place)
+        ]
         for place in (EXCHANGE, STORE)
     )
     # A restored node also looks for copies that it may have forgotten, and signs that it found none.
@@ -582,16 +606,18 @@ class _Descendant:
     is_new: bool
 
 
-def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
+def _iter_descendant_batches(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
     """The versions made from those in `known` (id to asset), in portions, the nearest first."""
-    nearest = [use for version, asset in known.items() for use in _used_as(core, version, asset)]
+    nearest = [use for version, asset in known.items() for use in _iter_lineage_keys(core, version, asset)]
     steps, portion, seen = 0, list[_Descendant](), set[object](known)
     while nearest:
         steps += 1
         further: list[tuple[CoalitionCore, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
-            for row in chain.from_iterable(in_portions(partial(holder.store.made_from, used))):
-                body = row.read(MaterializationRecord)
+            for row in chain.from_iterable(
+                iter_record_batches(partial(holder.store.list_derived_versions, used))
+            ):
+                body = row.read_body(MaterializationRecord)
                 if body is None:
                     continue
                 # An own version may have a record in several coalitions.
@@ -601,7 +627,7 @@ def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[
                 portion.append(_Descendant(holder, row, body, source, steps, is_new))
                 if is_new:
                     seen.add(key)
-                    further += _used_as(holder, row.id, body.asset)
+                    further += _iter_lineage_keys(holder, row.id, body.asset)
             if len(portion) >= PORTION or number % PORTION == 0:
                 yield portion
                 portion = []
@@ -609,17 +635,24 @@ def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[
     yield portion
 
 
-def _used_as(core: CoalitionCore, version: bytes, asset: str) -> Iterator[tuple[CoalitionCore, bytes, str]]:
+def _iter_lineage_keys(
+    core: CoalitionCore, version: bytes, asset: str
+) -> Iterator[tuple[CoalitionCore, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
-    record = core.holdings.get(version, MaterializationRecord) if core.coalitions.are_several else None
-    if record is not None and (slot := slot_of(record)) is not None:
-        yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, record))
-        yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
+    record = core.holdings.get(version, MaterializationRecord) if core.coalitions.has_multiple else None
+    if record is not None and (slot := get_version_slot(record)) is not None:
+        yield from (
+            (other, twin.id, asset) for other, twin in core.coalitions.find_counterpart_records(core, record)
+        )
+        yield from (
+            (other, compute_crossing_key(other.coalition, slot), asset)
+            for other in core.coalitions.list_other_cores(core)
+        )
 
 
-def _add_made(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
-    copied = [member for _, member, _ in _copies(descendant.holder, descendant.row.id)]
+def _add_derived_asset(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
+    copied = [member for _, member, _ in _iter_partner_copies(descendant.holder, descendant.row.id)]
     asset = descendant.made.asset
     entry = rows.get(asset)
     if entry is None:
@@ -641,23 +674,28 @@ def _add_made(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
     entry["copied_to"] = sorted({*entry["copied_to"], *copied})
 
 
-def _copies_note(rows: Iterable[DerivedAsset]) -> Iterator[str]:
-    partners = sorted({_partner(member) for row in rows for member in row["copied_to"]})
+def _describe_partner_copies(rows: Iterable[DerivedAsset]) -> Iterator[str]:
+    partners = sorted({_format_partner(member) for row in rows for member in row["copied_to"]})
     if partners:
         yield (
-            f"These partners received copies: {first_of(partners)}. Assets derived from those copies are"
+            f"These partners received copies: {format_truncated_list(partners)}. Assets derived from those copies are"
             " listed only if this node has received their records."
         )
 
 
-def _crossing_note(core: CoalitionCore) -> Iterator[str]:
+def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
     """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
-    own = (record.body for record in core.holdings.every(Transition) if record.member == core.identity.member)
+    own = (
+        record.body
+        for record in core.holdings.list_by_type(Transition)
+        if record.member == core.identity.member
+    )
     others = {body.to for body in own if body.type == "cross"}
     others -= {other.coalition for other in core.coalitions}
-    if names := sorted(short(coalition) for coalition in others if coalition is not None):
+    if names := sorted(shorten_record_id(coalition) for coalition in others if coalition is not None):
         yield (
-            f"You consented to transferring data to other coalitions: {first_of(names)}. Only their members"
+            f"You consented to transferring data to other coalitions: {format_truncated_list(names)}."
+            " Only their members"
             " can see the uses, results, and copies in those coalitions."
         )
 
@@ -665,18 +703,24 @@ def _crossing_note(core: CoalitionCore) -> Iterator[str]:
 # Uses that have no record
 
 
-def _audit_readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
+def _list_audit_mode_outputs(core: CoalitionCore, asset: str, period: Period) -> list[str]:
     """The assets that steps under observation made from an asset."""
-    rows = ((row, seen_in(row)) for row in core.store.observations() if row.asset)
+    rows = ((row, decode_audit_mode_outcome(row)) for row in core.store.list_observations() if row.asset)
     within = ((row, seen) for row, seen in rows if row.updated >= period.since and seen.since < period.before)
     return sorted({row.asset for row, seen in within if asset in (*seen.inputs, *seen.read)})
 
 
-def _unrecorded_use_notes(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
+def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
-    name, observed, governance = named_here(core, asset), core.read_audit_mode(), core.holdings.governance()
-    readers = [named_here(core, reader) for reader in _audit_readers(core, asset, period)]
-    until = max((row.updated for row in core.store.observations("")), default=0)
+    name, observed, governance = (
+        format_local_asset_name(core, asset),
+        core.read_audit_mode(),
+        core.holdings.get_governance(),
+    )
+    readers = [
+        format_local_asset_name(core, reader) for reader in _list_audit_mode_outputs(core, asset, period)
+    ]
+    until = max((row.updated for row in core.store.list_observations("")), default=0)
     if _is_offered_file(core, asset):
         yield (
             f"Pooled query responses computed from the file offered as {name} are not included. To list"
@@ -684,17 +728,18 @@ def _unrecorded_use_notes(core: CoalitionCore, asset: str, period: Period) -> It
         )
     if readers:
         yield (
-            f"Steps in audit mode read {name} and wrote {first_of(readers)}. There is no record of who ran"
+            f"Steps in audit mode read {name} and wrote {format_truncated_list(readers)}. There is no record of who ran"
             " them."
         )
     elif observed.covers(asset):
         yield f"{name} is in audit mode, so there is no record of who read it."
     elif observed.patterns:
-        yield f"Steps are not recorded if they write only assets that are in audit mode: {observed.words()}."
+        yield f"Steps are not recorded if they write only assets that are in audit mode: {observed.describe()}."
     elif until >= max(1, period.since):
         yield (
-            f"Some assets were in audit mode until {date_of(until)}. Steps that wrote only those assets were"
+            f"Some assets were in audit mode until {format_utc_timestamp(until)}."
+            " Steps that wrote only those assets were"
             " not recorded."
         )
-    if governance is not None and not governance.governs(asset):
+    if governance is not None and not governance.is_governed(asset):
         yield f"No policy covers {name}. Steps that neither read nor write governed data are not recorded."

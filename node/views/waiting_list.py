@@ -17,37 +17,46 @@ from comity.node.client.json_values import plain_term
 from comity.node.client.responses import VersionReference, WaitingIntent, WaitingNeed, WaitingSummary
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import approvals_of, classes_held, credential_of, why_not_counted
-from comity.node.derived_state.cause_display import with_modes
+from comity.node.derived_state.approvers import (
+    expand_authority_classes,
+    find_invalid_approval_reason,
+    get_signing_credential,
+    list_intent_approvals,
+)
+from comity.node.derived_state.cause_display import annotate_causes_with_outcomes
 from comity.node.derived_state.code_reviews import (
     ASSETS_TOLD_MAX,
-    detailed_needs,
-    left_unreviewed,
-    review_helps,
+    add_review_details_to_needs,
+    can_provide_needed_review,
+    find_unreviewed_assets,
 )
-from comity.node.derived_state.declined_approvals import partner_intent_view
-from comity.node.derived_state.held_run_lookup import HeldRun, HeldStep, held_runs
+from comity.node.derived_state.declined_approvals import summarize_partner_intent
+from comity.node.derived_state.held_run_lookup import HeldRun, HeldStep, list_held_runs
 from comity.node.derived_state.intent_status import (
     SEEN,
-    departed_owners,
-    is_open,
-    mode_of,
-    own_vote,
-    standing_of,
+    find_own_vote,
+    get_intent_status,
+    get_strictest_vote_outcome,
+    is_intent_open,
+    list_departed_owners,
 )
-from comity.node.derived_state.listing_quotas import fair_share
-from comity.node.derived_state.step_responses import answer
-from comity.node.messages.coded_reasons import need_form
-from comity.node.messages.reason_text import TO_RECOGNISE, deed_for
-from comity.node.views.intents_and_decisions import intent_row
+from comity.node.derived_state.listing_quotas import select_round_robin
+from comity.node.derived_state.step_responses import build_step_response
+from comity.node.messages.coded_reasons import convert_need_to_reason
+from comity.node.messages.reason_text import TO_RECOGNISE, format_remedy
+from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.node.views.paging import LISTED_MAX
-from comity.node.views.releases import copies_waiting, deferred_row, waiting_results
+from comity.node.views.releases import (
+    build_deferred_row,
+    list_copies_awaiting_approval,
+    list_results_awaiting_approval,
+)
 from comity.protocol.bodies.execution import Attestation, Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.bodies.outcome import Need, OutcomeKind, union
+from comity.protocol.bodies.outcome import Need, OutcomeKind, merge_reasons
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
-from comity.protocol.pooling.records import is_answer
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.pooling.records import is_site_response_asset
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""
@@ -55,7 +64,7 @@ RESULTS_MAX: Final = 16
 """Waiting versions of one asset that are listed, of its last partitions. Many partitions then hide no request."""
 
 
-def waiting(core: CoalitionCore) -> list[WaitingIntent]:
+def list_waiting(core: CoalitionCore) -> list[WaitingIntent]:
     """Everything that waits, with what would help. The oldest entry comes first.
 
     The list has this node's own intents, and those of partners that wait for an approval by this organization's
@@ -63,28 +72,32 @@ def waiting(core: CoalitionCore) -> list[WaitingIntent]:
     results that partners get as soon as somebody agrees. Their `intent` is empty. If there are more than `LISTED_MAX`
     entries, each member gets an equal share, and the newest entries stay.
     """
-    return shortened(core, everything(core))
+    return truncate_waiting_list(core, collect_all_waiting(core))
 
 
-def shortened(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
+def truncate_waiting_list(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
     """The entries of `everything` that `waiting` lists."""
-    rows = sorted(summaries, key=_age, reverse=True)
-    listed = fair_share(rows, lambda row: str(row["member"]), LISTED_MAX)
-    return with_differing_inputs(core, sorted(listed, key=_age))
+    rows = sorted(summaries, key=_get_sort_key, reverse=True)
+    listed = select_round_robin(rows, lambda row: str(row["member"]), LISTED_MAX)
+    return annotate_differing_inputs(core, sorted(listed, key=_get_sort_key))
 
 
-def everything(core: CoalitionCore) -> list[WaitingSummary]:
+def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
-    rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_result_rows(core)]
-    rows += _unreviewed_rows(core)
-    for tracked in core.requester.under_way():
+    rows: list[WaitingSummary] = [
+        *list_unsubmitted_step_rows(core, list_held_runs(core)),
+        *list_copies_awaiting_approval(core),
+        *_iter_pending_copy_rows(core),
+    ]
+    rows += _iter_unreviewed_rows(core)
+    for tracked in core.requester.list_active_intents():
         if tracked.standing not in UNDECIDED:
             continue
-        standing = answer(core, tracked.intent.id, restrictions=True)
+        standing = build_step_response(core, tracked.intent.id, restrictions=True)
         row: dict[str, Any] = {
-            **intent_row(core, tracked.intent),
-            "causes": with_modes(core, standing.causes),
-            "needs": [_need_row(core, need, tracked.intent) for need in standing.needs],
+            **build_intent_summary(core, tracked.intent),
+            "causes": annotate_causes_with_outcomes(core, standing.causes),
+            "needs": [_build_need_row(core, need, tracked.intent) for need in standing.needs],
             "votes": standing.votes,
             "asks": tracked.asks,
             # Asking again does not bring back a member that has left.
@@ -92,12 +105,12 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
             and (tracked.standing != "deferred" or tracked.ask_next is not None),
         }
         rows.append(cast("WaitingSummary", row))
-    for asked, needs in approvals_wanted(core):
-        known = partner_intent_view(core, asked)
+    for asked, needs in list_partner_approval_requests(core):
+        known = summarize_partner_intent(core, asked)
         row = {
-            **intent_row(core, asked),
+            **build_intent_summary(core, asked),
             "causes": known["causes"],
-            "needs": [_need_row(core, need, asked) for need in needs],
+            "needs": [_build_need_row(core, need, asked) for need in needs],
             "votes": known["votes"],
             "asks": 0,
             "goes_on_by_itself": False,
@@ -106,29 +119,39 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
     return rows
 
 
-def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
+def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The outputs that permits have left out for a review, in rows like those of waiting intents."""
-    for asked in (intent for intent in core.asked_of_people.own() if not is_open(core, intent)):
+    for asked in (
+        intent for intent in core.pending_approvals.list_own_intents() if not is_intent_open(core, intent)
+    ):
         is_recent = core.clock.now() < asked.body.expires
-        left = left_unreviewed(core, asked) if is_recent and standing_of(core, asked) == "permitted" else {}
+        left = (
+            find_unreviewed_assets(core, asked)
+            if is_recent and get_intent_status(core, asked) == "permitted"
+            else {}
+        )
         if not left:
-            core.asked_of_people.forget(asked)
+            core.pending_approvals.remove_intent(asked)
             continue
-        row, named = deferred_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
-        needs = (term for asset, need in named for term in detailed_needs(core, asked, [need], asset=asset))
+        row, named = build_deferred_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
+        needs = (
+            term
+            for asset, need in named
+            for term in add_review_details_to_needs(core, asked, [need], asset=asset)
+        )
         row["assets"] = [output for output in row["assets"] if output["asset"] in left]
         row["needs"] = [
-            {**_need_row(core, need, asked), "message": f"{need.message}. Then run the step again"}
+            {**_build_need_row(core, need, asked), "message": f"{need.message}. Then run the step again"}
             for need in needs
         ]
         yield row
 
 
-def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
+def _iter_pending_copy_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
     of_asset: defaultdict[str, dict[str, list[CopyStatus]]] = defaultdict(dict)
     for result in sorted(
-        waiting_results(core, RESULTS_MAX + 1),
+        list_results_awaiting_approval(core, RESULTS_MAX + 1),
         key=lambda result: (result.made.header.at, result.made.body.generation),
         reverse=True,
     ):
@@ -150,7 +173,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                     f" {whom}{more}"
                 )
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
-                if is_answer(asset):
+                if is_site_response_asset(asset):
                     text = (
                         f"the response to a query from {whom} needs approval from the authority class"
                         f" {name}{more}"
@@ -160,7 +183,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                 deed = f"comity release show {version} --key KEY --credential CREDENTIAL"
                 needs.append({**plain_term(term), "deed": deed})
             yield {
-                **deferred_row(core, asked),
+                **build_deferred_row(core, asked),
                 "version": version,
                 "at": record.header.at,
                 "assets": [
@@ -175,26 +198,26 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
             }
 
 
-def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
+def _get_sort_key(row: WaitingSummary) -> tuple[int, str, str, str]:
     return row["at"], row["intent"], row["run"], row["step"]
 
 
-def _need_row(core: CoalitionCore, need: CodedReason, asked: AnyRecord) -> WaitingNeed:
-    about = core.holdings.about(asked.id) if need.code == "tier" else ()
+def _build_need_row(core: CoalitionCore, need: CodedReason, asked: AnyRecord) -> WaitingNeed:
+    about = core.holdings.list_by_subject(asked.id) if need.code == "tier" else ()
     is_measured = any(isinstance(record.body, Attestation) for record in about)
     higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
-    return {**plain_term(need), "deed": higher if is_measured else deed_for(need, asked.id.hex())}
+    return {**plain_term(need), "deed": higher if is_measured else format_remedy(need, asked.id.hex())}
 
 
-def with_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
+def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
     """The rows, each with the input versions that only some rows for the same partitions read."""
     reads: dict[str, frozenset[bytes]] = {}
     same: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
     for row in rows:
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
         if record is not None:
-            reads[row["intent"]] = record.body.inputs()
-            same[_slots_made(record.body)].append(row["intent"])
+            reads[row["intent"]] = record.body.collect_input_ids()
+            same[_get_output_partitions(record.body)].append(row["intent"])
     apart: dict[str, frozenset[bytes]] = {}
     for intents in same.values():
         shared = frozenset[bytes].intersection(*(reads[intent] for intent in intents))
@@ -202,16 +225,16 @@ def with_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> li
     entries: list[WaitingIntent] = []
     for row in rows:
         differing = apart.get(row["intent"], frozenset())
-        named = [_version(core, version) for version in sorted(differing)[:INPUTS_LISTED_MAX]]
+        named = [_summarize_version(core, version) for version in sorted(differing)[:INPUTS_LISTED_MAX]]
         entries.append({**row, "inputs_differ": named, "inputs_differ_more": len(differing) - len(named)})
     return entries
 
 
-def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
+def _get_output_partitions(intent: Intent) -> frozenset[tuple[str, str]]:
     return frozenset((group.asset, item.partition) for group in intent.classes for item in group.items)
 
 
-def _version(core: CoalitionCore, actuation: bytes) -> VersionReference:
+def _summarize_version(core: CoalitionCore, actuation: bytes) -> VersionReference:
     """A version in short. It has no name if this node does not hold the actuation."""
     version = core.holdings.get(actuation, MaterializationRecord)
     body = version.body if version is not None else None
@@ -223,7 +246,7 @@ def _version(core: CoalitionCore, actuation: bytes) -> VersionReference:
     }
 
 
-def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
+def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
     """Partners' intents that wait for an approval or a review by this organization's people, with those needs.
 
     These are intents that this organization's own vote deferred. The list leaves out:
@@ -236,27 +259,37 @@ def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], 
     """
     wanted: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
     now, members = core.clock.now(), core.holdings.epoch.members
-    for record in core.asked_of_people:
-        if not is_a(record, Intent) or now >= record.body.expires or standing_of(core, record) != SEEN:
-            core.asked_of_people.forget(record)
+    for record in core.pending_approvals:
+        if (
+            not has_body_type(record, Intent)
+            or now >= record.body.expires
+            or get_intent_status(core, record) != SEEN
+        ):
+            core.pending_approvals.remove_intent(record)
             continue
         if not {record.member, core.identity.member} <= members.keys():
             continue
-        vote = own_vote(core, record.id)
-        if vote is None or mode_of(vote) != str(OutcomeKind.DEFER) or departed_owners(core, vote):
+        vote = find_own_vote(core, record.id)
+        if (
+            vote is None
+            or get_strictest_vote_outcome(vote) != str(OutcomeKind.DEFER)
+            or list_departed_owners(core, vote)
+        ):
             continue
-        approved = classes_approved(core, record)
+        approved = get_approved_classes(core, record)
         needs = [
             need
-            for need in union(*(judgement.outcome.needs for judgement in vote.body.judgements))
-            if _is_for_people(core, record, need, approved)
+            for need in merge_reasons(*(judgement.outcome.needs for judgement in vote.body.judgements))
+            if _can_local_approvers_meet(core, record, need, approved)
         ]
         if needs:
-            wanted.append((record, detailed_needs(core, record, map(need_form, needs))))
+            wanted.append(
+                (record, add_review_details_to_needs(core, record, map(convert_need_to_reason, needs)))
+            )
     return wanted
 
 
-def _is_for_people(
+def _can_local_approvers_meet(
     core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
     """Whether this organization's people can meet a need, by an approval or by a review of the code."""
@@ -265,36 +298,45 @@ def _is_for_people(
         return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:
         return need.parameters["member"] == own
-    held = (record for record in core.holdings.every(Credential) if record.member == own)
-    return any(review_helps(core, intent, record.id) for record in held if "approve" in record.body.actions)
+    held = (record for record in core.holdings.list_by_type(Credential) if record.member == own)
+    return any(
+        can_provide_needed_review(core, intent, record.id)
+        for record in held
+        if "approve" in record.body.actions
+    )
 
 
 def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     return any(
         (not entry.issuers or core.identity.member in entry.issuers)
-        and authority_class in classes_held(core, (entry.name,))
+        and authority_class in expand_authority_classes(core, (entry.name,))
         for entry in (governance.taxonomy.classes if governance is not None else ())
     )
 
 
-def classes_approved(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
+def get_approved_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
     """The authority classes, with wider ones, for which this organization's people approved an intent."""
     classes = {
         name
-        for record in approvals_of(core, intent)
-        if record.member == core.identity.member and not why_not_counted(core, record, intent)
-        for name in getattr(credential_of(core, record), "classes", ())
+        for record in list_intent_approvals(core, intent)
+        if record.member == core.identity.member and not find_invalid_approval_reason(core, record, intent)
+        for name in getattr(get_signing_credential(core, record), "classes", ())
     }
-    return classes_held(core, classes)
+    return expand_authority_classes(core, classes)
 
 
-def unasked(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
+def list_unsubmitted_step_rows(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
     """The steps of held runs that have no intent, with what they lack, in rows like those of waiting intents."""
-    return [_unasked(core, held, step) for held in runs for step in held.steps if not step.intent]
+    return [
+        _build_unsubmitted_step_row(core, held, step)
+        for held in runs
+        for step in held.steps
+        if not step.intent
+    ]
 
 
-def _unasked(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSummary:
+def _build_unsubmitted_step_row(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSummary:
     return {
         "intent": "",
         "member": core.identity.member,
@@ -317,8 +359,8 @@ def _unasked(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSumma
             }
             for output in step.assets
         ],
-        "causes": with_modes(core, step.causes),
-        "needs": [{**plain_term(cause), "deed": deed_for(cause, "")} for cause in step.causes],
+        "causes": annotate_causes_with_outcomes(core, step.causes),
+        "needs": [{**plain_term(cause), "deed": format_remedy(cause, "")} for cause in step.causes],
         "votes": {},
         "asks": 0,
         "goes_on_by_itself": True,

@@ -16,52 +16,57 @@ from graphlib import TopologicalSorter
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.attestation.bundles.offline import counted_by
+from comity.attestation.bundles.offline import find_common_code_statements
 from comity.attestation.evaluation.claims import (
     PermittedGroup,
-    causes_in,
-    item_filled,
-    outcomes_on,
-    permitted_classes,
+    collect_outcome_causes,
+    get_outcomes_by_member,
+    list_permitted_groups,
+    match_permitted_partition,
 )
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.reviews import is_statement
-from comity.node.access_checks.authorization import why_not_read
+from comity.attestation.evaluation.reviews import is_unexpired_code_statement
+from comity.node.access_checks.authorization import find_read_blockers
 from comity.node.client.code_schemas import CodeStatement
 from comity.node.client.json_values import plain_term
-from comity.node.client.problems import NAME_BYTES_MAX, RequestRefusedError, first_of, format_clause
+from comity.node.client.problems import (
+    NAME_BYTES_MAX,
+    RequestRefusedError,
+    format_clause,
+    format_truncated_list,
+)
 from comity.node.client.step_schemas import CodedReason, RefusalRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.automation_credentials import usual_realm
-from comity.node.derived_state.code_reviews import detailed_needs, statement_row
-from comity.node.derived_state.held_run_lookup import HeldRun, held_run, held_runs
-from comity.node.derived_state.intent_status import newest_decision
-from comity.node.derived_state.published_assets import published_names
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.code_reviews import add_review_details_to_needs, build_statement_summary
+from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run, list_held_runs
+from comity.node.derived_state.intent_status import find_latest_decision
+from comity.node.derived_state.published_assets import list_partner_assets_in_policy
 from comity.node.derived_state.record_lookup import (
     ID_DIGITS_MIN,
-    is_whole_id,
-    named_by_id,
-    partitions_listed,
-    slots_of,
+    find_record_by_id_prefix,
+    format_partition_list,
+    is_full_record_id,
+    list_asset_heads,
 )
-from comity.node.derived_state.step_responses import COPY, is_of_copy
-from comity.node.derived_state.stricter_rules import outdated_message
-from comity.node.derived_state.version_taints import marks_of
-from comity.node.derived_state.versions import run_behind, verdicts_on
-from comity.node.messages.coded_reasons import cause_form, obligation_form
-from comity.node.store.head_names import filed_as
+from comity.node.derived_state.step_responses import COPY, is_copy_refusal
+from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
+from comity.node.derived_state.version_taints import list_version_taints
+from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
+from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
+from comity.node.store.head_names import build_head_name
 from comity.node.store.rows import Head
 from comity.node.views import intents_and_decisions
-from comity.node.views.column_origins import column_copies, column_origins
-from comity.node.views.evaluation_traces import case_behind
-from comity.node.views.invalidated_versions import wrong_version
-from comity.node.views.lineage import vouched_under
-from comity.node.views.paging import newest_stored
-from comity.node.views.releases import copies_lacking
-from comity.node.views.waiting_list import unasked
-from comity.protocol.bodies.engine_media_types import enforced
+from comity.node.views.column_origins import find_column_origins, list_column_copies
+from comity.node.views.evaluation_traces import rebuild_evaluation_context
+from comity.node.views.invalidated_versions import describe_invalidated_version
+from comity.node.views.lineage import list_permit_vouchers
+from comity.node.views.paging import list_recent_records
+from comity.node.views.releases import explain_blocked_copies
+from comity.node.views.waiting_list import list_unsubmitted_step_rows
+from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -71,11 +76,21 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
-from comity.protocol.decision_inputs.column_classes import column_key
-from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.name_escaping import asset_and_partition, column_as_written, column_spelled
-from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.serialization.name_escaping import (
+    escape_column_name,
+    parse_asset_partition,
+    unescape_column_name,
+)
+from comity.protocol.serialization.verified import (
+    AnyRecord,
+    Decision,
+    VerifiedRecord,
+    has_body_type,
+    is_decision,
+)
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
@@ -125,12 +140,12 @@ class WhySubject:
     column: str = ""
 
     @property
-    def is_unmade(self) -> bool:
+    def is_unmaterialized(self) -> bool:
         """Whether it is an asset of which neither a version nor an intent is known."""
         return self.kind == "asset" and not self.intents and self.head is None and self.made is None
 
 
-def why(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
+def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
     """Why a run, an asset, an intent or its result is as it is.
 
     Args:
@@ -147,16 +162,16 @@ def why(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
             "form_invalid", f"The name must be between 1 and {NAME_BYTES_MAX} bytes long.", 422
         )
     if column:
-        asked = _by_asset(core, name)
+        asked = _find_subject_by_asset(core, name)
         asked = asked and replace(asked, column=column)
     else:
-        asked = _by_id(core, name) or _by_name(core, name)
-    if asked is None or _is_known_elsewhere(core, asked):
-        raise _not_found(core, name)
+        asked = _find_subject_by_id(core, name) or _find_subject_by_name(core, name)
+    if asked is None or _belongs_to_other_coalition(core, asked):
+        raise _build_not_found_error(core, name)
     shown = asked.intents[:INTENTS_MAX]
     intents = [
-        _explain(core, asked, record, *code)
-        for record, code in zip(shown, _code_history(asked), strict=False)
+        _explain_intent(core, asked, record, *code)
+        for record, code in zip(shown, _compute_code_history(asked), strict=False)
     ]
     if asked.kind == "run":
         # People read a run from its first step on.
@@ -167,7 +182,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
     last_made = (
         core.holdings.get(asked.made.actuation, MaterializationRecord) if asked.made is not None else newest
     )
-    unvouched = core.carried.causes_for(core, [newest]) if newest is not None else ()
+    unvouched = core.carried.get_missing_voucher_causes(core, [newest]) if newest is not None else ()
     return {
         "what": asked.kind,
         "name": asked.name,
@@ -176,18 +191,18 @@ def why(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
         "column_stored": _is_column_stored(newest, asked.column),
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
-        "wrong": wrong_version(core, last_made) if last_made is not None else None,
-        "marks": _marks(core, newest),
-        "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
-        "unvouched": [plain_term(cause_form(cause)) for cause in unvouched],
+        "wrong": describe_invalidated_version(core, last_made) if last_made is not None else None,
+        "marks": _list_later_problems(core, newest),
+        "barred": list(map(plain_term, find_read_blockers(core, newest))) if newest is not None else [],
+        "unvouched": [plain_term(convert_cause_to_reason(cause)) for cause in unvouched],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
         "observed": asked.kind == "asset" and core.read_audit_mode().covers(asked.name),
         "intents": intents,
         "intents_more": len(asked.intents) - len(shown),
-        "unasked": unasked(core, [asked.held] if asked.held is not None else []),
-        "refused": _bridge_refusals(core, asked),
+        "unasked": list_unsubmitted_step_rows(core, [asked.held] if asked.held is not None else []),
+        "refused": _list_integration_refusals(core, asked),
         "member": core.identity.member,
-        "realm": usual_realm(core),
+        "realm": get_default_environment(core),
         "now": core.clock.now(),
     }
 
@@ -196,25 +211,31 @@ def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, col
     """Whether the record of a version names a column; None if it names no columns, or if no column is asked about."""
     if version is None or not column or not version.body.content.columns:
         return None
-    return column_key(column_spelled(column)) in map(column_key, version.body.content.columns)
-
-
-def _is_known_elsewhere(core: CoalitionCore, asked: WhySubject) -> bool:
-    """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
-    if not core.coalitions.are_several or asked.intents or asked.head is not None:
-        return False
-    if asked.kind == "run":
-        return any(peer.store.intents(run=asked.name, limit=1) for peer in core.coalitions.beside(core))
-    return not _is_governed(core, asked.name) and any(
-        _is_governed(peer, asked.name) or slots_of(peer, asked.name) for peer in core.coalitions.beside(core)
+    return compute_column_key(escape_column_name(column)) in map(
+        compute_column_key, version.body.content.columns
     )
 
 
-def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
+def _belongs_to_other_coalition(core: CoalitionCore, asked: WhySubject) -> bool:
+    """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
+    if not core.coalitions.has_multiple or asked.intents or asked.head is not None:
+        return False
+    if asked.kind == "run":
+        return any(
+            peer.store.list_intents(run=asked.name, limit=1)
+            for peer in core.coalitions.list_other_cores(core)
+        )
+    return not _is_governed(core, asked.name) and any(
+        _is_governed(peer, asked.name) or list_asset_heads(peer, asked.name)
+        for peer in core.coalitions.list_other_cores(core)
+    )
+
+
+def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
     """Whether a step was refused for unpublished rules, and the organization's policies have changed since."""
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
-    for own in (coalition for coalition in core.coalitions.present() if coalition.is_alone):
+    for own in (coalition for coalition in core.coalitions.list_active_cores() if coalition.is_sole_member):
         epochs = sorted(own.holdings.epochs.values(), key=lambda epoch: epoch.number)
         earlier = [epoch.body.policies for epoch in epochs if epoch.body.started <= refusal["at"]]
         if earlier[-1:] != [own.holdings.epoch.body.policies]:
@@ -222,7 +243,7 @@ def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
     return False
 
 
-def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
+def _list_integration_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
         newest = (
@@ -231,11 +252,11 @@ def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefus
         # The bridge may refuse something in the second of the intent.
         times = [asked.intents[0].header.at - 1] if asked.intents else []
         since = max([*times, newest.header.at if newest is not None else 0])
-        reported = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
-        reported = [refusal for refusal in reported if not _is_published_since(core, refusal)]
+        reported = _list_recent_refusals(core, lambda form: _is_refusal_about_asset(core, form, asked), since)
+        reported = [refusal for refusal in reported if not _is_refusal_superseded_by_policy(core, refusal)]
         if newest is None:
             return reported
-        held = [_as_reported(answer, reported) for answer in copies_lacking(core, newest)]
+        held = [_find_matching_report(answer, reported) for answer in explain_blocked_copies(core, newest)]
         # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
         of_store = [refusal for refusal in reported if refusal["codes"] == ["copy_undecided"] and not held]
         failures = [
@@ -243,16 +264,18 @@ def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefus
         ]
         return [*failures, *of_store, *held]
     runs = {asked.name} if asked.kind == "run" else {intent.body.run.run for intent in asked.intents}
-    return _refusals_of(core, lambda form: form.run in runs)
+    return _list_recent_refusals(core, lambda form: form.run in runs)
 
 
-def _marks(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord] | None) -> list[LaterProblem]:
+def _list_later_problems(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord] | None
+) -> list[LaterProblem]:
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
     if version is None or version.header.outcome != "promoted":
         return []
     intent = core.holdings.get(version.body.intent, Intent)
-    marks = marks_of(core, intent, version) if intent is not None else []
-    message, epoch = outdated_message(core, version.id), core.holdings.epoch
+    marks = list_version_taints(core, intent, version) if intent is not None else []
+    message, epoch = describe_newly_withheld_columns(core, version.id), core.holdings.epoch
     if message:
         mark: LaterProblem = {
             "record": epoch.id.hex(),
@@ -270,10 +293,12 @@ def _marks(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord] |
 # Finding the subject of a question
 
 
-def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
+def _load_sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
     by_id = {record.id: record for record in core.holdings.get_all(ids, Intent)}
-    needed = {intent: _upstream_intents(core, record) & by_id.keys() for intent, record in by_id.items()}
+    needed = {
+        intent: _get_upstream_intent_ids(core, record) & by_id.keys() for intent, record in by_id.items()
+    }
     steps: dict[bytes, int] = {}
     # A run may ask for all of its steps in one second. Then an intent comes after those whose results it needs.
     for intent in TopologicalSorter(needed).static_order():
@@ -282,29 +307,34 @@ def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[Verified
     return tuple(reversed(order))
 
 
-def _upstream_intents(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
+def _get_upstream_intent_ids(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
     return {
-        version.body.intent for version in core.holdings.get_all(intent.body.inputs(), MaterializationRecord)
+        version.body.intent
+        for version in core.holdings.get_all(intent.body.collect_input_ids(), MaterializationRecord)
     }
 
 
-def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
-    asked = _by_run(core, name) or _by_asset(core, name)
-    return (_by_column(core, name) if asked is None or asked.is_unmade else None) or asked
+def _find_subject_by_name(core: CoalitionCore, name: str) -> WhySubject | None:
+    asked = _find_subject_by_run(core, name) or _find_subject_by_asset(core, name)
+    return (
+        _find_subject_by_column(core, name) if asked is None or asked.is_unmaterialized else None
+    ) or asked
 
 
-def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
+def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     """The record whose id begins with the text, if there is an intent behind it."""
-    match = named_by_id(core, name)
+    match = find_record_by_id_prefix(core, name)
     if match is None:
-        if is_whole_id(name) or any(named_by_id(other, name) for other in core.coalitions.beside(core)):
+        if is_full_record_id(name) or any(
+            find_record_by_id_prefix(other, name) for other in core.coalitions.list_other_cores(core)
+        ):
             hint = "A partner may have the record, or it may have been removed by `comity node prune`."
             raise RequestRefusedError("not_found", f"This node has no record with the ID {name}.", 404, hint)
         return None
     record_id, kind = match["id"], match["kind"]
     record = core.holdings.get(bytes.fromhex(record_id))
-    intent = record if kind == "intent" else _intent_of(core, record)
-    if not is_a(intent, Intent):
+    intent = record if kind == "intent" else _find_related_intent(core, record)
+    if not has_body_type(intent, Intent):
         raise RequestRefusedError(
             "not_found",
             f"{record_id[:16]} is a record of kind {kind.replace('_', ' ')}, and this node has no intent"
@@ -315,66 +345,71 @@ def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     return WhySubject(kind, record_id, (intent,))
 
 
-def _intent_of(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
+def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
     """The intent that a record is about: its body names the intent, or its first subject does, as in an approval."""
     if record is None:
         return None
     named: Any = getattr(record.body, "intent", None)
     candidates = [named] if isinstance(named, bytes) else list(record.header.subject)
-    return next((core.holdings.get(target) for target in candidates if core.store.holds([target])), None)
+    return next(
+        (core.holdings.get(target) for target in candidates if core.store.find_existing_ids([target])), None
+    )
 
 
-def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
+def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     """The intents of a run. Each intent names its run (`RunReference`).
 
     If the run asked for the same work as another run, the intents are those of the other run.
     """
-    held = held_run(core, name)
-    own = {row.intent for row in core.store.intents(run=name)}
-    answered = {row.intent for row in core.store.of_run(name) if row.intent}
-    intents = {*own, *answered, *core.store.asking(core.coalition, run=name)}
+    held = find_held_run(core, name)
+    own = {row.intent for row in core.store.list_intents(run=name)}
+    answered = {row.intent for row in core.store.list_run_rows(name) if row.intent}
+    intents = {*own, *answered, *core.store.find_intent_ids(core.coalition, run=name)}
     if held is not None:
         # The run may wait for intents of another run.
         intents |= {bytes.fromhex(step.intent) for step in held.steps if step.intent}
     if intents or held is not None or any(form.run == name for _, form in core.refusals):
-        return WhySubject("run", name, _sorted_intents(core, intents), held=held)
+        return WhySubject("run", name, _load_sorted_intents(core, intents), held=held)
     if len(name) < ID_DIGITS_MIN:
         return None
-    known = {*core.store.runs_asking(core.coalition, name), *(entry.run for entry in held_runs(core))}
+    known = {
+        *core.store.find_runs_by_prefix(core.coalition, name),
+        *(entry.run for entry in list_held_runs(core)),
+    }
     runs = sorted(run for run in known if run.startswith(name))
     if len(runs) > 1:
-        what = f"More than one run ID starts with {name}: {first_of(runs)}"
+        what = f"More than one run ID starts with {name}: {format_truncated_list(runs)}"
         raise RequestRefusedError("not_found", what, 404, "Provide more characters of the ID.")
-    return _by_run(core, runs[0]) if runs else None
+    return _find_subject_by_run(core, runs[0]) if runs else None
 
 
-def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
+def _find_subject_by_column(core: CoalitionCore, name: str) -> WhySubject | None:
     """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
-    asset, _, column = asset_and_partition(name)[0].rpartition(".")
+    asset, _, column = parse_asset_partition(name)[0].rpartition(".")
     # The domain of a member has dots, too.
     if not asset or not column or "/" in column:
         return None
-    subject = _by_asset(core, name, f".{column}")
+    subject = _find_subject_by_asset(core, name, f".{column}")
     if subject is None:
         return None
-    names = asset_id(core, asset), asset_id(core, f"{asset}.{column}")
-    has_own_entry = any(len({bundle.rule_for(name) for name in names}) > 1 for bundle in core.policies)
-    return replace(subject, column=column) if has_own_entry or not subject.is_unmade else None
+    names = resolve_asset_id(core, asset), resolve_asset_id(core, f"{asset}.{column}")
+    has_own_entry = any(len({bundle.find_asset_rule(name) for name in names}) > 1 for bundle in core.policies)
+    return replace(subject, column=column) if has_own_entry or not subject.is_unmaterialized else None
 
 
-def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
+def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
     """An asset with its newest intents, and that of its newest version. The suffix `column` is cut from its name."""
-    text, partition = asset_and_partition(name)
-    asset = asset_id(core, text.removesuffix(column))
-    realm = usual_realm(core)
-    heads = standing_heads(core, asset, realm=realm)
-    asking = _newest_asking(core, asset, partition)
-    last = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
+    text, partition = parse_asset_partition(name)
+    asset = resolve_asset_id(core, text.removesuffix(column))
+    realm = get_default_environment(core)
+    heads = list_effective_heads(core, asset, realm=realm)
+    asking = _find_latest_intent_ids(core, asset, partition)
+    last = core.store.list_heads(build_head_name(asset, realm), partition, coalition=core.coalition)
     if not last and not asking and (_is_run_id(text) or not _is_governed(core, asset)):
         return None
     chosen = [head for head in heads if partition in (None, head.partition)]
     if partition is None and len(chosen) > 1:
-        what = f"{asset} has {len(chosen)} partitions on this node: {partitions_listed(chosen)}"
+        what = f"{asset} has {len(chosen)} partitions on this node: {format_partition_list(chosen)}"
         raise RequestRefusedError(
             "partition_missing", what, 409, f"Specify a partition, such as {text}@{chosen[0].partition}"
         )
@@ -385,7 +420,7 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
     ids = (slot.actuation for slot in (head, latest) if slot is not None)
     behind = [version.body.intent for version in core.holdings.get_all(ids, MaterializationRecord)]
     intents = {*asking, *behind}
-    return WhySubject("asset", asset, _sorted_intents(core, intents), partition, head, latest)
+    return WhySubject("asset", asset, _load_sorted_intents(core, intents), partition, head, latest)
 
 
 def _is_run_id(text: str) -> bool:
@@ -395,37 +430,37 @@ def _is_run_id(text: str) -> bool:
     return False
 
 
-def _newest_asking(core: CoalitionCore, asset: str, partition: str | None) -> set[bytes]:
+def _find_latest_intent_ids(core: CoalitionCore, asset: str, partition: str | None) -> set[bytes]:
     """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
     limit = OF_ASSET_MAX if partition is None else -1
     candidates = chain.from_iterable(
-        core.store.asking(
+        core.store.find_intent_ids(
             core.coalition, asset=asset, partition=partition, member=member, limit=limit, by_arrival=True
         )
         for member in (core.identity.member, None)
     )
     newest: set[bytes] = set()
     for candidate in candidates:
-        if partition is None or _asks_for_partition(core.store.get([candidate])[0], asset, partition):
+        if partition is None or _requests_partition(core.store.get([candidate])[0], asset, partition):
             newest.add(candidate)
         if len(newest) == OF_ASSET_MAX:
             break
     return newest
 
 
-def _asks_for_partition(record: SignedRecord, asset: str, partition: str) -> bool:
+def _requests_partition(record: SignedRecord, asset: str, partition: str) -> bool:
     """This reads the intent without a check of its signature."""
-    intent = decoded(record, Intent)
+    intent = try_decode_record(record, Intent)
     groups = intent.body.classes if intent is not None else ()
-    return any(group.asset == asset and group.index_of(partition) is not None for group in groups)
+    return any(group.asset == asset and group.find_partition_index(partition) is not None for group in groups)
 
 
 def _is_governed(core: CoalitionCore, asset: str) -> bool:
-    governance = core.holdings.governance()
-    return governance is not None and governance.governs(asset)
+    governance = core.holdings.get_governance()
+    return governance is not None and governance.is_governed(asset)
 
 
-def _not_found(core: CoalitionCore, name: str) -> RequestRefusedError:
+def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedError:
     """The refusal, with known runs and assets that have similar names."""
     if _is_run_id(name):
         hint = (
@@ -435,17 +470,17 @@ def _not_found(core: CoalitionCore, name: str) -> RequestRefusedError:
         if core.read_audit_mode().patterns:
             hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
         return RequestRefusedError("not_found", f"This node has no intents for run {name}.", 404, hint)
-    stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
-    newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]
+    stored = list_recent_records(core, ("intent",), NEAR_AMONG_MAX)
+    newest = [intent.body for record in stored if (intent := try_decode_record(record, Intent)) is not None]
     assets = {group.asset for intent in newest for group in intent.classes}
     for member in core.holdings.epoch.members.values():
         for domain in member.namespaces:
-            heads = core.store.heads_below(domain, core.coalition, limit=NEAR_AMONG_MAX)
+            heads = core.store.list_domain_heads(domain, core.coalition, limit=NEAR_AMONG_MAX)
             assets |= {head.asset for head in heads}
     own = f"{core.identity.member}/"
-    names = {asset.removeprefix(own) for asset in assets} | assets | set(published_names(core))
+    names = {asset.removeprefix(own) for asset in assets} | assets | set(list_partner_assets_in_policy(core))
     names |= {intent.run.run for intent in newest}
-    near = difflib.get_close_matches(asset_and_partition(name)[0], sorted(names), n=NEAR_MAX)
+    near = difflib.get_close_matches(parse_asset_partition(name)[0], sorted(names), n=NEAR_MAX)
     hint = (
         f"Similar names: {', '.join(near)}"
         if near
@@ -461,7 +496,7 @@ def _not_found(core: CoalitionCore, name: str) -> RequestRefusedError:
 # Explaining each intent
 
 
-def _decision_meant(
+def _select_decision(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
@@ -476,71 +511,75 @@ def _decision_meant(
         )
         if is_decision(decided) and decided.body.intent == intent.id:
             return decided
-    return newest_decision(core, intent)
+    return find_latest_decision(core, intent)
 
 
-def _outputs_meant(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
+def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
     """The claims of a permit for the asset and the partition whose column was named."""
     return [
         output
-        for output in (permitted_classes(intent, permit.claims) if subject.column else ())
+        for output in (list_permitted_groups(intent, permit.claims) if subject.column else ())
         if output.group.asset == subject.name
-        and (not subject.partition or output.group.index_of(subject.partition) is not None)
+        and (not subject.partition or output.group.find_partition_index(subject.partition) is not None)
     ]
 
 
-def _classes_withheld(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
+def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
-    meant, column = _outputs_meant(subject, intent, permit), column_spelled(subject.column)
-    return sorted({name for output in meant for name in output.classes_withholding(column)})
+    meant, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
+    return sorted({name for output in meant for name in output.find_withholding_classes(column)})
 
 
-def _governance_of(core: CoalitionCore, permit: Permit) -> Governance | None:
+def _get_permit_governance(core: CoalitionCore, permit: Permit) -> Governance | None:
     """The policies under which a permit was given; None if this node does not hold them."""
     epoch = core.holdings.epochs.get(permit.epoch)
     if epoch is None:
         return None
     is_current = epoch.id == core.holdings.epoch.id
-    return core.holdings.governance() if is_current else core.holdings.governance_at(epoch)
+    return core.holdings.get_governance() if is_current else core.holdings.compile_governance(epoch)
 
 
-def _column_classes(
+def _list_column_class_origins(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: Permit
 ) -> list[ColumnOrigin]:
-    meant = _outputs_meant(subject, intent, permit)
-    governance = _governance_of(core, permit) if meant else None
+    meant = _select_column_outputs(subject, intent, permit)
+    governance = _get_permit_governance(core, permit) if meant else None
     if governance is None:
         return []
-    column, declared = column_spelled(subject.column), meant[0].group.columns
-    alike = (name for name in declared if column_key(name) == column_key(column))
+    column, declared = escape_column_name(subject.column), meant[0].group.columns
+    alike = (name for name in declared if compute_column_key(name) == compute_column_key(column))
     column = column if column in declared else next(alike, column)
-    return column_origins(core, governance, intent, permit, meant[0], column)
+    return find_column_origins(core, governance, intent, permit, meant[0], column)
 
 
-def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
+def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
     """The obligations of the rules that the votes name. An obligation in a permit does not name its rule."""
     claims = [claim for claim in permit.claims if claim.obligations]
-    governance = _governance_of(core, permit) if claims else None
+    governance = _get_permit_governance(core, permit) if claims else None
     if governance is None:
         return []
     votes = [core.holdings.get(vote) for vote in permit.votes]
-    named = {cause.rule for claim in claims for cause in causes_in(outcomes_on(claim.index, votes).values())}
+    named = {
+        cause.rule
+        for claim in claims
+        for cause in collect_outcome_causes(get_outcomes_by_member(claim.index, votes).values())
+    }
     rules = [rule for bundle in governance.bundles for rule in bundle.rules.rules if rule.id in named]
     return [
-        plain_term(replace(obligation_form(term), rule=rule.id))
+        plain_term(replace(convert_obligation_to_reason(term), rule=rule.id))
         for rule in rules
         for term in rule.effects.obliges
     ]
 
 
-def _written_versions(
+def _summarize_written_versions(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
     named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
     by_asset: defaultdict[str, list[VerifiedRecord[MaterializationRecord]]] = defaultdict(list)
-    for record in core.holdings.about(permit.id):
-        if is_a(record, MaterializationRecord) and (record.member, record.header.outcome) == (
+    for record in core.holdings.list_by_subject(permit.id):
+        if has_body_type(record, MaterializationRecord) and (record.member, record.header.outcome) == (
             permit.member,
             "promoted",
         ):
@@ -553,41 +592,41 @@ def _written_versions(
         chosen = max(
             meant, key=lambda version: (version.id.hex() in named, version.header.at, version.body.partition)
         )
-        read = item_filled(chosen.body, intent, permit.body)
-        beyond = read.columns_withheld(core.holdings.get) if read is not None else []
-        withheld, how = enforced(chosen.body, beyond)
+        read = match_permitted_partition(chosen.body, intent, permit.body)
+        beyond = read.list_withheld_columns(core.holdings.get) if read is not None else []
+        withheld, how = summarize_enforcement(chosen.body, beyond)
         if "columns_not_allowed" in how:
-            how["columns_not_allowed"] = list(map(column_as_written, how["columns_not_allowed"]))
+            how["columns_not_allowed"] = list(map(unescape_column_name, how["columns_not_allowed"]))
         rows.append(
             {
                 "actuation": chosen.id.hex(),
                 "asset": asset,
                 "partition": chosen.body.partition,
                 "partitions": len({version.body.partition for version in versions}),
-                "columns": list(map(column_as_written, chosen.body.content.columns)),
-                "columns_withheld": list(map(column_as_written, withheld)),
+                "columns": list(map(unescape_column_name, chosen.body.content.columns)),
+                "columns_withheld": list(map(unescape_column_name, withheld)),
                 **how,
-                "wrong": wrong_version(core, chosen),
+                "wrong": describe_invalidated_version(core, chosen),
             }
         )
     return rows
 
 
-def _explain(
+def _explain_intent(
     core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ExplainedIntent:
-    decided = _decision_meant(core, subject, record)
-    permit = decided if is_a(decided, Permit) else None
-    asked = intents_and_decisions.intent(core, record.id)
+    decided = _select_decision(core, subject, record)
+    permit = decided if has_body_type(decided, Permit) else None
+    asked = intents_and_decisions.build_intent_details(core, record.id)
     # `comity record show` has the signed record, for a verifier.
     del asked["record"]
-    decision = _decision(core, decided) if decided is not None else None
+    decision = _build_decision_view(core, decided) if decided is not None else None
     # A permit may leave the asset out, because its code waits for a review.
     if decision is not None and subject.kind == "asset":
         for vote in decision["votes"]:
             for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
                 if group.asset == subject.name:
-                    needs = detailed_needs(
+                    needs = add_review_details_to_needs(
                         core,
                         record,
                         (CodedReason(**need) for need in judged_class["needs"]),
@@ -597,40 +636,47 @@ def _explain(
     return {
         "intent": asked,
         "decision": decision,
-        "work": _work(core, permit) if permit else [],
-        "written": _written_versions(core, subject, record.body, permit) if permit else [],
-        "classes_withheld": _classes_withheld(subject, record.body, permit.body) if permit else [],
-        "column_classes": _column_classes(core, subject, record.body, permit.body) if permit else [],
-        "column_copies": column_copies(core, record),
-        "rule_obligations": _rule_obligations(core, permit.body) if permit else [],
+        "work": _list_work_records(core, permit) if permit else [],
+        "written": _summarize_written_versions(core, subject, record.body, permit) if permit else [],
+        "classes_withheld": _list_withholding_classes(subject, record.body, permit.body) if permit else [],
+        "column_classes": _list_column_class_origins(core, subject, record.body, permit.body)
+        if permit
+        else [],
+        "column_copies": list_column_copies(core, record),
+        "rule_obligations": _list_rule_obligations(core, permit.body) if permit else [],
         "code_before": code_before,
         "codes": codes,
-        "statements": _statements(core, subject, record.body, decided) if decided is not None else {},
-        "vouched": vouched_under(core, permit.body, subject.name if subject.kind == "asset" else "")
+        "statements": _collect_code_statements(core, subject, record.body, decided)
+        if decided is not None
+        else {},
+        "vouched": list_permit_vouchers(core, permit.body, subject.name if subject.kind == "asset" else "")
         if permit
         else [],
     }
 
 
-def _statements(
+def _collect_code_statements(
     core: CoalitionCore, subject: WhySubject, intent: Intent, decided: Decision
 ) -> dict[str, list[CodeStatement]]:
     """By asset: the authorships and reviews that the votes of a decision counted."""
     ask = core.holdings.get(decided.body.ask, VoteRequest)
     if ask is None or not any(
-        is_statement(record, 0) for record in core.holdings.get_all(ask.body.relied, Observation)
+        is_unexpired_code_statement(record, 0)
+        for record in core.holdings.get_all(ask.body.relied, Observation)
     ):
         return {}
-    cases = (case_behind(core, vote) for vote in core.holdings.get_all(decided.body.votes, Vote))
+    cases = (
+        rebuild_evaluation_context(core, vote) for vote in core.holdings.get_all(decided.body.votes, Vote)
+    )
     return {
-        group.asset: [statement_row(core, statement.record) for statement in signed]
-        for group, code in zip(intent.classes, counted_by(filter(None, cases)), strict=False)
+        group.asset: [build_statement_summary(core, statement.record) for statement in signed]
+        for group, code in zip(intent.classes, find_common_code_statements(filter(None, cases)), strict=False)
         if (signed := (*code.authorships, *code.reviews))
         and (subject.kind != "asset" or group.asset == subject.name)
     }
 
 
-def _code_history(asked: WhySubject) -> list[tuple[str, int]]:
+def _compute_code_history(asked: WhySubject) -> list[tuple[str, int]]:
     """For each intent: the code that its step had just before, and how many versions its code had.
 
     After a deployment, a held run is asked for again with the new code.
@@ -649,36 +695,41 @@ def _code_history(asked: WhySubject) -> list[tuple[str, int]]:
     return [(before, len(set(digests))) for before, digests in reversed(history)]
 
 
-def _decision(core: CoalitionCore, decided: Decision) -> ExplainedDecision:
+def _build_decision_view(core: CoalitionCore, decided: Decision) -> ExplainedDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
     epoch = core.holdings.epochs.get(decided.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
-    shown: ExplainedDecision = {**intents_and_decisions.decision(core, decided.id), "quorum": quorum}
+    shown: ExplainedDecision = {
+        **intents_and_decisions.build_decision_details(core, decided.id),
+        "quorum": quorum,
+    }
     del shown["record"]
     return shown
 
 
-def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
+def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     """The newest starts and actuations under a permit, the oldest first."""
     rows: list[WorkRecord] = []
-    for record in core.holdings.about(permit.id):
+    for record in core.holdings.list_by_subject(permit.id):
         body = record.body
         if isinstance(body, Start | MaterializationRecord) and record.member == permit.member:
-            wrong = wrong_version(core, record)
+            wrong = describe_invalidated_version(core, record)
             rows.append(
                 {
                     "record": record.id.hex(),
                     "kind": record.header.kind,
                     "state": wrong["state"] if wrong is not None else record.header.outcome,
                     "wrong": wrong,
-                    "marks": _marks(core, record) if is_a(record, MaterializationRecord) else [],
-                    "discarded": _why_discarded(core, record),
+                    "marks": _list_later_problems(core, record)
+                    if has_body_type(record, MaterializationRecord)
+                    else [],
+                    "discarded": _list_discard_reasons(core, record),
                     "at": record.header.at,
                     "asset": body.asset,
                     "partition": body.partition,
                     "last": body.last if isinstance(body, Start) else "",
                     "attempt": body.attempt,
-                    "run": (body.run if isinstance(body, Start) else run_behind(core, body)).run,
+                    "run": (body.run if isinstance(body, Start) else get_producing_run(core, body)).run,
                 }
             )
     # A start and its actuation may have the same second.
@@ -686,24 +737,28 @@ def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     return rows[-WORK_MAX:]
 
 
-def _why_discarded(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
+def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
     """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
     if staged.header.outcome != "staged":
         return []
-    return [plain_term(cause_form(check)) for row in verdicts_on(core, staged) for check in row.body.checks]
+    return [
+        plain_term(convert_cause_to_reason(check))
+        for row in list_writer_verifications(core, staged)
+        for check in row.body.checks
+    ]
 
 
-def _is_about(core: CoalitionCore, form: RefusalRequest, asked: WhySubject) -> bool:
+def _is_refusal_about_asset(core: CoalitionCore, form: RefusalRequest, asked: WhySubject) -> bool:
     """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
     if asked.name not in form.assets:
         return False
     if not asked.partition:
         return True
-    of_run = core.store.get(core.store.asking(core.coalition, run=form.run))
-    return not of_run or any(_asks_for_partition(record, asked.name, asked.partition) for record in of_run)
+    of_run = core.store.get(core.store.find_intent_ids(core.coalition, run=form.run))
+    return not of_run or any(_requests_partition(record, asked.name, asked.partition) for record in of_run)
 
 
-def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
+def _find_matching_report(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
     """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
     reasons = format_clause(answer["message"]).partition(": ")[2]
     return next(
@@ -712,7 +767,7 @@ def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> Br
     )
 
 
-def _refusals_of(
+def _list_recent_refusals(
     core: CoalitionCore, concerns: Callable[[RefusalRequest], bool], since: int = 0
 ) -> list[BridgeRefusal]:
     """The newest refusals that concern a run or an asset, since the asset's newest version was made.
@@ -722,7 +777,7 @@ def _refusals_of(
     refusals = [
         (at, form)
         for at, form in reversed(core.refusals)
-        if (at > since or (at == since and is_of_copy(form))) and concerns(form)
+        if (at > since or (at == since and is_copy_refusal(form))) and concerns(form)
     ]
     return [
         {"at": at, "run": form.run, "step": form.step, "message": form.message, "codes": form.codes}

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import WithheldPage, WithheldRows
@@ -17,9 +17,11 @@ PAGE_CHARS: Final = 4 * 1_048_576
 """Characters of all values of a page, without its last entry: an answer has at most 16 MB."""
 
 
-def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
+def get_withheld_values_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
     """The entries after the first `skip`, the newest first, of one asset or of all. Values are kept for `days`."""
-    stored = core.store.withheld(asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS)
+    stored = core.store.list_withheld(
+        resolve_asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS
+    )
     rows: list[WithheldRows] = []
     chars = 0
     for at, row in stored:
@@ -33,7 +35,7 @@ def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0
                 "partition": row.partition,
                 "at": at,
                 "obligation": row.obligation,
-                "column": column_as_written(row.column),
+                "column": unescape_column_name(row.column),
                 "rows": row.rows,
                 "values": list(row.values),
             }

@@ -21,7 +21,16 @@ from typing import Final
 import structlog
 import trio
 
-from comity.node.api.access import App, BodyReplayReceiver, Message, Receive, Scope, Send, answer, read_body
+from comity.node.api.access import (
+    App,
+    BodyReplayReceiver,
+    Message,
+    Receive,
+    Scope,
+    Send,
+    read_body,
+    send_problem_response,
+)
 from comity.node.api.metrics_routes import is_loopback_host
 from comity.node.client.problems import ErrorResponse
 from comity.node.node_dir.oidc_client import RETURN_PATH
@@ -82,15 +91,15 @@ class WebUiOrigin:
     url: str
     cookie: str
 
-    def keep(self, session: Session, seconds: float) -> str:
+    def format_session_cookie(self, session: Session, seconds: float) -> str:
         """Return the header by which a browser keeps the cookie of a session for some time."""
-        return self._header(session.cookie, round(seconds))
+        return self._format_set_cookie(session.cookie, round(seconds))
 
-    def drop(self) -> str:
+    def format_expired_cookie(self) -> str:
         """Return the header by which a browser forgets the cookie."""
-        return self._header("", 0)
+        return self._format_set_cookie("", 0)
 
-    def _header(self, value: str, seconds: int) -> str:
+    def _format_set_cookie(self, value: str, seconds: int) -> str:
         secure = "; Secure" if self.url.startswith("https:") else ""
         return f"{self.cookie}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={seconds}{secure}"
 
@@ -123,7 +132,7 @@ class WebUiAccessMiddleware:
         status = 0
         role = ""
 
-        async def guarded(message: Message) -> None:
+        async def send_with_security_headers(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
@@ -132,15 +141,15 @@ class WebUiAccessMiddleware:
 
         self._open += 1
         try:
-            origin = self._origin(scope)
-            session = self._session(scope, origin) if origin is not None else None
+            origin = self._resolve_origin(scope)
+            session = self._find_session(scope, origin) if origin is not None else None
             role = session.role if session is not None else ""
-            problem = self._problem(scope, origin, session)
+            problem = self._check_request(scope, origin, session)
             if problem is not None:
-                await answer(guarded, *problem)
+                await send_problem_response(send_with_security_headers, *problem)
             else:
                 scope.setdefault("state", {}).update(session=session, origin=origin)
-                await self._admit(session, scope, receive, guarded)
+                await self._read_body_and_forward(session, scope, receive, send_with_security_headers)
         finally:
             self._open -= 1
             self._count("page", status)
@@ -149,14 +158,14 @@ class WebUiAccessMiddleware:
             tell = log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
             tell("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
 
-    def _origin(self, scope: Scope) -> WebUiOrigin | None:
+    def _resolve_origin(self, scope: Scope) -> WebUiOrigin | None:
         """Return the page's address at the host that a request names. None if the page is not served there."""
-        host = _header(scope, b"host").lower()
+        host = _get_header(scope, b"host").lower()
         if self._public and self._public == f"https://{host}":
             return WebUiOrigin(self._public, f"{HOST_PREFIX}{self._cookie}")
         return WebUiOrigin(f"http://{host}", self._cookie) if is_loopback_host(host) else None
 
-    def _problem(
+    def _check_request(
         self, scope: Scope, origin: WebUiOrigin | None, session: Session | None
     ) -> tuple[int, ErrorResponse] | None:
         """Return the status and the problem of a request that is not let through; else None."""
@@ -166,8 +175,8 @@ class WebUiAccessMiddleware:
                 "If the node is behind a proxy, set `address` under [page] in node.toml and restart the node."
             )
             return 403, ErrorResponse("host_wrong", "The web UI is not served at this hostname.", hint)
-        if not _from_own_origin(scope, origin.url):
-            if self._public and self._public == _header(scope, b"origin"):
+        if not _is_from_own_origin(scope, origin.url):
+            if self._public and self._public == _get_header(scope, b"origin"):
                 message = "The proxy is not forwarding the Host header."
                 hint = (
                     "In nginx, add `proxy_set_header Host $http_host;`. In Apache, add `ProxyPreserveHost"
@@ -186,18 +195,20 @@ class WebUiAccessMiddleware:
             )
         return None
 
-    async def _admit(self, session: Session | None, scope: Scope, receive: Receive, send: Send) -> None:
-        body = await (_body(receive) if session is not None else self._body_of_stranger(receive))
+    async def _read_body_and_forward(
+        self, session: Session | None, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        body = await (_body(receive) if session is not None else self._read_anonymous_body(receive))
         if body is None:
             message = (
                 f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
                 f" {BODY_TIMEOUT_S:g} s."
             )
-            await answer(send, 413, ErrorResponse("body_too_large", message))
+            await send_problem_response(send, 413, ErrorResponse("body_too_large", message))
             return
         await self._app(scope, BodyReplayReceiver(body, receive), send)
 
-    async def _body_of_stranger(self, receive: Receive) -> bytes | None:
+    async def _read_anonymous_body(self, receive: Receive) -> bytes | None:
         """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
         if len(self._stranger_reads) >= STRANGERS_MAX:
             oldest = next(iter(self._stranger_reads))
@@ -211,19 +222,19 @@ class WebUiAccessMiddleware:
                 self._stranger_reads.pop(scope, None)
         return None
 
-    def _session(self, scope: Scope, origin: WebUiOrigin) -> Session | None:
-        key = _header(scope, KEY_HEADER)
-        held = _cookies(_header(scope, b"cookie"), origin.cookie) if key else []
+    def _find_session(self, scope: Scope, origin: WebUiOrigin) -> Session | None:
+        key = _get_header(scope, KEY_HEADER)
+        held = _parse_cookie_values(_get_header(scope, b"cookie"), origin.cookie) if key else []
         return next((match for value in held if (match := self._sessions.find(value, key)) is not None), None)
 
 
-def _header(scope: Scope, wanted: bytes) -> str:
+def _get_header(scope: Scope, wanted: bytes) -> str:
     values = [value for name, value in scope["headers"] if name == wanted]
     # If a header is there twice, neither value is used.
     return values[0].decode("latin-1") if len(values) == 1 else ""
 
 
-def _cookies(header: str, wanted: str) -> list[str]:
+def _parse_cookie_values(header: str, wanted: str) -> list[str]:
     """Return the values of the cookies with this name, at most `COOKIES_MAX`.
 
     A browser sends the cookies of every program on this machine, whatever they hold. `http.cookies` stops reading at
@@ -233,7 +244,7 @@ def _cookies(header: str, wanted: str) -> list[str]:
     return [value for name, _, value in pairs if name == wanted][:COOKIES_MAX]
 
 
-def _from_own_origin(scope: Scope, own: str) -> bool:
+def _is_from_own_origin(scope: Scope, own: str) -> bool:
     """Return whether a request comes from the page itself, or from somebody who typed the address.
 
     Browsers name the origin of every request that may change something. They say of every request whether it is of the
@@ -242,13 +253,13 @@ def _from_own_origin(scope: Scope, own: str) -> bool:
     if (scope["method"], scope["path"]) == ("GET", RETURN_PATH):
         # The provider sends the browser here. The answer is the page's own file, which holds no secret.
         return True
-    origin = _header(scope, b"origin")
+    origin = _get_header(scope, b"origin")
     if origin and origin != own:
         return False
     if scope["method"] not in ("GET", "HEAD") and not origin:
         return False
-    site = _header(scope, b"sec-fetch-site")
+    site = _get_header(scope, b"sec-fetch-site")
     if site in ("", "same-origin", "none"):
         return True
     # A link on another site may open the page. The page shows nothing without its session.
-    return _header(scope, b"sec-fetch-mode") == "navigate" and not scope["path"].startswith("/api/")
+    return _get_header(scope, b"sec-fetch-mode") == "navigate" and not scope["path"].startswith("/api/")

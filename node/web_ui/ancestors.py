@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
-from comity.node.views.lineage import ANCESTORS_MAX, lineage
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.node.views.lineage import ANCESTORS_MAX, build_lineage
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import LineageVersion
@@ -24,19 +24,19 @@ NAMED_MAX: Final = 20
 """Columns in one list, and conditions of one data set. The others are counted."""
 
 
-def ancestors(core: CoalitionCore, target: bytes) -> Json:
+def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
     """Return the data sets behind a version, its own first, each with the data sets that it was made from.
 
     Raises:
         Refused: `not_found`.
     """
-    chain = lineage(core, target)
+    chain = build_lineage(core, target)
     versions: dict[str, list[LineageVersion]] = {}
     for version in chain["actuations"]:
         versions.setdefault(version["asset"], []).append(version)
     asset_of = {version["actuation"]: version["asset"] for version in chain["actuations"]}
     assets = [
-        _data_set(group) | {"inputs": _inputs(asset, group, asset_of)}
+        _summarize_asset_versions(group) | {"inputs": _list_input_assets(asset, group, asset_of)}
         for asset, group in list(versions.items())[:ASSETS_MAX]
     ]
     return {
@@ -49,7 +49,7 @@ def ancestors(core: CoalitionCore, target: bytes) -> Json:
     }
 
 
-def _data_set(group: list[LineageVersion]) -> Json:
+def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
     """Return one data set, with what was decided on its versions and what became of them."""
     nearest = group[0]
     terms = (term for version in group for term in version.get("obligations", ()))
@@ -63,7 +63,7 @@ def _data_set(group: list[LineageVersion]) -> Json:
         "partition": nearest["partition"],
         "partitions": len({version["partition"] for version in group}),
         "modes": dict(Counter(version.get("mode", "unknown") for version in group)),
-        "left_out": _left_out(group),
+        "left_out": _group_withheld_columns(group),
         "conditions": conditions[:NAMED_MAX],
         "conditions_count": len(conditions),
         "wrong": sum(version["state"] != "promoted" or bool(version["against"]) for version in group),
@@ -71,7 +71,7 @@ def _data_set(group: list[LineageVersion]) -> Json:
     }
 
 
-def _evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
+def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
     """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
     withheld, lacking = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
@@ -83,19 +83,19 @@ def _evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
     yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *lacking))
 
 
-def _left_out(group: list[LineageVersion]) -> list[Json]:
+def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
     """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
-    counts = Counter(pair for version in group for pair in dict.fromkeys(_evidence(version)))
+    counts = Counter(pair for version in group for pair in dict.fromkeys(_iter_withholding_evidence(version)))
     columns: dict[tuple[str, bool], list[str]] = {}
     for (evidence, column), count in counts.items():
-        columns.setdefault((evidence, count == len(group)), []).append(column_as_written(column))
+        columns.setdefault((evidence, count == len(group)), []).append(unescape_column_name(column))
     return [
         {"evidence": evidence, "in_all": in_all, "columns": names[:NAMED_MAX], "count": len(names)}
         for (evidence, in_all), names in columns.items()
     ]
 
 
-def _inputs(asset: str, group: list[LineageVersion], asset_of: Mapping[str, str]) -> list[str]:
+def _list_input_assets(asset: str, group: list[LineageVersion], asset_of: Mapping[str, str]) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
     inputs: list[str] = []
     for version in group:

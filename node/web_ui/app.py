@@ -22,17 +22,23 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from comity.node.agents.runners import RunnerManager
-from comity.node.api.app import application
-from comity.node.api.context import WebUiRole, fetch_lineage, id_of, in_turns, json_answer
+from comity.node.api.app import build_starlette_app
+from comity.node.api.context import (
+    WebUiRole,
+    build_json_response,
+    fetch_lineage,
+    parse_record_id,
+    run_generator_incrementally,
+)
 from comity.node.api.http_server import open_port, serve
 from comity.node.api.operations import OperationGroup
-from comity.node.api.request_coalition import cores_knowing
+from comity.node.api.request_coalition import find_cores_with_subject
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import RequestRefusedError
-from comity.node.core.agent_sql import statement_shown
+from comity.node.core.agent_sql import fetch_statement_field
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.approvers import approvals_by, credential_rows
+from comity.node.derived_state.approvers import list_approvals_by_key, list_credential_summaries
 from comity.node.intents.submitted_records import submit_record
 from comity.node.node_dir.oidc_client import RETURN_PATH, OidcProvider
 from comity.node.notify.change_polling import ChangeWatcher
@@ -44,14 +50,14 @@ from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
 from comity.node.web_ui import views as page_views
 from comity.node.web_ui.access import LOGIN, WebUiAccessMiddleware, WebUiOrigin
-from comity.node.web_ui.ancestors import ancestors
+from comity.node.web_ui.ancestors import build_lineage_view
 from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
 from comity.node.web_ui.login_flow import OidcLoginFlow
 from comity.node.web_ui.overview import OverviewBuilder
-from comity.node.web_ui.pooled_queries import question_routes
+from comity.node.web_ui.pooled_queries import build_pooled_query_routes
 from comity.node.web_ui.reports import ReportGenerator
-from comity.node.web_ui.results import result_routes
+from comity.node.web_ui.results import build_result_routes
 from comity.node.web_ui.sessions import Session, SessionStore
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
@@ -135,7 +141,7 @@ class WebUi:
     _overview: OverviewBuilder = field(default_factory=OverviewBuilder)
     _applications: dict[str, Starlette] = field(default_factory=dict[str, Starlette])
 
-    def link(self, role: WebUiRole) -> str:
+    def create_login_link(self, role: WebUiRole) -> str:
         """Make a link that logs in one browser, once.
 
         Raises:
@@ -148,7 +154,7 @@ class WebUi:
                 409,
                 'Set listen = "127.0.0.1:8410" under [page] in node.toml and restart the node.',
             )
-        return f"{self.address}#code={self.sessions.code(role)}"
+        return f"{self.address}#code={self.sessions.create_login_code(role)}"
 
     async def serve(self, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
         """Serve the page on a loopback port until cancelled. Report the address as soon as it listens.
@@ -159,7 +165,9 @@ class WebUi:
         with open_port(where, "page.listen") as listener:
             bound: tuple[str, int] = listener.getsockname()[:2]
             host = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
-            door = WebUiAccessMiddleware(self._answer, self.sessions, bound[1], self.count, self.public)
+            door = WebUiAccessMiddleware(
+                self._dispatch_request, self.sessions, bound[1], self.count, self.public
+            )
             self.address = f"{self.public or f'http://{host}:{bound[1]}'}/"
             task_status.started(bound)
             try:
@@ -172,71 +180,79 @@ class WebUi:
             finally:
                 self.address = ""
 
-    def _overview_routes(self) -> OperationGroup:
+    def _build_overview_routes(self) -> OperationGroup:
         """Return the route of the first page, which is the same in all coalitions."""
         router = OperationGroup(prefix="/api")
 
         @router.get("/overview")
-        async def overview() -> Response:
+        async def get_overview() -> Response:
             coalitions = [(shown.service, shown.seen()) for shown in self.coalitions.values()]
-            return json_answer(await self._overview.shown(coalitions))
+            return build_json_response(await self._overview.get_overview(coalitions))
 
         return router
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _dispatch_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the routes of the coalition that it names, or else to those of the first one."""
         named = dict(scope["headers"]).get(COALITION.lower().encode(), b"").decode("latin-1")
         if named not in self.coalitions:
             first = next(iter(self.coalitions.values())).service.core
-            present = (core.coalition.hex() for core in first.coalitions.present())
+            present = (core.coalition.hex() for core in first.coalitions.list_active_cores())
             named = next(coalition for coalition in present if coalition in self.coalitions)
         if named not in self._applications:
             shown = self.coalitions[named]
-            require_here = partial(_require_here, shown.service)
+            require_here = partial(_require_item_in_coalition, shown.service)
             groups = (
-                _login_routes(self.sessions, self._logins),
-                self._overview_routes(),
-                _shown(shown),
-                _person_routes(shown, self.coalitions, self.sessions),
-                result_routes(shown.service, shown.runners, require_here),
-                question_routes(shown.service, shown.site, require_here),
-                self.reports.routes(named) if self.reports else OperationGroup(),
-                _file_routes(has_provider=self._logins is not None),
+                _build_login_routes(self.sessions, self._logins),
+                self._build_overview_routes(),
+                _build_view_routes(shown),
+                _build_user_routes(shown, self.coalitions, self.sessions),
+                build_result_routes(shown.service, shown.runners, require_here),
+                build_pooled_query_routes(shown.service, shown.site, require_here),
+                self.reports.build_routes(named) if self.reports else OperationGroup(),
+                _build_static_routes(has_provider=self._logins is not None),
             )
-            self._applications[named] = application([route for group in groups for route in group.listed])
+            self._applications[named] = build_starlette_app(
+                [route for group in groups for route in group.listed]
+            )
         await self._applications[named](scope, receive, send)
 
 
-def _session(request: Request) -> Session:
+def _require_session(request: Request) -> Session:
     session = request.scope["state"]["session"]
     if not isinstance(session, Session):
         raise RequestRefusedError("session_ended", "You are not signed in, or your session has expired.", 401)
     return session
 
 
-def _login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) -> OperationGroup:
+def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) -> OperationGroup:
     router = OperationGroup()
 
-    def opened(session: Session, request: Request) -> Response:
+    def build_session_response(session: Session, request: Request) -> Response:
         origin: WebUiOrigin = request.scope["state"]["origin"]
-        answer = json_answer({"key": session.key, "role": session.role, "seconds": round(sessions.lasts_s)})
-        answer.headers["set-cookie"] = origin.keep(session, sessions.lasts_s)
+        answer = build_json_response(
+            {"key": session.key, "role": session.role, "seconds": round(sessions.lasts_s)}
+        )
+        answer.headers["set-cookie"] = origin.format_session_cookie(session, sessions.lasts_s)
         return answer
 
     if logins is not None:
 
         @router.post(f"{LOGIN}/begin")
-        async def begin(request: Request, *, silent: bool = False) -> Response:
-            return json_answer(await logins.begin(request.scope["state"]["origin"].url, silent=silent))
+        async def begin_provider_login(request: Request, *, silent: bool = False) -> Response:
+            return build_json_response(
+                await logins.begin(request.scope["state"]["origin"].url, silent=silent)
+            )
 
         @router.post(f"{LOGIN}/finish")
-        async def finish(form: FinishLoginRequest, request: Request) -> Response:
+        async def finish_provider_login(form: FinishLoginRequest, request: Request) -> Response:
             origin: WebUiOrigin = request.scope["state"]["origin"]
-            return opened(await logins.finish(origin.url, form.ticket, form.state, form.code), request)
+            return build_session_response(
+                await logins.finish(origin.url, form.ticket, form.state, form.code), request
+            )
 
     @router.post(LOGIN)
-    async def enter(form: LinkLoginRequest, request: Request) -> Response:
-        session = sessions.enter(form.code)
+    async def log_in_with_link(form: LinkLoginRequest, request: Request) -> Response:
+        session = sessions.redeem_login_code(form.code)
         if session is None:
             raise RequestRefusedError(
                 "login_wrong",
@@ -245,22 +261,22 @@ def _login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) -> Opera
                 "Run `comity page` to get a new link.",
             )
         log.info("page_entered", role=session.role)
-        return opened(session, request)
+        return build_session_response(session, request)
 
     @router.post("/api/logout")
-    async def leave(request: Request) -> Response:
-        sessions.leave(_session(request))
+    async def log_out(request: Request) -> Response:
+        sessions.close_session(_require_session(request))
         origin: WebUiOrigin = request.scope["state"]["origin"]
-        answer = json_answer({})
-        answer.headers["set-cookie"] = origin.drop()
+        answer = build_json_response({})
+        answer.headers["set-cookie"] = origin.format_expired_cookie()
         return answer
 
     return router
 
 
-async def _require_here(service: CoalitionService, name: str) -> None:
+async def _require_item_in_coalition(service: CoalitionService, name: str) -> None:
     """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
-    knowing = await service.call(cores_knowing, service.core, name) if service.beside else []
+    knowing = await service.call(find_cores_with_subject, service.core, name) if service.beside else []
     if knowing and service.core not in knowing:
         there = knowing[0]
         raise RequestRefusedError(
@@ -268,76 +284,82 @@ async def _require_here(service: CoalitionService, name: str) -> None:
         )
 
 
-def _shown(page: WebUiCoalition) -> OperationGroup:
+def _build_view_routes(page: WebUiCoalition) -> OperationGroup:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
     router = OperationGroup(prefix="/api")
     service, core = page.service, page.service.core
-    require_here = partial(_require_here, service)
+    require_here = partial(_require_item_in_coalition, service)
 
     @router.get("/coalitions")
-    async def coalitions() -> Response:
-        return json_answer(await service.call(page_views.coalitions, core))
+    async def list_coalitions() -> Response:
+        return build_json_response(await service.call(page_views.list_coalition_choices, core))
 
     @router.get("/people")
-    async def people(request: Request) -> Response:
-        role = _session(request).role
-        connected, seen = service.connected(), page.seen()
-        shown = await service.call(views.status, core, connected, page.listens(), seen)
-        return json_answer(shown | {"role": role, "coalitions": 1 + len(service.beside)})
+    async def get_status(request: Request) -> Response:
+        role = _require_session(request).role
+        connected, seen = service.get_connected_members(), page.seen()
+        shown = await service.call(views.build_node_status, core, connected, page.listens(), seen)
+        return build_json_response(shown | {"role": role, "coalitions": 1 + len(service.beside)})
 
     @router.get("/waiting")
-    async def waiting(key: PublicKeyText = "") -> Response:
-        return json_answer(await service.call(page_views.waiting, core, key))
+    async def list_waiting_intents(key: PublicKeyText = "") -> Response:
+        return build_json_response(await service.call(page_views.build_waiting_view, core, key))
 
     @router.get("/decided")
-    async def decided() -> Response:
-        reading = page.days.read(core)
+    async def list_decided_intents() -> Response:
+        reading = page.days.read_new_permits(core)
         while await service.call(partial(next, reading, "end")) is None:
             pass
-        shown = await service.call(page_views.decided, core)
-        return json_answer(shown | await service.call(page.days.shown, core))
+        shown = await service.call(page_views.build_decided_view, core)
+        return build_json_response(shown | await service.call(page.days.build_chart_data, core))
 
     @router.get("/why")
-    async def why(name: Name) -> Response:
+    async def get_explanation(name: Name) -> Response:
         await require_here(name)
-        await service.bring(partial(page_views.votes_missing, core, name), FETCH_S)
-        return json_answer(await service.call(page_views.told, core, name))
+        await service.fetch_missing_records(partial(page_views.find_missing_votes, core, name), FETCH_S)
+        return build_json_response(await service.call(page_views.build_explanation_view, core, name))
 
     @router.get("/lineage")
-    async def lineage(name: Name) -> Response:
+    async def get_lineage(name: Name) -> Response:
         await require_here(name)
         target = await fetch_lineage(service, name)
-        return json_answer(await service.call(ancestors, core, target))
+        return build_json_response(await service.call(build_lineage_view, core, target))
 
     @router.get("/uses")
-    async def uses(name: Name, days: Days = 0) -> Response:
+    async def get_asset_uses(name: Name, days: Days = 0) -> Response:
         await require_here(name)
         period = Period(core.clock.now() - days * DAY_S if days else 0)
-        used = await in_turns(service, asset_uses.uses(core, name, period))
-        later = await in_turns(service, asset_uses.made_from(core, name, period))
+        used = await run_generator_incrementally(service, asset_uses.collect_asset_uses(core, name, period))
+        later = await run_generator_incrementally(
+            service, asset_uses.collect_derived_assets(core, name, period)
+        )
         unknown = list(dict.fromkeys([*used["unknown"], *later["unknown"]]))
-        return json_answer(
+        return build_json_response(
             {**used, "made": later["made"], "unknown": unknown, "member": core.identity.member}
         )
 
     @router.get("/intents/{intent}")
-    async def intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:
-        wanted = id_of(intent)
+    async def get_intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:
+        wanted = parse_record_id(intent)
         await require_here(intent)
-        await service.bring(lambda: () if core.store.holds([wanted]) else (wanted,), FETCH_S)
-        shown = await service.call(page_views.intent, core, wanted, key)
-        return json_answer(shown | await statement_shown(service, wanted) | {"role": _session(request).role})
+        await service.fetch_missing_records(
+            lambda: () if core.store.find_existing_ids([wanted]) else (wanted,), FETCH_S
+        )
+        shown = await service.call(page_views.build_intent_view, core, wanted, key)
+        return build_json_response(
+            shown | await fetch_statement_field(service, wanted) | {"role": _require_session(request).role}
+        )
 
     @router.get("/agents")
-    async def agents(name: Name = "", before: Name = "") -> Response:
+    async def get_agents(name: Name = "", before: Name = "") -> Response:
         if not name:
-            return json_answer(await service.call(agent_views.agents, core))
-        return json_answer(await service.call(agent_views.details, core, name, before))
+            return build_json_response(await service.call(agent_views.list_agents, core))
+        return build_json_response(await service.call(agent_views.get_agent_details, core, name, before))
 
     return router
 
 
-def _person_routes(
+def _build_user_routes(
     page: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
 ) -> OperationGroup:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
@@ -345,40 +367,42 @@ def _person_routes(
     service, core = page.service, page.service.core
 
     @router.get("/key")
-    async def key(key: PublicKeyText) -> Response:
-        def shown() -> Any:
+    async def get_key_details(key: PublicKeyText) -> Response:
+        def build_key_view() -> Any:
             return {
-                "credentials": credential_rows(core, key),
-                **approvals_by(core, key),
-                "elsewhere": page_views.credentials_elsewhere(core, key),
+                "credentials": list_credential_summaries(core, key),
+                **list_approvals_by_key(core, key),
+                "elsewhere": page_views.list_other_coalitions_with_credential(core, key),
                 "member": core.identity.member,
                 "coalition": core.coalition.hex(),
             }
 
-        return json_answer(await service.call(shown))
+        return build_json_response(await service.call(build_key_view))
 
     @router.post("/records")
-    async def submit(form: SubmitSignedRecordRequest, request: Request) -> Response:
-        if _session(request).role != "operator":
+    async def submit_signed_record(form: SubmitSignedRecordRequest, request: Request) -> Response:
+        if _require_session(request).role != "operator":
             raise RequestRefusedError(
                 "role_forbidden",
                 "This session is read-only.",
                 403,
                 "To get a link that lets you submit signed records, run `comity page` without --read-only.",
             )
-        record = _record_of(form)
-        return json_answer(await service.call(submit_record, core, record.encoded()))
+        record = _decode_submitted_record(form)
+        return build_json_response(await service.call(submit_record, core, record.to_bytes()))
 
     @router.get("/events")
-    async def events(request: Request) -> Response:
-        session = _session(request)
-        page.watch.require_place()
-        return EventStream(lambda: [other.watch for other in by_id.values()], partial(sessions.left, session))
+    async def stream_events(request: Request) -> Response:
+        session = _require_session(request)
+        page.watch.require_stream_capacity()
+        return EventStream(
+            lambda: [other.watch for other in by_id.values()], partial(sessions.get_seconds_left, session)
+        )
 
     return router
 
 
-def _record_of(form: SubmitSignedRecordRequest) -> SignedRecord:
+def _decode_submitted_record(form: SubmitSignedRecordRequest) -> SignedRecord:
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
@@ -392,7 +416,7 @@ def _record_of(form: SubmitSignedRecordRequest) -> SignedRecord:
     return record
 
 
-def _file_routes(*, has_provider: bool) -> OperationGroup:
+def _build_static_routes(*, has_provider: bool) -> OperationGroup:
     """Return the routes of the page's own files. The files are read once, hold no secret and need no session."""
     router = OperationGroup()
     files = {path.name: path.read_bytes() for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
@@ -401,11 +425,11 @@ def _file_routes(*, has_provider: bool) -> OperationGroup:
 
     @router.get("/")
     @router.get(RETURN_PATH)
-    async def index() -> Response:
+    async def serve_index() -> Response:
         return Response(files["index.html"], media_type=_TYPES[".html"])
 
     @router.get("/files/{name}")
-    async def file(name: str) -> Response:
+    async def serve_static_file(name: str) -> Response:
         data = files.get(name)
         if data is None:
             raise RequestRefusedError("not_found", "File not found.", 404)

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
-from comity.node.views.intents_and_decisions import outcome_of
+from comity.node.views.intents_and_decisions import get_decision_outcome
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -43,9 +43,11 @@ class DailyDecisionCounter:
     def __init__(self) -> None:
         self._days: dict[int, _DayCounts] = {}
 
-    def read(self, core: CoalitionCore) -> Iterator[None]:
+    def read_new_permits(self, core: CoalitionCore) -> Iterator[None]:
         """Read the permits that were not read yet, a few at each step."""
-        permits = {day: count for (day, kind), count in _decision_counts(core).items() if kind == "permit"}
+        permits = {
+            day: count for (day, kind), count in _count_decisions_by_day(core).items() if kind == "permit"
+        }
         left = READ_MAX
         for day in sorted(permits, reverse=True):
             before = self._days.get(day, _DayCounts())
@@ -55,22 +57,22 @@ class DailyDecisionCounter:
                 return
             read = parts = 0
             newest = b""
-            for permit in _permits_of(core, day):
+            for permit in _iter_permits_on_day(core, day):
                 # Other permits may have arrived since, also older ones. Then the whole day is read again.
                 if permit.id == before.newest and read + before.permits == permits[day]:
                     parts += before.parts
                     break
                 newest = newest or permit.id
                 read += 1
-                parts += _allows_part(core, permit)
+                parts += _is_restricted(core, permit)
                 if read % READ_AT_ONCE == 0:
                     yield
             self._days[day] = _DayCounts(permits[day], parts, newest)
             left -= read
 
-    def shown(self, core: CoalitionCore) -> Json:
+    def build_chart_data(self, core: CoalitionCore) -> Json:
         """Return a row for each day, and the first day whose permits were read; 0 if all were."""
-        counted, last = _decision_counts(core), core.clock.now() // DAY_S
+        counted, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
         days = range(last - DAYS + 1, last + 1)
         unread = [day for day in days if counted.get((day, "permit"), 0) and day not in self._days]
         rows = [
@@ -85,15 +87,15 @@ class DailyDecisionCounter:
         return {"days": rows, "parts_since": (max(unread) + 1) * DAY_S if unread else 0}
 
 
-def _decision_counts(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
+def _count_decisions_by_day(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
     today = core.clock.now() // DAY_S
-    return core.store.decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
+    return core.store.count_decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
 
 
-def _permits_of(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
+def _iter_permits_on_day(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
     """The permits of a day, the newest first."""
     before = ((day + 1) * DAY_S, b"")
-    while permits := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
+    while permits := core.store.find_by_kind("permit", before=before, limit=READ_AT_ONCE):
         for permit in permits:
             if permit.header.at < day * DAY_S:
                 return
@@ -101,11 +103,11 @@ def _permits_of(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
         before = (permits[-1].header.at, permits[-1].id)
 
 
-def _allows_part(core: CoalitionCore, permit: SignedRecord) -> bool:
+def _is_restricted(core: CoalitionCore, permit: SignedRecord) -> bool:
     try:
         body = decode_body(permit, Permit)
         asked = [decode_body(record, Intent) for record in core.store.get([body.intent])]
     except DecodeError:
         # A body was erased.
         return False
-    return outcome_of(body, *asked) == "restrict"
+    return get_decision_outcome(body, *asked) == "restrict"

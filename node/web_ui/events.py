@@ -40,22 +40,22 @@ class EventStream(Response):
         with ExitStack() as stack:
             watches = self._watches()
             for watch in watches:
-                stack.enter_context(watch.watching())
+                stack.enter_context(watch.subscribe())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_on_disconnect, receive, nursery.cancel_scope)
                 await self._send_events(send, watches)
                 nursery.cancel_scope.cancel()
 
     async def _send_events(self, send: Send, watches: Sequence[ChangeWatcher]) -> None:
-        async def say(text: bytes, *, more: bool = True) -> None:
+        async def send_event(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 
         # News may come while an event is on its way to a slow browser.
         changed = [watch.changed for watch in watches]
-        await say(b"event: begun\ndata: 1")
+        await send_event(b"event: begun\ndata: 1")
         while (rest := self._left()) > 0:
             if len(self._watches()) != len(watches):
-                await say(b"event: changed\ndata: 1", more=False)
+                await send_event(b"event: changed\ndata: 1", more=False)
                 return
             with trio.move_on_after(min(BEAT_S, rest)) as waiting:
                 async with trio.open_nursery() as nursery:
@@ -63,8 +63,8 @@ class EventStream(Response):
                         nursery.start_soon(_cancel_when_set, event, waiting)
             new = any(event.is_set() for event in changed)
             changed = [watch.changed for watch in watches]
-            await say(b"event: changed\ndata: 1" if new else b": still here")
-        await say(b"event: ended\ndata: 1", more=False)
+            await send_event(b"event: changed\ndata: 1" if new else b": still here")
+        await send_event(b"event: ended\ndata: 1", more=False)
 
 
 async def _cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:

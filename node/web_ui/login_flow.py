@@ -57,15 +57,18 @@ class OidcLoginFlow:
     async def begin(self, origin: str, *, silent: bool) -> dict[str, str]:
         """Return a ticket, and the URL at the provider. With `silent`, the provider shows the person nothing."""
         ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
-        state, nonce, verifier = self._state_nonce_verifier(origin, ticket)
+        state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
         asked = {"redirect_uri": origin + RETURN_PATH, "state": state, "nonce": nonce}
-        asked["code_challenge"] = _base64url(hashlib.sha256(verifier.encode()).digest())
+        asked["code_challenge"] = _encode_base64url(hashlib.sha256(verifier.encode()).digest())
         asked |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
-        return {"ticket": ticket, "url": await self._ask(partial(self._provider.login_url, asked))}
+        return {
+            "ticket": ticket,
+            "url": await self._call_provider(partial(self._provider.build_login_url, asked)),
+        }
 
     async def finish(self, origin: str, ticket: str, state: str, code: str) -> Session:
         """Open a session for a browser that is back from the provider. Raises: Refused: `login_wrong`, `busy`."""
-        wanted, nonce, verifier = self._state_nonce_verifier(origin, ticket)
+        wanted, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
         config, asked_at = self._provider.config, trio.current_time()
         if (
             not hmac.compare_digest(state.encode(), wanted.encode())
@@ -77,24 +80,26 @@ class OidcLoginFlow:
                 403,
                 "Sign in again.",
             )
-        person = await self._ask(partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce))
-        session = self._sessions.admit(person.subject, asked_at + config.login_recheck_s)
+        person = await self._call_provider(
+            partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce)
+        )
+        session = self._sessions.open_provider_session(person.subject, asked_at + config.login_recheck_s)
         how = "refresh token" if person.refresh_token else "browser"
         log.info(
             "page_login", issuer=config.login_issuer, subject=person.subject, name=person.name, recheck=how
         )
-        for ended in [other for other in self._rechecked if not self._sessions.left(other)]:
+        for ended in [other for other in self._rechecked if not self._sessions.get_seconds_left(other)]:
             self._rechecked.pop(ended).cancel()
         if person.refresh_token:
             self._rechecked[session] = trio.CancelScope()
-            self._nursery.start_soon(self._recheck, session, person, self._rechecked[session])
+            self._nursery.start_soon(self._recheck_session, session, person, self._rechecked[session])
         return session
 
-    def _state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
+    def _derive_state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
         messages = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
-        return [_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
+        return [_encode_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
 
-    async def _ask(self, work: Callable[[], T]) -> T:
+    async def _call_provider(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
         if not self._for_logins.available_tokens:
             raise RequestRefusedError("busy", "Too many sign-ins are in progress.", 503, "Try again.")
@@ -111,27 +116,30 @@ class OidcLoginFlow:
                 "login_wrong", why, 403, "The node's operator can find the reason in the node's log."
             ) from exc
 
-    async def _recheck(self, session: Session, person: OidcUser, scope: trio.CancelScope) -> None:
+    async def _recheck_session(self, session: Session, person: OidcUser, scope: trio.CancelScope) -> None:
         """Extend a session while the provider confirms its person. Without that, the session ends by itself."""
         half_s = self._provider.config.login_recheck_s / 2
         with scope:
-            await trio.sleep(self._sessions.left(session) / 2)
-            while self._sessions.left(session):
+            await trio.sleep(self._sessions.get_seconds_left(session) / 2)
+            while self._sessions.get_seconds_left(session):
                 asked_at = trio.current_time()
                 try:
                     await trio.to_thread.run_sync(
-                        self._provider.confirm, person, abandon_on_cancel=True, limiter=self._for_rechecks
+                        self._provider.recheck_access,
+                        person,
+                        abandon_on_cancel=True,
+                        limiter=self._for_rechecks,
                     )
                 except ComityError as exc:
                     log.warning("page_recheck_failed", subject=person.subject, detail=str(exc))
                     is_refused = isinstance(exc, ProviderError) and exc.error == "invalid_grant"
                     if is_refused or isinstance(exc, LoginNotAllowedError):
-                        self._sessions.leave(session)
+                        self._sessions.close_session(session)
                     await trio.sleep(half_s / RETRIES)
                 else:
-                    self._sessions.confirm(session, asked_at + 2 * half_s)
+                    self._sessions.set_expiry(session, asked_at + 2 * half_s)
                     await trio.sleep_until(asked_at + half_s)
 
 
-def _base64url(digest: bytes) -> str:
+def _encode_base64url(digest: bytes) -> str:
     return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()

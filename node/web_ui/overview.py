@@ -11,32 +11,36 @@ from typing import Any, Final
 
 import trio
 
-from comity.attestation.evaluation.inherited_classes import labels_of, listing, packed
-from comity.node.api.context import in_turns
-from comity.node.coalition.epoch_proposals import proposals
-from comity.node.coalition.personal_column_names import looking_personal
+from comity.attestation.evaluation.inherited_classes import (
+    get_column_labels,
+    get_listed_column_classes,
+    pack_column_classes,
+)
+from comity.node.api.context import run_generator_incrementally
+from comity.node.coalition.epoch_proposals import list_proposals
+from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing
+from comity.node.core.heads import resolve_effective_head
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
-from comity.node.derived_state.automation_credentials import usual_realm
-from comity.node.derived_state.exports import review_command
-from comity.node.derived_state.listing_quotas import fair_share
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
-from comity.node.store.rows import DAY_S, filed_of
+from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.exports import build_review_command
+from comity.node.derived_state.listing_quotas import select_round_robin
+from comity.node.store.head_names import build_head_name
+from comity.node.store.queries import iter_heads_by_asset
+from comity.node.store.rows import DAY_S, build_record_row
 from comity.node.views import intents_and_decisions
-from comity.node.views.exports import export_states
-from comity.node.views.health import health
-from comity.node.views.intents_and_decisions import decision_row
-from comity.node.views.invalidated_versions import own_wrong
+from comity.node.views.exports import iter_active_exports
+from comity.node.views.health import list_health_problems
+from comity.node.views.intents_and_decisions import build_decision_summary
+from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.outflow import EgressPath, EgressTracker
-from comity.node.views.paging import LISTED_MAX, newest_stored
+from comity.node.views.paging import LISTED_MAX, list_recent_records
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.pooling.records import is_pooled_query_pattern
+from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import is_decision
 
 DAYS: Final = 30
@@ -58,7 +62,7 @@ class OverviewBuilder:
         self._last: dict[str, Any] = {}
         self._good_until = -float("inf")
 
-    async def shown(
+    async def get_overview(
         self, coalitions: Sequence[tuple[CoalitionService, Mapping[str, PeerConnection]]]
     ) -> dict[str, Any]:
         """The answer. Each coalition comes with what its transport has seen of other nodes."""
@@ -66,15 +70,17 @@ class OverviewBuilder:
         async with self._lock:
             if asked >= self._good_until:
                 began = trio.current_time()
-                self._last = await in_turns(first, self.read(first.core))
+                self._last = await run_generator_incrementally(first, self.compute_overview(first.core))
                 self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
         states = [
-            await service.call(_coalition_health, service.core, service.connected(), seen)
+            await service.call(
+                _summarize_coalition_health, service.core, service.get_connected_members(), seen
+            )
             for service, seen in coalitions
         ]
         return self._last | {"coalitions": [state for state in states if state]}
 
-    def read(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
+    def compute_overview(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
         since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[EgressPath, int]()
@@ -82,14 +88,14 @@ class OverviewBuilder:
         for core in first.coalitions:
             yield from _add_assets(core, assets)
             yield from _add_exports(core, exports)
-            for way, at in (yield from self._outflows[core.coalition].since(core, since)).items():
+            for way, at in (yield from self._outflows[core.coalition].find_egress_since(core, since)).items():
                 left[way] = max(at, left.get(way, 0))
-            refusals += len(core.store.places("refusal", since, 0))
+            refusals += len(core.store.list_row_numbers("refusal", since, 0))
             yield None
-            refused += _newest_refusals(core, since)
+            refused += _iter_recent_refusals(core, since)
         rows = sorted(assets.values(), key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
         exits = sorted(left, key=lambda way: (-left[way], way))
-        listed = set(fair_share(exits, lambda way: way.to, LISTED_MAX))
+        listed = set(select_round_robin(exits, lambda way: way.to, LISTED_MAX))
         yield {
             "member": first.identity.member,
             "days": DAYS,
@@ -108,26 +114,40 @@ class OverviewBuilder:
 
 def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, None, None]:
     """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
-    governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
-    domains = [filed_as(domain, usual_realm(core)) for domain in (own.namespaces if own else ())]
-    assets = (heads for domain in domains for heads in heads_by_asset(core.store, domain, core.coalition))
+    governance, own = core.holdings.get_governance(), core.holdings.epoch.members.get(core.identity.member)
+    domains = [
+        build_head_name(domain, get_default_environment(core)) for domain in (own.namespaces if own else ())
+    ]
+    assets = (
+        heads for domain in domains for heads in iter_heads_by_asset(core.store, domain, core.coalition)
+    )
     for number, heads in enumerate(assets):
-        listed = (head for head in reversed(heads) if not is_for_questions(head.asset))
-        stands = next(filter(None, (standing(core.holdings, head) for head in listed)), None)
+        listed = (head for head in reversed(heads) if not is_pooled_query_pattern(head.asset))
+        stands = next(filter(None, (resolve_effective_head(core.holdings, head) for head in listed)), None)
         for record in core.store.get([stands.actuation] if stands else ()):
-            version, state = filed_of(record, 0).read(MaterializationRecord), record.header.governance
-            if governance is None or version is None or state is None or source_of(version.asset):
+            version, state = (
+                build_record_row(record, 0).read_body(MaterializationRecord),
+                record.header.governance,
+            )
+            if governance is None or version is None or state is None or get_extract_source(version.asset):
                 continue
-            entries = (*state.column_classes, *packed(governance, listing(governance, version.asset)))
-            labels = labels_of(governance, entries, version.content.columns, version.asset)
+            entries = (
+                *state.column_classes,
+                *pack_column_classes(governance, get_listed_column_classes(governance, version.asset)),
+            )
+            labels = get_column_labels(governance, entries, version.content.columns, version.asset)
             # Another coalition may have classed it already.
             row = rows.setdefault(version.asset, {"asset": version.asset, "classes": [], "classed": {}})
             row["classes"] = sorted({*row["classes"], *state.data_classes})
-            names = {column_as_written(name): {pair[0] for pair in labels[name]} - {PLAIN} for name in labels}
+            names = {
+                unescape_column_name(name): {pair[0] for pair in labels[name]} - {PLAIN} for name in labels
+            }
             for name in filter(names.get, names):
                 row["classed"][name] = sorted({*row["classed"].get(name, ()), *names[name]})
             row["guessed"] = [
-                name for name in looking_personal(version.asset, names) if name not in row["classed"]
+                name
+                for name in list_possibly_personal_columns(version.asset, names)
+                if name not in row["classed"]
             ]
             row["columns"] = len(names)
         if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:
@@ -136,48 +156,52 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
 
 def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
     """Add each export with its columns by their state, as the review shows them."""
-    if (governance := core.holdings.governance()) is None:
+    if (governance := core.holdings.get_governance()) is None:
         return
-    for export in export_states(core, governance):
+    for export in iter_active_exports(core, governance):
         by_state: dict[str, list[str]] = {}
         for column in export.columns:
             by_state.setdefault(column.state, []).append(column.name)
         rows.append(
             {
                 "asset": export.asset,
-                "coalition": core.name if core.coalitions.are_several else "",
+                "coalition": core.name if core.coalitions.has_multiple else "",
                 "kind": export.kind,
                 "columns": by_state,
                 "is_unseen": export.is_unseen,
                 "own_writes": export.own_writes,
-                "review": review_command(core) if export.is_undecided else "",
+                "review": build_review_command(core) if export.is_undecided else "",
             }
         )
         yield
 
 
-def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
-    for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
+def _iter_recent_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
+    for stored in list_recent_records(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
-            row = decision_row(core, held)
-            causes = intents_and_decisions.intent(core, held.body.intent)["causes"] if row["slots"] else []
+            row = build_decision_summary(core, held)
+            causes = (
+                intents_and_decisions.build_intent_details(core, held.body.intent)["causes"]
+                if row["slots"]
+                else []
+            )
             yield {**row, "causes": causes}
 
 
-def _coalition_health(
+def _summarize_coalition_health(
     core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]
 ) -> Any:
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
-    if core not in core.coalitions.present():
+    if core not in core.coalitions.list_active_cores():
         return None
-    where = f"{core.name}: " if core.coalitions.are_several else ""
+    where = f"{core.name}: " if core.coalitions.has_multiple else ""
     problems = [
         problem if problem["check"] == "coalition" else problem | {"sentence": where + problem["sentence"]}
-        for problem in health(core, connected, seen)
+        for problem in list_health_problems(core, connected, seen)
     ]
     return {
         "name": core.name,
         "problems": problems,
-        "changes": sum(proposal["state"] in ("signing", "ballot") for proposal in proposals(core)),
-        "wrong": sum(version.newest for version in own_wrong(core)),
+        "changes": sum(proposal["state"] in ("signing", "ballot") for proposal in list_proposals(core)),
+        "wrong": sum(version.newest for version in list_own_invalidated_versions(core)),
     }

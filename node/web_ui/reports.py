@@ -44,11 +44,11 @@ class ReportGenerator:
     home: Path
     _turn: trio.Lock = field(default_factory=trio.Lock)
 
-    def routes(self, coalition: str) -> OperationGroup:
+    def build_routes(self, coalition: str) -> OperationGroup:
         router = OperationGroup(prefix="/api")
 
         @router.post("/reports")
-        async def report(form: ReportPeriodRequest) -> Response:
+        async def create_report(form: ReportPeriodRequest) -> Response:
             if form.since > form.until:
                 raise RequestRefusedError("form_invalid", "The start date is after the end date.", 422)
             if self._turn.locked():
@@ -57,17 +57,17 @@ class ReportGenerator:
                 )
             async with self._turn:
                 try:
-                    return await self._answer(coalition, form)
+                    return await self._generate_report(coalition, form)
                 finally:
                     with trio.CancelScope(shield=True):
-                        await trio.to_thread.run_sync(_remove, self.home / DRAFT)
+                        await trio.to_thread.run_sync(_remove_directory, self.home / DRAFT)
 
         return router
 
-    async def _answer(self, coalition: str, form: ReportPeriodRequest) -> Response:
+    async def _generate_report(self, coalition: str, form: ReportPeriodRequest) -> Response:
         folder = self.home / DRAFT / "report"
         # A node that was killed may have left its draft.
-        await trio.to_thread.run_sync(_remove, folder.parent)
+        await trio.to_thread.run_sync(_remove_directory, folder.parent)
         await trio.Path(folder.parent).mkdir(mode=0o700)
         options = {
             "home": self.home,
@@ -89,17 +89,17 @@ class ReportGenerator:
                     "node_fault", "The report could not be generated. Check the node's log for details.", 500
                 )
             log.info("page_report", since=str(form.since), until=str(form.until))
-            return Response(await trio.to_thread.run_sync(_zipped, folder), media_type="application/zip")
+            return Response(await trio.to_thread.run_sync(_zip_report, folder), media_type="application/zip")
         raise RequestRefusedError(
             "node_timeout", f"Generating the report timed out after {REPORT_S:g} s.", 503, _COMMAND
         )
 
 
-def _remove(folder: Path) -> None:
+def _remove_directory(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _zipped(folder: Path) -> bytes:
+def _zip_report(folder: Path) -> bytes:
     zipped = folder.with_suffix(".zip")
     with ZipFile(zipped, "x", ZIP_DEFLATED, strict_timestamps=False) as archive:
         for path in sorted(folder.rglob("*")):

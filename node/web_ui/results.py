@@ -7,37 +7,37 @@ from collections.abc import Awaitable, Callable
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents.result_rows import SETUP, look
+from comity.node.agents.result_rows import SETUP, preview_result
 from comity.node.agents.runners import RunnerManager
-from comity.node.api.context import id_of, json_answer
+from comity.node.api.context import build_json_response, parse_record_id
 from comity.node.api.operations import OperationGroup
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import ResultPreviewRequest
 from comity.node.core.service import CoalitionService
-from comity.node.views.result_facts import result_for_key
+from comity.node.views.result_facts import get_result_for_web_ui
 
 
-def result_routes(
+def build_result_routes(
     service: CoalitionService, runners: RunnerManager, require_here: Callable[[str], Awaitable[None]]
 ) -> OperationGroup:
     router = OperationGroup(prefix="/api")
 
     @router.get("/results/{version}")
-    async def result(version: str, request: Request, key: str = "") -> Response:
-        await require_here(id_of(version).hex())
-        facts = await service.call(result_for_key, service.core, version, key)
+    async def get_result(version: str, request: Request, key: str = "") -> Response:
+        await require_here(parse_record_id(version).hex())
+        facts = await service.call(get_result_for_web_ui, service.core, version, key)
         role = request.scope["state"]["session"].role
         can_show = any((runners.has_data, facts["is_answer"], facts["is_shared"]))
-        return json_answer(facts | {"role": role, "setup": "" if can_show else SETUP})
+        return build_json_response(facts | {"role": role, "setup": "" if can_show else SETUP})
 
     @router.post("/looks")
-    async def looks(form: ResultPreviewRequest, request: Request) -> Response:
+    async def handle_result_preview(form: ResultPreviewRequest, request: Request) -> Response:
         if request.scope["state"]["session"].role != "operator":
             raise RequestRefusedError(
                 "role_forbidden",
                 "A read-only session cannot preview rows, because each preview creates a signed record.",
                 403,
             )
-        return json_answer(await look(service, runners, form))
+        return build_json_response(await preview_result(service, runners, form))
 
     return router

@@ -71,7 +71,7 @@ class SessionStore:
         self._open: dict[str, Session] = {}
         self._ends: dict[str, float] = {}
 
-    def code(self, role: WebUiRole) -> str:
+    def create_login_code(self, role: WebUiRole) -> str:
         """Make a login code for a caller who has shown the token of this role."""
         self._forget_expired()
         while len(unused := [code for code, (of, _) in self._codes.items() if of == role]) >= CODES_MAX:
@@ -80,35 +80,37 @@ class SessionStore:
         self._codes[code] = (role, self._clock() + CODE_S)
         return code
 
-    def enter(self, code: str) -> Session | None:
+    def redeem_login_code(self, code: str) -> Session | None:
         """Open a session with a code, which works once. None if the code is unknown, used or too old."""
         self._forget_expired()
-        match = next((issued for issued in self._codes if _equal(issued, code)), None)
+        match = next((issued for issued in self._codes if _secrets_match(issued, code)), None)
         if match is None:
             return None
         role, _ = self._codes.pop(match)
-        self._make_room(lambda session: session.role == role and not session.subject, SESSIONS_MAX)
-        return self._begin(role, "")
+        self._evict_oldest_sessions(
+            lambda session: session.role == role and not session.subject, SESSIONS_MAX
+        )
+        return self._create_session(role, "")
 
-    def admit(self, subject: str, until: float) -> Session:
+    def open_provider_session(self, subject: str, until: float) -> Session:
         """Open a session for a person whom the provider has confirmed. It ends at `until`, unless `confirm` follows."""
         self._forget_expired()
-        self._make_room(lambda session: session.subject == subject, LOGINS_EACH_MAX)
-        self._make_room(lambda session: bool(session.subject), LOGINS_MAX)
-        session = self._begin("operator", subject)
-        self.confirm(session, until)
+        self._evict_oldest_sessions(lambda session: session.subject == subject, LOGINS_EACH_MAX)
+        self._evict_oldest_sessions(lambda session: bool(session.subject), LOGINS_MAX)
+        session = self._create_session("operator", subject)
+        self.set_expiry(session, until)
         return session
 
-    def confirm(self, session: Session, until: float) -> None:
+    def set_expiry(self, session: Session, until: float) -> None:
         """Set the end of a session that is still open, within its hours."""
-        if self.left(session):
+        if self.get_seconds_left(session):
             self._ends[session.cookie] = min(until, session.until)
 
-    def _make_room(self, among: Callable[[Session], bool], most: int) -> None:
+    def _evict_oldest_sessions(self, among: Callable[[Session], bool], most: int) -> None:
         while len(same := [session for session in self._open.values() if among(session)]) >= most:
-            self.leave(same[0])
+            self.close_session(same[0])
 
-    def _begin(self, role: WebUiRole, subject: str) -> Session:
+    def _create_session(self, role: WebUiRole, subject: str) -> Session:
         session = Session(self._draw(), self._draw(), role, self._clock() + self.lasts_s, subject)
         self._open[session.cookie], self._ends[session.cookie] = session, session.until
         return session
@@ -116,15 +118,17 @@ class SessionStore:
     def find(self, cookie: str, key: str) -> Session | None:
         """Return the session that has both secrets; None if there is none, or if it has ended."""
         self._forget_expired()
-        matches = [s for s in self._open.values() if _equal(s.cookie, cookie) and _equal(s.key, key)]
+        matches = [
+            s for s in self._open.values() if _secrets_match(s.cookie, cookie) and _secrets_match(s.key, key)
+        ]
         return matches[0] if matches else None
 
-    def left(self, session: Session) -> float:
+    def get_seconds_left(self, session: Session) -> float:
         """Return the seconds until a session ends; 0 if it has ended."""
         self._forget_expired()
         return max(0.0, self._ends[session.cookie] - self._clock()) if session.cookie in self._open else 0.0
 
-    def leave(self, session: Session) -> None:
+    def close_session(self, session: Session) -> None:
         self._open.pop(session.cookie, None)
 
     def _forget_expired(self) -> None:
@@ -134,6 +138,6 @@ class SessionStore:
         self._ends = {cookie: self._ends[cookie] for cookie in self._open}
 
 
-def _equal(left: str, right: str) -> bool:
+def _secrets_match(left: str, right: str) -> bool:
     """Compare two secrets in a time that reveals nothing about them."""
     return hmac.compare_digest(left.encode(errors="surrogatepass"), right.encode(errors="surrogatepass"))

@@ -9,29 +9,33 @@ import base64
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final, TypeAlias, cast
 
-from comity.attestation.state_machines.pooling import tables_in_force
-from comity.attestation.state_machines.releases import classes_for_version
-from comity.node.client.coalition_choice import label
+from comity.attestation.state_machines.pooling import get_current_pool_tables
+from comity.attestation.state_machines.releases import get_version_approver_classes
+from comity.node.client.coalition_choice import get_coalition_label
 from comity.node.client.problems import RequestRefusedError
-from comity.node.coalition.epoch_proposals import proposals
+from comity.node.coalition.epoch_proposals import list_proposals
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.approvers import credentials_for, entitled, entitlements
-from comity.node.derived_state.code_reviews import review_helps
-from comity.node.derived_state.declined_approvals import classes_wanted
-from comity.node.derived_state.held_run_signers import signable
-from comity.node.derived_state.intent_status import inputs_shown, newest_decision
-from comity.node.messages.catalog import pages
+from comity.node.derived_state.approvers import (
+    check_approval_eligibility,
+    find_credentials_for_key,
+    list_approval_eligibility,
+)
+from comity.node.derived_state.code_reviews import can_provide_needed_review
+from comity.node.derived_state.declined_approvals import get_required_approval_classes
+from comity.node.derived_state.held_run_signers import find_signable_held_run
+from comity.node.derived_state.intent_status import find_latest_decision, summarize_intent_inputs
+from comity.node.messages.catalog import load_catalog
 from comity.node.messages.commands import NEED_COALITION
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.views import intents_and_decisions, waiting_list
-from comity.node.views.invalidated_versions import own_wrong, wrong_version
-from comity.node.views.paging import newest_stored
-from comity.node.views.request_facts import request_facts
-from comity.node.views.why import why
+from comity.node.views.invalidated_versions import describe_invalidated_version, list_own_invalidated_versions
+from comity.node.views.paging import list_recent_records
+from comity.node.views.request_facts import build_request_facts
+from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
-from comity.protocol.serialization.verified import is_a, is_decision
+from comity.protocol.serialization.verified import has_body_type, is_decision
 
 Json: TypeAlias = Any
 
@@ -46,7 +50,7 @@ _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", 
 """The families of codes that the page shows."""
 
 
-def waiting(core: CoalitionCore, public: str) -> Json:
+def build_waiting_view(core: CoalitionCore, public: str) -> Json:
     """Return the things that wait in all coalitions of the node, with the meaning of each code.
 
     If an intent waits for an approval, its row says whether it waits for the person with the key: their approval would
@@ -61,57 +65,66 @@ def waiting(core: CoalitionCore, public: str) -> Json:
         Refused: `form_invalid`.
     """
     rows, count, listed = list[Json](), 0, set[str]()
-    for coalition in dict.fromkeys((core, *core.coalitions.present())):
+    for coalition in dict.fromkeys((core, *core.coalitions.list_active_cores())):
         # Held runs, and the copies of a version, are known in several coalitions.
         new = [
-            row for row in waiting_list.everything(coalition) if row["intent"] or _work_key(row) not in listed
+            row
+            for row in waiting_list.collect_all_waiting(coalition)
+            if row["intent"] or _get_deduplication_key(row) not in listed
         ]
-        listed |= {_work_key(row) for row in new if not row["intent"]}
+        listed |= {_get_deduplication_key(row) for row in new if not row["intent"]}
         count += len(new)
         where = {
-            "coalition": coalition.name if core.coalitions.are_several else "",
+            "coalition": coalition.name if core.coalitions.has_multiple else "",
             "elsewhere": coalition is not core,
         }
         rows += [
-            row | where for row in _for_person(coalition, waiting_list.shortened(coalition, new), public)
+            row | where
+            for row in _add_user_actions(
+                coalition, waiting_list.truncate_waiting_list(coalition, new), public
+            )
         ]
-    proposed = [proposal for proposal in proposals(core) if proposal["state"] in ("signing", "ballot")]
-    answer = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
+    proposed = [proposal for proposal in list_proposals(core) if proposal["state"] in ("signing", "ballot")]
+    answer = {"rows": rows, "count": count, "proposals": proposed, "codes": describe_codes(rows)}
     return (
         answer
-        | _wrong_versions(core)
-        | _member_and_time(core)
-        | {"has_tables": bool(tables_in_force(core.holdings))}
+        | _list_invalid_versions(core)
+        | _get_member_and_time(core)
+        | {"has_tables": bool(get_current_pool_tables(core.holdings))}
     )
 
 
-def _work_key(row: Json) -> str:
+def _get_deduplication_key(row: Json) -> str:
     return str((row["run"], row["step"], row["assets"], row["needs"]))
 
 
-def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]:
+def _add_user_actions(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]:
     """Add to the rows of one coalition what the person with a key can do."""
-    credentials = credentials_for(core, public) if public else []
+    credentials = find_credentials_for_key(core, public) if public else []
     people = {credential.body.subject for credential in credentials}
-    governance, now = core.holdings.governance(), core.clock.now()
+    governance, now = core.holdings.get_governance(), core.clock.now()
     for row in rows:
         version = core.holdings.get(bytes.fromhex(row.get("version", "")), MaterializationRecord)
         if version is not None and governance is not None:
             held = set[str]()
             for credential in credentials:
-                held.update(classes_for_version(core.holdings, governance, credential.id, version, now))
+                held.update(
+                    get_version_approver_classes(core.holdings, governance, credential.id, version, now)
+                )
             row["may"] = any(need["parameters"]["class"] in held for need in row["needs"])
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         if record is None:
             continue
-        row.update(_requester_kind(core, record.body), reads=_classes_read(core, record.body))
-        wanted = classes_wanted(row["needs"])
+        row.update(_get_requester_kind(core, record.body), reads=_list_input_data_classes(core, record.body))
+        wanted = get_required_approval_classes(row["needs"])
         if public and wanted:
-            helps, row["why"] = entitled(core, record, credentials, wanted)
+            helps, row["why"] = check_approval_eligibility(core, record, credentials, wanted)
             row["may"] = helps and not _has_declined(people, row)
         if any(need["code"] == CODE_REVIEW for need in row["needs"]):
-            row["reviews"] = any(review_helps(core, record, credential.id) for credential in credentials)
-        ticket: Json = signable(core, record, row["needs"], public)
+            row["reviews"] = any(
+                can_provide_needed_review(core, record, credential.id) for credential in credentials
+            )
+        ticket: Json = find_signable_held_run(core, record, row["needs"], public)
         row["signs"] = ticket is not None and any(not signer["why"] for signer in ticket["signers"])
     return rows
 
@@ -123,15 +136,15 @@ def _has_declined(people: Container[str], row: Json) -> bool:
     )
 
 
-def _classes_read(core: CoalitionCore, intent: Intent) -> list[str]:
+def _list_input_data_classes(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the data classes of an intent's first inputs, and of its crossings."""
-    inputs = inputs_shown(core, intent, INPUTS_MAX).values()
+    inputs = summarize_intent_inputs(core, intent, INPUTS_MAX).values()
     of_inputs = (name for row in inputs for name in row.get("data_classes", ()))
     crossings = (crossing for group in intent.classes for crossing in group.crossings)
     return sorted({*of_inputs, *(name for crossing in crossings for name in crossing.state.data_classes)})
 
 
-def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
+def _get_requester_kind(core: CoalitionCore, intent: Intent) -> Json:
     """Return whether a person, an agent or an automation asks, by its credential; empty if that is not held."""
     credential = core.holdings.get(intent.credential, Credential)
     if credential is None or credential.body.subject != intent.requester:
@@ -139,37 +152,38 @@ def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
     return {"requester_kind": credential.body.subject_kind}
 
 
-def _wrong_versions(core: CoalitionCore) -> dict[str, Any]:
-    newest = [version.actuation for version in own_wrong(core) if version.newest]
+def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
+    newest = [version.actuation for version in list_own_invalidated_versions(core) if version.newest]
     records = (core.holdings.get(actuation) for actuation in newest[:WRONG_MAX])
-    explained = (wrong_version(core, record) for record in records if record is not None)
+    explained = (describe_invalidated_version(core, record) for record in records if record is not None)
     rows = [row for row in explained if row is not None]
     return {"wrong": rows, "wrong_more": max(0, len(newest) - WRONG_MAX)}
 
 
-def decided(core: CoalitionCore) -> Json:
+def build_decided_view(core: CoalitionCore) -> Json:
     """Return the newest decisions, and whether there are older ones."""
     # Each member has a fair share of the rows, so one row more is not simply the oldest.
-    older = len(newest_stored(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
-    return {"rows": intents_and_decisions.decisions(core, DECIDED_MAX), "older": older} | _member_and_time(
-        core
-    )
+    older = len(list_recent_records(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
+    return {
+        "rows": intents_and_decisions.list_recent_decisions(core, DECIDED_MAX),
+        "older": older,
+    } | _get_member_and_time(core)
 
 
-def told(core: CoalitionCore, name: str) -> Json:
+def build_explanation_view(core: CoalitionCore, name: str) -> Json:
     """Explain a run, an asset or anything with an id, as `comity why` does.
 
     Raises:
         Refused: as `why`.
     """
-    explanation = why(core, name)
+    explanation = build_why_response(core, name)
     for request in cast("list[Any]", explanation["intents"]):
         asked = core.holdings.get(bytes.fromhex(request["intent"]["intent"]), Intent)
-        request["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
-    return explanation | {"codes": codes_in(explanation)} | _member_and_time(core)
+        request["intent"] |= _get_requester_kind(core, asked.body) if asked is not None else {}
+    return explanation | {"codes": describe_codes(explanation)} | _get_member_and_time(core)
 
 
-def votes_missing(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
+def find_missing_votes(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
     """Return the votes of a decision that are not held here.
 
     The id names the decision, or an intent, whose newest decision is then used.
@@ -178,15 +192,15 @@ def votes_missing(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
         named = core.holdings.get(bytes.fromhex(name))
     except ValueError:
         return ()
-    if is_a(named, Intent):
-        named = newest_decision(core, named)
+    if has_body_type(named, Intent):
+        named = find_latest_decision(core, named)
     if not is_decision(named):
         return ()
-    held = core.store.holds(named.body.votes)
+    held = core.store.find_existing_ids(named.body.votes)
     return tuple(vote for vote in named.body.votes if vote not in held)
 
 
-def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
+def build_intent_view(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     """Return one intent for a person who may approve it.
 
     The answer has the record as it was signed, what else the node knows of it, and whether a key's approval would help.
@@ -197,7 +211,7 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     Raises:
         Refused: `not_found`, `form_invalid`.
     """
-    shown = intents_and_decisions.intent(core, intent_id)
+    shown = intents_and_decisions.build_intent_details(core, intent_id)
     asked = core.holdings.get(intent_id, Intent)
     if asked is None:
         raise RequestRefusedError(
@@ -205,25 +219,25 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
         )
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
     ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
-    wanted = classes_wanted(shown.get("needs", ())).union(*(row["classes"] for row in ended))
+    wanted = get_required_approval_classes(shown.get("needs", ())).union(*(row["classes"] for row in ended))
     details: dict[str, Any] = {
-        "record": base64.b64encode(asked.record.encoded()).decode(),
-        "facts": request_facts(core, intent_id),
+        "record": base64.b64encode(asked.record.to_bytes()).decode(),
+        "facts": build_request_facts(core, intent_id),
         "wanted": sorted(wanted),
-        "entitlements": entitlements(core, asked, public, wanted) if public else [],
-        "signing": signable(core, asked, shown.get("needs", ()), public),
-        "codes": codes_in(shown),
+        "entitlements": list_approval_eligibility(core, asked, public, wanted) if public else [],
+        "signing": find_signable_held_run(core, asked, shown.get("needs", ()), public),
+        "codes": describe_codes(shown),
     }
-    return shown | _requester_kind(core, asked.body) | details | _member_and_time(core)
+    return shown | _get_requester_kind(core, asked.body) | details | _get_member_and_time(core)
 
 
-def _member_and_time(core: CoalitionCore) -> dict[str, Any]:
+def _get_member_and_time(core: CoalitionCore) -> dict[str, Any]:
     return {"member": core.identity.member, "now": core.clock.now()}
 
 
-def codes_in(value: Any) -> dict[str, Json]:
+def describe_codes(value: Any) -> dict[str, Json]:
     """Return the texts for each of Comity's own codes in a view, one for each family that has the code."""
-    codes = {code for code in _codes(value) if code in pages()}
+    codes = {code for code in _iter_codes(value) if code in load_catalog()}
     return {
         code: [
             {
@@ -234,14 +248,14 @@ def codes_in(value: Any) -> dict[str, Json]:
                 "how": page.how,
                 "commands": list(page.commands),
             }
-            for page in pages()[code]
+            for page in load_catalog()[code]
             if page.family in _FAMILIES
         ]
         for code in sorted(codes)
     }
 
 
-def _codes(value: Any) -> Iterable[str]:
+def _iter_codes(value: Any) -> Iterable[str]:
     """Yield every code in a view: of causes, needs, obligations, stopped steps, and members who gave no vote."""
     if isinstance(value, Mapping):
         held = cast("Mapping[str, Any]", value)
@@ -252,32 +266,36 @@ def _codes(value: Any) -> Iterable[str]:
         if isinstance(held.get("votes"), Mapping):
             yield from (word for word in held["votes"].values() if isinstance(word, str))
         for part in held.values():
-            yield from _codes(part)
+            yield from _iter_codes(part)
     elif isinstance(value, list | tuple):
         for part in cast("list[Any]", value):
-            yield from _codes(part)
+            yield from _iter_codes(part)
 
 
-def credentials_elsewhere(core: CoalitionCore, public: str) -> Json:
+def list_other_coalitions_with_credential(core: CoalitionCore, public: str) -> Json:
     """Return the node's other coalitions in which a key has a credential."""
-    others = (other for other in core.coalitions.beside(core) if credentials_for(other, public))
+    others = (
+        other for other in core.coalitions.list_other_cores(core) if find_credentials_for_key(other, public)
+    )
     return [{"name": other.name, "coalition": other.coalition.hex()} for other in others]
 
 
-def coalitions(core: CoalitionCore) -> Json:
+def list_coalition_choices(core: CoalitionCore) -> Json:
     """Return the coalitions to choose from, each with the number of things that wait in it. Empty if there is one.
 
     `option` is the value of `--coalition` for it, and `commands` are those that need this option.
     """
-    belongings = [other.coalitions.belonging(other) for other in core.coalitions]
+    belongings = [other.coalitions.summarize_membership(other) for other in core.coalitions]
     return [
         {
             "name": other.name,
             "coalition": other.coalition.hex(),
-            "option": word(label(other.coalitions.belonging(other), belongings)),
+            "option": quote_for_shell(
+                get_coalition_label(other.coalitions.summarize_membership(other), belongings)
+            ),
             "commands": sorted(NEED_COALITION),
             "shown": other is core,
-            "waiting": len(waiting_list.everything(other)),
+            "waiting": len(waiting_list.collect_all_waiting(other)),
         }
-        for other in (core.coalitions if core.coalitions.are_several else ())
+        for other in (core.coalitions if core.coalitions.has_multiple else ())
     ]

@@ -27,7 +27,7 @@ RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actua
 """The rules that two records can break together, each with the kind of both records."""
 
 
-def slot_of(record: AnyRecord) -> VersionSlot | None:
+def get_version_slot(record: AnyRecord) -> VersionSlot | None:
     """The slot of a promoted actuation; None for any other record.
 
     A slot may have only one promoted actuation. Voters and the verifiers of bundles both apply this rule.
@@ -38,7 +38,7 @@ def slot_of(record: AnyRecord) -> VersionSlot | None:
     return (record.member, body.asset, body.partition, body.generation)
 
 
-def round_of(record: AnyRecord) -> VotingRound | None:
+def get_voting_round(record: AnyRecord) -> VotingRound | None:
     """The round of an ask or a vote; None for any other record.
 
     A key may sign one ask for an intent and a t, and one vote on them in each scope.
@@ -52,35 +52,35 @@ def round_of(record: AnyRecord) -> VotingRound | None:
             return None
 
 
-def round_or_slot_of(record: AnyRecord) -> Hashable | None:
+def get_round_or_slot(record: AnyRecord) -> Hashable | None:
     """The round or slot for which the author may sign only this record; None if the record has neither."""
-    return round_of(record) or slot_of(record)
+    return get_voting_round(record) or get_version_slot(record)
 
 
-def contradict(one: AnyRecord, other: AnyRecord) -> bool:
+def are_contradictory(one: AnyRecord, other: AnyRecord) -> bool:
     """Whether two verified records cannot both be honest: they differ, and are for the same round or slot."""
-    place = round_or_slot_of(one)
-    return place is not None and place == round_or_slot_of(other) and one.id != other.id
+    place = get_round_or_slot(one)
+    return place is not None and place == get_round_or_slot(other) and one.id != other.id
 
 
-def rule_of(record: AnyRecord) -> str:
+def get_contradiction_rule(record: AnyRecord) -> str:
     """The rule that two records of this record's kind can break; empty if the kind has no such rule."""
     return next((rule for rule, kind in RULES.items() if kind == record.header.kind), "")
 
 
-def proof_of(one: AnyRecord, other: AnyRecord) -> MisbehaviorProof | None:
+def build_misbehavior_proof(one: AnyRecord, other: AnyRecord) -> MisbehaviorProof | None:
     """The body of the proof that two records contradict each other.
 
     Returns None if they do not contradict each other, or if both do not fit into one body.
     """
-    if not contradict(one, other):
+    if not are_contradictory(one, other):
         return None
-    records = tuple(r.record.encoded() for r in sorted((one, other), key=lambda r: r.id))
-    body = MisbehaviorProof(salt=bytes(SALT_BYTES), rule=rule_of(one), records=records)
+    records = tuple(r.record.to_bytes() for r in sorted((one, other), key=lambda r: r.id))
+    body = MisbehaviorProof(salt=bytes(SALT_BYTES), rule=get_contradiction_rule(one), records=records)
     return body if len(encode(body)) <= BODY_BYTES_MAX else None
 
 
-def records_in_proof(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
+def decode_proof_records(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
     """The two records of a proof, not verified. Empty if this version does not know the proof's rule.
 
     Raises:
@@ -91,6 +91,6 @@ def records_in_proof(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
     return tuple(decode_record(data) for data in body.records)
 
 
-def accused_by(body: MisbehaviorProof) -> frozenset[str]:
+def get_accused_members(body: MisbehaviorProof) -> frozenset[str]:
     """The member that a verified proof accuses. Empty if this version does not know the proof's rule."""
-    return frozenset(record.header.member for record in records_in_proof(body))
+    return frozenset(record.header.member for record in decode_proof_records(body))

@@ -12,23 +12,23 @@ from collections.abc import Mapping
 from typing import Final, Literal, TypeAlias, get_args
 
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
+from comity.protocol.serialization.identifiers import Timestamp, matches_type, sha256
 
 ControlClaim: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
 """The claims of these records."""
 
 
-def control_subject(claim: ControlClaim) -> bytes:
+def compute_control_subject(claim: ControlClaim) -> bytes:
     return sha256(f"comity control {claim}".encode())
 
 
 CONTROLS: Final[dict[bytes, ControlClaim]] = {
-    control_subject(claim): claim for claim in get_args(ControlClaim)
+    compute_control_subject(claim): claim for claim in get_args(ControlClaim)
 }
 """The claims, by their subjects."""
 
 
-def number_in(parameters: Mapping[str, Parameter], name: str) -> int:
+def get_int_parameter(parameters: Mapping[str, Parameter], name: str) -> int:
     """A count or a time among the parameters of a record; 0 if it has none."""
     value = parameters.get(name)
-    return value if isinstance(value, int) and has_form(value, Timestamp) else 0
+    return value if isinstance(value, int) and matches_type(value, Timestamp) else 0

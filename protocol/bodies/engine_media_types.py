@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from comity.protocol.decision_inputs.column_classes import folded
+from comity.protocol.decision_inputs.column_classes import fold_case
 
 if TYPE_CHECKING:
     from comity.protocol.bodies.execution import Content, MaterializationRecord
@@ -24,23 +24,23 @@ AS_VIEW: Final = "; view=when-built"
 VIEW_SEEN: Final = "The table is a view, so Comity scanned its rows only at build time."
 
 
-def engine_type(dialect: str, *, is_applied: bool) -> str:
+def build_engine_media_type(dialect: str, *, is_applied: bool) -> str:
     """The media type of a table to which Comity has applied the permit, or that it has only checked."""
     return f"{ENGINE_TABLE}; dialect={dialect}{_APPLIED if is_applied else _CHECKED}"
 
 
-def is_in_engine(media_type: str) -> bool:
+def is_engine_table(media_type: str) -> bool:
     return media_type.startswith(ENGINE_TABLE)
 
 
-def is_only_checked(media_type: str) -> bool:
+def is_written_externally(media_type: str) -> bool:
     """Whether another program has written the table, so that Comity has withheld nothing from it."""
     return _CHECKED in media_type
 
 
-def enforcement_of(media_type: str) -> str:
+def get_enforcement_mode(media_type: str) -> str:
     """`applied` or `checked`; empty if the version is not a table in an engine."""
-    return "checked" if is_only_checked(media_type) else "applied" if _APPLIED in media_type else ""
+    return "checked" if is_written_externally(media_type) else "applied" if _APPLIED in media_type else ""
 
 
 class EnforcementDetails(TypedDict, total=False):
@@ -59,27 +59,34 @@ class EnforcementDetails(TypedDict, total=False):
     `columns_not_allowed`."""
 
 
-def enforced(version: MaterializationRecord, beyond: list[str]) -> tuple[list[str], EnforcementDetails]:
+def summarize_enforcement(
+    version: MaterializationRecord, beyond: list[str]
+) -> tuple[list[str], EnforcementDetails]:
     """The columns that count as withheld from a version, and what else its record says. All views ask here.
 
     Args:
         beyond: the columns that its permit does not allow. They count as withheld if the record says no more.
     """
-    withheld, how = enforced_on(version.content, beyond)
+    withheld, how = summarize_content_enforcement(version.content, beyond)
     if AS_VIEW in version.content.media_type:
         how["seen"] = f"{how.get('seen', '')} {VIEW_SEEN}".lstrip()
-    if not version.returned or is_only_checked(version.content.media_type):
+    if not version.returned or is_written_externally(version.content.media_type):
         return withheld, how
-    had = set(map(folded, version.withheld))
-    how["columns_not_allowed"] = [name for name in beyond if folded(name) not in had]
+    had = set(map(fold_case, version.withheld))
+    how["columns_not_allowed"] = [name for name in beyond if fold_case(name) not in had]
     how["columns_unnamed"] = max(0, version.returned - len(version.content.columns) - len(version.withheld))
-    places = {folded(name): place for place, name in enumerate(beyond)}
-    return sorted(version.withheld, key=lambda name: places.get(folded(name), len(places))), how
+    places = {fold_case(name): place for place, name in enumerate(beyond)}
+    return sorted(version.withheld, key=lambda name: places.get(fold_case(name), len(places))), how
 
 
-def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], EnforcementDetails]:
+def summarize_content_enforcement(
+    content: Content, beyond: list[str]
+) -> tuple[list[str], EnforcementDetails]:
     """As `enforced`, from the content alone. Reports up to form 5 know no more."""
-    how, dialect = enforcement_of(content.media_type), re.search(r"dialect=([\w.-]+)", content.media_type)
+    how, dialect = (
+        get_enforcement_mode(content.media_type),
+        re.search(r"dialect=([\w.-]+)", content.media_type),
+    )
     if not how:
         return beyond, {}
     where = f" in {dialect[1]}" if dialect else ""
@@ -97,13 +104,13 @@ def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforce
     return [], {"enforcement": how, "seen": seen, "columns_not_allowed": beyond}
 
 
-def not_allowed(how: EnforcementDetails) -> str:
+def format_disallowed_columns(how: EnforcementDetails) -> str:
     """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
     names = ", ".join(how.get("columns_not_allowed", ()))
     return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."
 
 
-def withheld_in_words(names: Sequence[str], unnamed: int) -> str:
+def format_withheld_columns(names: Sequence[str], unnamed: int) -> str:
     """The withheld columns of a version, with those that its record only counts."""
     count = (
         f"{unnamed:,} {'more ' if names else ''}column{'' if unnamed == 1 else 's'} not named in any record"

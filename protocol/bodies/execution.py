@@ -131,15 +131,15 @@ class PartitionGroup(CanonicalStruct, frozen=True):
     source: Digest | None = None
     listed: bool = False
 
-    def has_any_column(self) -> bool:
+    def may_have_undeclared_columns(self) -> bool:
         """Whether the output may have columns that the class does not name."""
         return not self.columns and not self.listed
 
-    def all_inputs(self) -> frozenset[bytes]:
+    def collect_input_ids(self) -> frozenset[bytes]:
         """The ids of the actuations that any of its items reads."""
         return frozenset(chain(self.inputs, *(item.inputs for item in self.items if item.inputs)))
 
-    def index_of(self, partition: str) -> int | None:
+    def find_partition_index(self, partition: str) -> int | None:
         """The index of the item for a partition; None if there is none.
 
         Nodes list items in the order of their partitions, so a binary search finds one among thousands.
@@ -190,9 +190,9 @@ class Intent(CanonicalStruct, frozen=True):
         """Whether the work also makes some of its outputs from others."""
         return any(group.parents for group in self.classes)
 
-    def inputs(self) -> frozenset[bytes]:
+    def collect_input_ids(self) -> frozenset[bytes]:
         """The ids of all actuations that the work reads."""
-        return frozenset(chain.from_iterable(group.all_inputs() for group in self.classes))
+        return frozenset(chain.from_iterable(group.collect_input_ids() for group in self.classes))
 
 
 class LaunchTicket(CanonicalStruct, frozen=True):
@@ -378,7 +378,7 @@ class Claim(CanonicalStruct, frozen=True):
     obligations: tuple[Obligation, ...] = ()
     live: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=OWNERS_MAX)] = ()
 
-    def outcome(self) -> Outcome:
+    def to_outcome(self) -> Outcome:
         return Outcome(mode=self.mode, extent=self.extent, obligations=self.obligations)
 
 

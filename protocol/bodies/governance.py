@@ -46,7 +46,7 @@ from comity.protocol.serialization.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
-    pattern_matches,
+    matches_pattern,
 )
 
 Suite: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+-]{0,31}\Z")]
@@ -112,7 +112,7 @@ class Epoch(CanonicalStruct, frozen=True):
     ballot_keys: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
 
-    def governing(self) -> list[tuple[str, bytes]]:
+    def list_taxonomy_and_policies(self) -> list[tuple[str, bytes]]:
         """The kind and the digest of the body of its taxonomy, and then of each of its policies."""
         return [("taxonomy", self.taxonomy), *(("policy", digest) for digest in self.policies)]
 
@@ -204,11 +204,11 @@ class AssetRule(CanonicalStruct, frozen=True):
     column_classes: _ColumnClasses = ()
     export: Export | None = None
 
-    def classed(self) -> tuple[ColumnClass, ...]:
+    def list_column_classes(self) -> tuple[ColumnClass, ...]:
         """All classes that the rule gives to columns."""
         return (*self.columns, *self.column_classes)
 
-    def reads_unbound(self) -> bool | None:
+    def get_unhashed_read_access(self) -> bool | None:
         """Whether everybody (true) or nobody (false) may read versions without a digest; None: only their writer."""
         return False if self.bound else self.unbound or None
 
@@ -289,16 +289,20 @@ class Policy(CanonicalStruct, frozen=True):
     column_classes: _ColumnClasses = ()
     critical: tuple[ShortText, ...] = ()
 
-    def entry_for(self, asset: str) -> AssetRule | None:
+    def find_entry(self, asset: str) -> AssetRule | None:
         """The first entry whose pattern matches an asset."""
-        entries = (self._whole(entry) for entry in self.assets if pattern_matches(entry.pattern, asset))
+        entries = (
+            self._add_policy_column_classes(entry)
+            for entry in self.assets
+            if matches_pattern(entry.pattern, asset)
+        )
         return next(entries, None)
 
-    def entries(self) -> tuple[AssetRule, ...]:
+    def list_entries(self) -> tuple[AssetRule, ...]:
         """All entries, each also with the `column_classes` of the policy."""
-        return tuple(map(self._whole, self.assets))
+        return tuple(map(self._add_policy_column_classes, self.assets))
 
-    def _whole(self, entry: AssetRule) -> AssetRule:
+    def _add_policy_column_classes(self, entry: AssetRule) -> AssetRule:
         if not self.column_classes:
             return entry
         return msgspec.structs.replace(entry, column_classes=(*self.column_classes, *entry.column_classes))

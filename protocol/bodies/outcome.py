@@ -88,7 +88,7 @@ class Extent(CanonicalStruct, frozen=True):
     columns: Ranges = ()
 
     def __post_init__(self) -> None:
-        if not (ranges_are_canonical(self.items) and ranges_are_canonical(self.columns)):
+        if not (are_ranges_canonical(self.items) and are_ranges_canonical(self.columns)):
             raise ValueError("ranges must be ascending, with first <= last and a gap between adjacent ranges")
 
 
@@ -105,18 +105,18 @@ class Outcome(CanonicalStruct, frozen=True):
 _T = TypeVar("_T", Obligation, Need, Cause)
 
 
-def union(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
+def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
     """All terms of the groups, each once, in the order of their canonical bytes."""
     by_bytes = {encode(term): term for group in groups for term in group}
     return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
-def contains(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
+def contains_all_reasons(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
     """Whether every term of `inner` is in `outer`."""
     return {encode(term) for term in inner} <= {encode(term) for term in outer}
 
 
-def ranges_of(indices: set[int] | frozenset[int]) -> Ranges:
+def convert_indices_to_ranges(indices: set[int] | frozenset[int]) -> Ranges:
     """Write a set of indices as ranges."""
     ranges: list[Range] = []
     for index in sorted(indices):
@@ -127,11 +127,11 @@ def ranges_of(indices: set[int] | frozenset[int]) -> Ranges:
     return tuple(ranges)
 
 
-def indices_of(ranges: Ranges) -> frozenset[int]:
+def convert_ranges_to_indices(ranges: Ranges) -> frozenset[int]:
     return frozenset(index for first, last in ranges for index in range(first, last + 1))
 
 
-def ranges_are_canonical(ranges: Ranges) -> bool:
+def are_ranges_canonical(ranges: Ranges) -> bool:
     """Ascending, each first <= last, with a gap between neighbours."""
     before: int | None = None
     for first, last in ranges:
@@ -141,7 +141,7 @@ def ranges_are_canonical(ranges: Ranges) -> bool:
     return True
 
 
-def ranges_meet(left: Ranges, right: Ranges) -> Ranges:
+def intersect_ranges(left: Ranges, right: Ranges) -> Ranges:
     """The common indices, in time linear in the number of ranges."""
     common: list[Range] = []
     i = j = 0
@@ -156,11 +156,11 @@ def ranges_meet(left: Ranges, right: Ranges) -> Ranges:
     return tuple(common)
 
 
-def ranges_count(ranges: Ranges) -> int:
+def count_range_indices(ranges: Ranges) -> int:
     return sum(last - first + 1 for first, last in ranges)
 
 
-def full_extent(items: int, columns: int) -> Extent:
+def build_full_extent(items: int, columns: int) -> Extent:
     """The extent of a class with that many items and declared columns."""
     return Extent(
         items=((0, items - 1),) if items else (),
@@ -168,27 +168,27 @@ def full_extent(items: int, columns: int) -> Extent:
     )
 
 
-def extent_meet(left: Extent, right: Extent) -> Extent:
+def intersect_extents(left: Extent, right: Extent) -> Extent:
     return Extent(
-        items=ranges_meet(left.items, right.items), columns=ranges_meet(left.columns, right.columns)
+        items=intersect_ranges(left.items, right.items), columns=intersect_ranges(left.columns, right.columns)
     )
 
 
-def extent_within(inner: Extent, outer: Extent) -> bool:
-    return inner == outer or extent_meet(inner, outer) == inner
+def is_extent_within(inner: Extent, outer: Extent) -> bool:
+    return inner == outer or intersect_extents(inner, outer) == inner
 
 
-def extent_is_empty(extent: Extent, full: Extent) -> bool:
+def is_extent_empty(extent: Extent, full: Extent) -> bool:
     """No item is left, or no column of an output that has columns."""
     return not extent.items or (bool(full.columns) and not extent.columns)
 
 
-def execute(full: Extent) -> Outcome:
+def build_execute_outcome(full: Extent) -> Outcome:
     """The top of the lattice for a class of that extent."""
     return Outcome(mode=OutcomeKind.EXECUTE, extent=full)
 
 
-def normal(outcome: Outcome, full: Extent) -> Outcome:
+def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
     """Bring mode and extent into agreement.
 
     An empty extent becomes *refuse* and always adds its cause, even if something else refused already. Otherwise
@@ -197,9 +197,9 @@ def normal(outcome: Outcome, full: Extent) -> Outcome:
     """
     mode = outcome.mode
     causes = outcome.causes
-    if extent_is_empty(outcome.extent, full):
+    if is_extent_empty(outcome.extent, full):
         if _EXTENT_EMPTY not in causes:
-            causes = union(causes, (_EXTENT_EMPTY,))
+            causes = merge_reasons(causes, (_EXTENT_EMPTY,))
         mode = OutcomeKind.REFUSE
     elif mode is OutcomeKind.EXECUTE and (outcome.obligations or outcome.extent != full):
         mode = OutcomeKind.RESTRICT
@@ -208,21 +208,21 @@ def normal(outcome: Outcome, full: Extent) -> Outcome:
     return msgspec.structs.replace(outcome, mode=mode, causes=causes)
 
 
-def meet(left: Outcome, right: Outcome, full: Extent) -> Outcome:
+def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
     """The greatest outcome that both permit, with the causes and needs of both."""
-    return normal(
+    return normalize_outcome(
         Outcome(
             mode=left.mode if left.mode.rank <= right.mode.rank else right.mode,
-            extent=extent_meet(left.extent, right.extent),
-            obligations=union(left.obligations, right.obligations),
-            needs=union(left.needs, right.needs),
-            causes=union(left.causes, right.causes),
+            extent=intersect_extents(left.extent, right.extent),
+            obligations=merge_reasons(left.obligations, right.obligations),
+            needs=merge_reasons(left.needs, right.needs),
+            causes=merge_reasons(left.causes, right.causes),
         ),
         full,
     )
 
 
-def supports(own: Outcome, claim: Outcome) -> bool:
+def supports_claim(own: Outcome, claim: Outcome) -> bool:
     """Whether a vote of outcome `own` approves everything that `claim` says (docs/spec/decision.md section 5).
 
     The claim's mode is at or below the vote's, its extent is a subset, and its obligations are a superset. Both modes
@@ -230,6 +230,6 @@ def supports(own: Outcome, claim: Outcome) -> bool:
     """
     return (
         OutcomeKind.RESTRICT.rank <= claim.mode.rank <= own.mode.rank
-        and extent_within(claim.extent, own.extent)
-        and contains(claim.obligations, own.obligations)
+        and is_extent_within(claim.extent, own.extent)
+        and contains_all_reasons(claim.obligations, own.obligations)
     )

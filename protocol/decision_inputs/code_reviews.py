@@ -13,9 +13,9 @@ from typing import Final
 
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.decision_inputs.extracts import SqlStatement, source_of
+from comity.protocol.decision_inputs.extracts import SqlStatement, get_extract_source
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.identifiers import pattern_matches, sha256
+from comity.protocol.serialization.identifiers import matches_pattern, sha256
 
 AUTHORED: Final = "authored"
 """The claim that the signer wrote the code. Its outcome is `observed`."""
@@ -31,46 +31,46 @@ _ASSETS: Final = "assets"
 _AUTHOR: Final = "author_"
 
 
-def list_digest(files: Mapping[str, bytes]) -> bytes:
+def hash_file_list(files: Mapping[str, bytes]) -> bytes:
     """The digest of one list of files, each with its path and the digest of its content."""
     return sha256(encode({"domain": "comity source files v1", "files": sorted(map(list, files.items()))}))
 
 
-def source_digest(lists: Iterable[bytes]) -> bytes:
+def compute_source_digest(lists: Iterable[bytes]) -> bytes:
     """The digest of a source, from the digests of its lists. Assets share lists, such as the macros of dbt."""
     return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
 
 
-def sql_files(statement: SqlStatement) -> dict[str, bytes]:
+def build_sql_file_list(statement: SqlStatement) -> dict[str, bytes]:
     """The only list in the source of an agent's SQL."""
-    return {"(statement)": statement.digest()}
+    return {"(statement)": statement.compute_digest()}
 
 
-def sql_source(statement: SqlStatement) -> bytes:
+def compute_sql_source_digest(statement: SqlStatement) -> bytes:
     """The digest that a review of an agent's SQL names."""
-    return source_digest([list_digest(sql_files(statement))])
+    return compute_source_digest([hash_file_list(build_sql_file_list(statement))])
 
 
-def parameters_of(assets: str, authors: Sequence[str] = ()) -> dict[str, Parameter]:
+def build_review_parameters(assets: str, authors: Sequence[str] = ()) -> dict[str, Parameter]:
     """The parameters of a statement: a pattern of whole asset ids, and the SPIFFE ids of the authors."""
     return {_ASSETS: assets, **{f"{_AUTHOR}{n}": author for n, author in enumerate(sorted(authors), 1)}}
 
 
-def assets_of(statement: Observation) -> str:
+def get_asset_pattern(statement: Observation) -> str:
     """The pattern of the assets for which a statement holds; empty if it names none."""
     return str(statement.parameters.get(_ASSETS, ""))
 
 
-def names_of(asset: str) -> tuple[str, ...]:
+def list_matchable_names(asset: str) -> tuple[str, ...]:
     """The names by which statements and credentials can cover an asset. An extract also has that of its table."""
-    return (asset, table) if (table := source_of(asset)) else (asset,)
+    return (asset, table) if (table := get_extract_source(asset)) else (asset,)
 
 
-def covers(statement: Observation, asset: str) -> bool:
-    pattern = assets_of(statement)
-    return bool(pattern) and any(pattern_matches(pattern, name) for name in names_of(asset))
+def covers_asset(statement: Observation, asset: str) -> bool:
+    pattern = get_asset_pattern(statement)
+    return bool(pattern) and any(matches_pattern(pattern, name) for name in list_matchable_names(asset))
 
 
-def authors_of(review: Observation) -> frozenset[str]:
+def get_review_authors(review: Observation) -> frozenset[str]:
     """The authors that a review names."""
     return frozenset(str(value) for name, value in review.parameters.items() if name.startswith(_AUTHOR))

@@ -19,7 +19,7 @@ from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, COLUMNS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import AssetId, ClassName, Digest, sha256
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 KEY_BYTES: Final = 4
 """If two names have the same key, both get the class. So a collision only withholds more."""
@@ -58,27 +58,27 @@ class ClassifiedColumns(CanonicalStruct, frozen=True):
     listing: Digest | None = None
     every: bool = False
 
-    def key_set(self) -> frozenset[bytes]:
-        return _split(self.keys)
+    def to_key_set(self) -> frozenset[bytes]:
+        return _split_keys(self.keys)
 
 
-def _split(keys: bytes) -> frozenset[bytes]:
+def _split_keys(keys: bytes) -> frozenset[bytes]:
     return frozenset(keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES))
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
-def folded(name: str) -> str:
+def fold_case(name: str) -> str:
     """A name without letter case. A list that lets columns through compares these, because keys can collide."""
     return _CASED.sub(lambda match: match[0].casefold(), name)
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
-def column_key(name: str) -> bytes:
+def compute_column_key(name: str) -> bytes:
     """The key of a column's name, as records hold it. Names that differ only in letter case have the same key."""
-    return sha256(folded.__wrapped__(name).encode())[:KEY_BYTES]
+    return sha256(fold_case.__wrapped__(name).encode())[:KEY_BYTES]
 
 
-def stems(name: str) -> list[str]:
+def list_pre_join_names(name: str) -> list[str]:
     """The names that a column may have had before joins renamed it, such as `email` for `email_x`."""
     names: list[str] = []
     while len(names) < JOINS_MAX and (joined := _JOINED.fullmatch(name)):
@@ -86,68 +86,79 @@ def stems(name: str) -> list[str]:
     return names
 
 
-def words_in(name: str) -> list[str]:
+def split_into_words(name: str) -> list[str]:
     """The words of a name, such as `contact` and `Email` for `contactEmail2`."""
     return [word for word in _BETWEEN_WORDS.split(name) if word]
 
 
-def _key_of_words(words: Iterable[str]) -> bytes:
+def _compute_wildcard_key(words: Iterable[str]) -> bytes:
     # No name in a record has a NUL. These keys stay out of the cache of names.
-    return column_key.__wrapped__("\0" + "_".join(words))
+    return compute_column_key.__wrapped__("\0" + "_".join(words))
 
 
 @lru_cache(maxsize=COLUMNS_MAX)
-def key_in_policy(name: str) -> bytes:
+def compute_policy_column_key(name: str) -> bytes:
     """The key of a name in `column_classes`, which may be a wildcard."""
-    return _key_of_words(words_in(name)) if name.startswith(WILDCARD) else column_key(name)
+    return (
+        _compute_wildcard_key(split_into_words(name))
+        if name.startswith(WILDCARD)
+        else compute_column_key(name)
+    )
 
 
-def keys_of_name(name: str) -> list[bytes]:
+def list_name_and_wildcard_keys(name: str) -> list[bytes]:
     """The keys of a column's name, and of the wildcards that match it."""
-    words = words_in(name)
-    return [column_key(name), *(_key_of_words(words[-1 - n :]) for n in range(min(WORDS_MAX, len(words))))]
+    words = split_into_words(name)
+    return [
+        compute_column_key(name),
+        *(_compute_wildcard_key(words[-1 - n :]) for n in range(min(WORDS_MAX, len(words)))),
+    ]
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
-def keys_of(name: str) -> frozenset[bytes]:
+def compute_matching_keys(name: str) -> frozenset[bytes]:
     """The keys of a column's name, of its stems, and of the wildcards that match one of these."""
-    return frozenset(key for stem in (name, *stems(name)) for key in keys_of_name(stem))
+    return frozenset(
+        key for stem in (name, *list_pre_join_names(name)) for key in list_name_and_wildcard_keys(stem)
+    )
 
 
-def exempting_key(asset: str, name: str) -> bytes:
+def compute_exemption_key(asset: str, name: str) -> bytes:
     """Among the keys of a class in a state of this asset: the column lacks the class, whichever other key it has."""
-    return column_key.__wrapped__(f"\1{asset}\0{name}")
+    return compute_column_key.__wrapped__(f"\1{asset}\0{name}")
 
 
-def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
+def get_withheld_classes(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The classes that obligations withhold from an output."""
     return frozenset(str(term.parameters.get("class")) for term in obligations if term.code == WITHOUT_CLASS)
 
 
-def keys_withheld(
+def get_withheld_keys(
     classed: Iterable[ClassifiedColumns], obligations: Iterable[Obligation]
 ) -> frozenset[bytes]:
     """The keys of the columns that an output must not have under these obligations."""
-    classes = classes_withheld(obligations)
-    return frozenset(key for entry in classed if entry.column_class in classes for key in entry.key_set())
+    classes = get_withheld_classes(obligations)
+    return frozenset(key for entry in classed if entry.column_class in classes for key in entry.to_key_set())
 
 
-def names_without(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
+def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
     """The names of a table's columns, without those that have one of these keys and are not exempt."""
-    withheld, kept = _split(keys), {column_key(column_spelled(name)) for name in exempt}
-    spelled = ((name, column_spelled(name)) for name in names)
+    withheld, kept = _split_keys(keys), {compute_column_key(escape_column_name(name)) for name in exempt}
+    spelled = ((name, escape_column_name(name)) for name in names)
     return [
-        name for name, known in spelled if column_key(known) in kept or withheld.isdisjoint(keys_of(known))
+        name
+        for name, known in spelled
+        if compute_column_key(known) in kept or withheld.isdisjoint(compute_matching_keys(known))
     ]
 
 
-def names_among(names: Iterable[str], listed: Iterable[str]) -> list[str]:
+def filter_listed_columns(names: Iterable[str], listed: Iterable[str]) -> list[str]:
     """The names of a table's columns that a list has, in any letter case. Both are spelled as in the table."""
-    wanted = {folded(column_spelled(name)) for name in listed}
-    return [name for name in names if folded(column_spelled(name)) in wanted]
+    wanted = {fold_case(escape_column_name(name)) for name in listed}
+    return [name for name in names if fold_case(escape_column_name(name)) in wanted]
 
 
-def exempt_among(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
+def find_exempt_columns(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
     """The names of a table's columns whose exempting key is among the keys of one class."""
-    of_class = _split(keys)
-    return [name for name in names if exempting_key(asset, column_spelled(name)) in of_class]
+    of_class = _split_keys(keys)
+    return [name for name in names if compute_exemption_key(asset, escape_column_name(name)) in of_class]

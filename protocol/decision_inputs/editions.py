@@ -128,7 +128,7 @@ class LimitViolation:
     most: int
 
 
-def engine_for(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
+def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
     """The engine to judge with, and its edition: the oldest known engine among those that an epoch accepts.
 
     All members therefore judge alike while some of them are already upgraded. If no accepted engine is known, the
@@ -139,7 +139,7 @@ def engine_for(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> t
     return chosen, engines[chosen]
 
 
-def excess(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViolation | None:
+def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViolation | None:
     """The first value in a body that is beyond an edition's bounds, or None.
 
     Members that only know this edition cannot read a record beyond it, and refuse everything that comes with it.
@@ -147,10 +147,12 @@ def excess(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViola
     Args:
         size: the number of bytes of the body, if the body is already encoded.
     """
-    return next((value for value in _sizes(body, edition, size) if value.count > value.most), None)
+    return next(
+        (value for value in _iter_limit_checks(body, edition, size) if value.count > value.most), None
+    )
 
 
-def _sizes(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
+def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
     bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
     match body:
         case Intent():
@@ -164,7 +166,7 @@ def _sizes(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[Limit
                 "closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH
             )
             for group in body.classes:
-                yield from _class_sizes(group, parents, bounds, third)
+                yield from _iter_group_limit_checks(group, parents, bounds, third)
         case VoteRequest():
             yield LimitViolation("lineage", body.lineage, second)
         case Vote():
@@ -180,13 +182,13 @@ def _sizes(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[Limit
         case Start():
             yield LimitViolation("last", bool(body.last), second)
         case MaterializationRecord():
-            yield from _column_sizes(body.content.columns, bounds)
+            yield from _iter_column_limit_checks(body.content.columns, bounds)
             yield LimitViolation("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
             yield LimitViolation("bound_by", body.content.bound_by is not None, second)
         case Transition():
             yield LimitViolation("to", body.type == "cross" or body.to is not None, third)
         case Policy():
-            yield from _policy_sizes(body, edition)
+            yield from _iter_policy_limit_checks(body, edition)
         case Voucher() | RecognizedEpoch():
             yield LimitViolation("recognises", 1, edition >= Edition.FOURTH)
         case Offer() | PooledQuery():
@@ -195,10 +197,10 @@ def _sizes(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[Limit
             return
 
 
-def _policy_sizes(body: Policy, edition: Edition) -> Iterator[LimitViolation]:
+def _iter_policy_limit_checks(body: Policy, edition: Edition) -> Iterator[LimitViolation]:
     tables = [[column.name for column in rule.columns] for rule in body.assets]
     for names in (*tables, *(purpose.columns for purpose in body.purposes)):
-        yield from _column_sizes(names, BOUNDS[edition])
+        yield from _iter_column_limit_checks(names, BOUNDS[edition])
     named = max((len(rule.column_classes) for rule in body.assets), default=0)
     yield LimitViolation("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
     yield LimitViolation(
@@ -214,10 +216,10 @@ def _policy_sizes(body: Policy, edition: Edition) -> Iterator[LimitViolation]:
     yield LimitViolation("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)
 
 
-def _class_sizes(
+def _iter_group_limit_checks(
     group: PartitionGroup, parents: int, bounds: EditionLimits, third: int
 ) -> Iterator[LimitViolation]:
-    yield from _column_sizes(group.columns, bounds)
+    yield from _iter_column_limit_checks(group.columns, bounds)
     yield LimitViolation("parents", len(group.parents), parents)
     yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX * third)
     yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX * third)
@@ -225,6 +227,6 @@ def _class_sizes(
     yield LimitViolation("inputs", max(len(group.inputs), widest), bounds.inputs)
 
 
-def _column_sizes(names: Sequence[str], bounds: EditionLimits) -> Iterator[LimitViolation]:
+def _iter_column_limit_checks(names: Sequence[str], bounds: EditionLimits) -> Iterator[LimitViolation]:
     yield LimitViolation("columns", len(names), bounds.columns)
     yield LimitViolation("column_chars", max(map(len, names), default=0), bounds.column_chars)

@@ -48,7 +48,7 @@ class HardwareEvidence(CanonicalStruct, frozen=True):
     secrets: Annotated[tuple[_EvidenceBytes, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
-def binding_of(
+def compute_evidence_binding(
     intent: bytes, node_key: bytes, context_key: bytes, context: CanonicalStruct, challenges: Sequence[bytes]
 ) -> bytes:
     """The digest that ties evidence to one intent, one node, one context and the challenges that it answers."""
@@ -63,12 +63,14 @@ def binding_of(
     return sha256(encode(bound))
 
 
-def tpm_digest(certificate: bytes, key: bytes) -> bytes:
+def compute_tpm_digest(certificate: bytes, key: bytes) -> bytes:
     """The digest by which a challenge names an endorsement certificate and an attestation key."""
     return sha256(encode({"certificate": certificate, "domain": "comity tpm v1", "key": key}))
 
 
-def output_statement(asset: str, partition: str, digest: bytes, size: int, bound_by: str | None) -> bytes:
+def encode_output_statement(
+    asset: str, partition: str, digest: bytes, size: int, bound_by: str | None
+) -> bytes:
     """The bytes that a context signs about a version that it has made."""
     fields = {
         "asset": asset,

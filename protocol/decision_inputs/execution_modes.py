@@ -28,12 +28,12 @@ APART: Final = frozenset(_REALMS.values())
 """Realms whose versions are kept apart. A request for an asset gets such a version only if it names the realm."""
 
 
-def realm_of(way: ExecutionMode) -> str | None:
+def get_mode_environment(way: ExecutionMode) -> str | None:
     """The realm that a way writes to; None for `staged`, which does not change the realm of the work."""
     return _REALMS.get(way)
 
 
-def way_in(realm: str) -> ExecutionMode:
+def get_execution_mode(realm: str) -> ExecutionMode:
     """The way of work in a realm."""
     for way, name in _REALMS.items():
         if name == realm:
@@ -41,7 +41,7 @@ def way_in(realm: str) -> ExecutionMode:
     return "staged"
 
 
-def least_harmful_first(ways: Iterable[str]) -> tuple[ExecutionMode, ...]:
+def sort_modes_by_impact(ways: Iterable[str]) -> tuple[ExecutionMode, ...]:
     """Ways in the order of their harm, each once. Unknown ways, such as those of later versions, are left out."""
     named = set(ways)
     return tuple(way for way in WAYS if way in named)

@@ -25,14 +25,14 @@ STATEMENT_CHARS_MAX: Final = 100_000
 _DOMAIN: Final = b"comity statement v1"
 
 
-def extract_of(member: str, source: str) -> str:
+def build_extract_id(member: str, source: str) -> str:
     """The id of a member's extract of an asset. Also of a pattern that names a member, and of `*/**`."""
     return f"{member}/{EXTRACTS}/{'**' if source == '*/**' else source}"
 
 
-def source_of(asset: str) -> str:
+def get_extract_source(asset: str) -> str:
     """The id of the asset that an extract is of, or the pattern of these assets. Empty for any other id or pattern."""
-    first, *source = AssetName.of_id(asset).parts
+    first, *source = AssetName.from_id(asset).parts
     if first != EXTRACTS:
         return ""
     return "*/**" if source == ["**"] else "/".join(source)
@@ -44,5 +44,5 @@ class SqlStatement(CanonicalStruct, frozen=True):
     salt: Salt
     text: Annotated[str, msgspec.Meta(min_length=1, max_length=STATEMENT_CHARS_MAX)]
 
-    def digest(self) -> bytes:
+    def compute_digest(self) -> bytes:
         return sha256(_DOMAIN + self.salt + self.text.encode())

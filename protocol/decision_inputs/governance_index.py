@@ -13,13 +13,13 @@ from typing import Final, TypeAlias
 
 from comity.protocol.decision_inputs.unread_records import UnreadRecords
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
-from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.kinds import list_kinds_with_trait
 from comity.protocol.serialization.verified import AnyRecord, Role
 
 _SequenceKey: TypeAlias = tuple[str, str, bytes, str, int]
 _RANKS: Final[dict[Role, int]] = {"members": 0, "organization": 0, "ballot": 1, "node": 1, "subject": 2}
 """The order of a member's adverse records about a subject, by the key that signed them. Only the first are read."""
-TAKING_BACK: Final = kinds_with("revokes")
+TAKING_BACK: Final = list_kinds_with_trait("revokes")
 """Kinds that only certain keys may use on a subject. They are counted for each key, so no key crowds out another."""
 _Signer: TypeAlias = tuple[str, bytes]
 """A member and the id of one of its keys."""
@@ -31,7 +31,7 @@ NODES: Final = b"nodes"
 """Stands for all keys of an organization's nodes."""
 
 
-def signed_as(record: AnyRecord) -> tuple[_Signer, ...]:
+def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
     """The signer of a revocation or suspension: its key, and the group of keys that it belongs to."""
     if record.role == "organization":
         return ((record.member, ORGANIZATION),)
@@ -45,7 +45,7 @@ def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
     del ids[ADVERSE_PER_SUBJECT_MAX:]
 
 
-def _in_turn(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
+def _select_round_robin(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
     """The ids of one member's adverse records about a subject, at most `ADVERSE_PER_SUBJECT_MAX`.
 
     Keys of the same rank take turns, so no key crowds out another of its rank.
@@ -54,7 +54,7 @@ def _in_turn(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 
-def number_key(record: AnyRecord) -> _SequenceKey | None:
+def get_sequence_key(record: AnyRecord) -> _SequenceKey | None:
     """The key that must be unique: kind, author (organization and key), name and number. None without a name."""
     header = record.header
     if not header.name:
@@ -92,7 +92,7 @@ class GovernanceIndex:
         self._by_id[record.id] = record
         header = record.header
         if header.kind in TAKING_BACK:
-            for subject, signer in product(header.subject, signed_as(record)):
+            for subject, signer in product(header.subject, get_signer_keys(record)):
                 if record.role == "organization":
                     self._organizations.setdefault(subject, set()).add(signer)
                 by_signer = self._taken_back.setdefault(subject, {})
@@ -104,7 +104,7 @@ class GovernanceIndex:
                 _insert_keeping_smallest_ids(by_key.setdefault(ranked_key, []), record.id)
         self._kinds.setdefault(header.kind, set()).add(record.id)
         self._sorted_kinds.pop(header.kind, None)
-        key = number_key(record)
+        key = get_sequence_key(record)
         if key is not None:
             self._numbered.setdefault(key, set()).add(record.id)
         self._named.setdefault((header.kind, header.member, header.name), set()).add(record.id)
@@ -112,14 +112,14 @@ class GovernanceIndex:
 
     def _load(self, ids: Iterable[bytes]) -> None:
         """Read those of the records that are not in memory, and the authorities above them."""
-        wanted = self.unread.take(ids)
+        wanted = self.unread.pop_with_authorities(ids)
         if wanted and self._read is not None:
             self._read(wanted)
 
-    def bring_about(self, subjects: Iterable[bytes]) -> None:
+    def load_records_about(self, subjects: Iterable[bytes]) -> None:
         """Read the records about some subjects that are not in memory."""
         if self.unread:
-            self._load(self.unread.about(subjects))
+            self._load(self.unread.find_ids_by_subject(subjects))
 
     def get(self, record_id: bytes) -> AnyRecord | None:
         if record_id in self.unread:
@@ -134,21 +134,21 @@ class GovernanceIndex:
 
     def __iter__(self) -> Iterator[AnyRecord]:
         """All records in the order of their ids."""
-        self._load(self.unread.all())
+        self._load(self.unread.list_ids())
         for record_id in sorted(self._by_id):
             yield self._by_id[record_id]
 
     def count(self, kind: str) -> int:
         return len(self._kinds.get(kind, ())) + self.unread.count(kind)
 
-    def of_kind(self, kind: str) -> list[AnyRecord]:
+    def list_by_kind(self, kind: str) -> list[AnyRecord]:
         """All records of a kind, in the order of their ids."""
-        self._load(self.unread.of_kind(kind))
+        self._load(self.unread.list_ids_by_kind(kind))
         if kind not in self._sorted_kinds:
             self._sorted_kinds[kind] = tuple(sorted(self._kinds.get(kind, ())))
         return [self._by_id[record_id] for record_id in self._sorted_kinds[kind]]
 
-    def adverse_about(
+    def find_adverse_records(
         self,
         subjects: Iterable[bytes],
         may_take_back: Callable[[bytes], Collection[_Signer]] | None = None,
@@ -168,10 +168,10 @@ class GovernanceIndex:
         """
         ids: set[bytes] = set()
         subjects = tuple(subjects)
-        self.bring_about(subjects)
+        self.load_records_about(subjects)
         for subject in subjects:
             for by_key in self._reported.get(subject, {}).values():
-                ids.update(_in_turn(by_key))
+                ids.update(_select_round_robin(by_key))
             by_signer = self._taken_back.get(subject)
             if by_signer:
                 organizations = self._organizations.get(subject, ())
@@ -179,16 +179,16 @@ class GovernanceIndex:
                     ids.update(by_signer.get(signer, ()))
         return tuple(self._by_id[i] for i in sorted(ids))
 
-    def rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
+    def find_conflicting_records(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other records with the same author, kind, name and number. If there is one, neither record counts."""
-        self._load(self.unread.named(record.header))
-        key = number_key(record)
+        self._load(self.unread.find_ids_by_name(record.header))
+        key = get_sequence_key(record)
         ids = self._numbered.get(key, set()) if key is not None else set[bytes]()
         return tuple(self._by_id[i] for i in sorted(ids - {record.id}))
 
-    def successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
+    def find_successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Records of the same organization, kind and name with a higher number."""
         header = record.header
-        self._load(self.unread.named(header))
+        self._load(self.unread.find_ids_by_name(header))
         ids = self._named.get((header.kind, header.member, header.name), set())
         return tuple(self._by_id[i] for i in sorted(ids) if self._by_id[i].header.number > header.number)

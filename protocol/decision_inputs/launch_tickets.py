@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from comity.protocol.bodies.execution import Intent, LaunchTicket
-from comity.protocol.serialization.encoding import values_in
+from comity.protocol.serialization.encoding import split_encoded_values
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.verified import AnyRecord
 
@@ -16,7 +16,7 @@ MemberTicket: TypeAlias = tuple[str, bytes]
 """The member whose intents are under a ticket, and the ticket's id."""
 
 
-def ticket_named(record: AnyRecord) -> bytes | None:
+def get_ticket_id(record: AnyRecord) -> bytes | None:
     """The id of the launch ticket that an intent names. None if it names no ticket, and for records of other kinds."""
     if not isinstance(record.body, Intent) or len(record.header.subject) != 1:
         return None
@@ -31,15 +31,15 @@ def is_second_run(one: AnyRecord, other: AnyRecord, ticket: AnyRecord) -> bool:
         and isinstance(other.body, Intent)
         and not ticket.body.run
         and one.member == other.member
-        and ticket_named(one) == ticket_named(other) == ticket.id
+        and get_ticket_id(one) == get_ticket_id(other) == ticket.id
         and one.body.run.run != other.body.run.run
     )
 
 
-def tickets_in(data: bytes) -> list[SignedRecord]:
+def decode_ticket_records(data: bytes) -> list[SignedRecord]:
     """The records in the ticket of a run: one for each coalition that may decide on it, one after the other.
 
     Raises:
         DecodeError: the bytes are not records.
     """
-    return [decode_record(part) for part in values_in(data)]
+    return [decode_record(part) for part in split_encoded_values(data)]

@@ -50,7 +50,7 @@ class MaskedColumn:
     is_stale: bool = False
     """Whether only the key has changed: writer, purpose and realm are those of the step."""
 
-    def joins(self, other: MaskedColumn) -> bool:
+    def can_join(self, other: MaskedColumn) -> bool:
         """Whether equal values have got equal pseudonyms in both."""
         mine, others = set(self.keys), set(other.keys)
         if (self.kind, self.over) != (other.kind, other.over):
@@ -59,7 +59,7 @@ class MaskedColumn:
             return not mine.isdisjoint(others)
         return mine <= others or others <= mine
 
-    def remade(self) -> str:
+    def format_assets_to_rematerialize(self) -> str:
         """The assets to make again."""
         return self.asset if self.via in ("", self.asset) else f"{self.asset} and then {self.via}"
 
@@ -76,16 +76,18 @@ class UpstreamMasking:
     """For an extract: an asset whose values an agent has chosen, and that its table is or is made from."""
 
 
-def list_term(code: str, name: object) -> str:
+def format_list_filter(code: str, name: object) -> str:
     return f"{code} {name}"
 
 
-def without_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColumn]:
+def clear_applied_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColumn]:
     """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
     return [replace(replacement, lists=()) for replacement in replacements]
 
 
-def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
+def find_common_list_filters(
+    tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]],
+) -> set[str]:
     """The lists that hold for all that is made from some extracts: each extract with the column has met the list.
 
     Args:
@@ -99,7 +101,7 @@ def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]
     }
 
 
-def _pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[list[MaskedColumn]]:
+def _group_pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[list[MaskedColumn]]:
     inputs = defaultdict[str, list[MaskedColumn]](list)
     for replacement in replacements:
         if replacement.code == PSEUDONYM:
@@ -107,20 +109,20 @@ def _pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[list[Mask
     return list(inputs.values())
 
 
-def pseudonyms_in(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
+def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
     """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
     pseudonyms: list[MaskedColumn] = []
-    for of_input in _pseudonyms_by_input(replacements):
+    for of_input in _group_pseudonyms_by_input(replacements):
         pseudonyms += [entry for entry in of_input if entry.column == column.casefold()] or of_input
     return pseudonyms
 
 
-def after(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
+def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
     """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
     before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM or not before:
         return {*replacements, new} - before
-    if all(replace(old, over=()).joins(new) for old in pseudonyms_in(replacements, new.column)):
+    if all(replace(old, over=()).can_join(new) for old in find_column_pseudonyms(replacements, new.column)):
         # Pseudonyms of this key stay as they are.
         return {*replacements, *(replace(new, over=old.over) for old in before)}
     again = (
@@ -132,57 +134,64 @@ def after(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[Mask
     return {*(set(replacements) - before), *again}
 
 
-def _unjoined(replacements: Collection[MaskedColumn]) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
+def _iter_unjoinable_pairs(
+    replacements: Collection[MaskedColumn],
+) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
-    inputs = _pseudonyms_by_input(sorted(set(without_lists(replacements))))
+    inputs = _group_pseudonyms_by_input(sorted(set(clear_applied_lists(replacements))))
     for of_input in inputs:
         # The partitions of one table.
         pairs = (pair for pair in combinations(of_input, 2) if pair[0].column == pair[1].column)
-        yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.joins(b) and a.column)
+        yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.can_join(b) and a.column)
     for of_input, others in permutations(inputs, 2):
         for one in of_input:
             alike = [other for other in others if one.column and other.column == one.column]
             alike = alike or [other for other in others if other.kind == one.kind]
-            if not any(map(one.joins, alike or others)):
+            if not any(map(one.can_join, alike or others)):
                 for other in alike or others:
-                    yield one, other, bool(alike) and _should_join(one, other)
+                    yield one, other, bool(alike) and _should_share_pseudonym_key(one, other)
 
 
-def _should_join(one: MaskedColumn, other: MaskedColumn) -> bool:
+def _should_share_pseudonym_key(one: MaskedColumn, other: MaskedColumn) -> bool:
     """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
     is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
     return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
 
 
-def keys_compared(replacements: Collection[MaskedColumn], *, is_step: bool = False) -> tuple[str, str]:
+def find_pseudonym_key_mismatch(
+    replacements: Collection[MaskedColumn], *, is_step: bool = False
+) -> tuple[str, str]:
     """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
 
     Args:
         is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
     """
     warning = ""
-    for one, other, is_meant in _unjoined(replacements):
+    for one, other, is_meant in _iter_unjoinable_pairs(replacements):
         names = " and ".join(dict.fromkeys((one.via, other.via)))
         if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
             where = names if one.via != other.via else f"the rows of {names}"
             return (
                 f"{where} contain pseudonyms generated with different keys, so they cannot be joined. To fix"
-                f" this, {cure(one, other)}"
+                f" this, {suggest_key_mismatch_fix(one, other)}"
             ), ""
         warning = warning or (
             f"{names} may contain pseudonyms generated with different keys, which would never match in"
-            f" a join. To join them, {cure(one, other)}"
+            f" a join. To join them, {suggest_key_mismatch_fix(one, other)}"
         )
     return "", warning
 
 
-def cure(one: MaskedColumn, other: MaskedColumn) -> str:
+def suggest_key_mismatch_fix(one: MaskedColumn, other: MaskedColumn) -> str:
     """Say how two columns get pseudonyms of one key."""
     if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
-        assets = " and ".join(side.remade() for side in (one, other) if side.kind != SHARED)
+        assets = " and ".join(
+            side.format_assets_to_rematerialize() for side in (one, other) if side.kind != SHARED
+        )
         return f"use `key=shared` in the rules, then rematerialize {assets}"
     cures = dict.fromkeys(side.cure for side in (one, other) if side.cure)
     return (
         "; ".join(cures)
-        or f"use the same `key=` in both rules, then rematerialize {one.remade()} or {other.remade()}"
+        or f"use the same `key=` in both rules, then rematerialize {one.format_assets_to_rematerialize()} or"
+        f" {other.format_assets_to_rematerialize()}"
     )

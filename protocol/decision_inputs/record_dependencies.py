@@ -12,45 +12,45 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import records_in_proof
+from comity.protocol.bodies.contradictions import decode_proof_records
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.serialization.body_decoding import DecodedRecord, R
 from comity.protocol.serialization.encoding import CanonicalStruct
 
 
-def lineage_of(
+def collect_lineage(
     actuations: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The lineage of some actuations, by id, and the ids of its missing records."""
     records: dict[bytes, R | None] = {}
 
-    def look(record_id: bytes) -> R | None:
+    def find_cached(record_id: bytes) -> R | None:
         if record_id not in records:
             records[record_id] = find(record_id)
         return records[record_id]
 
     for actuation_id in sorted(actuations):
-        actuation = look(actuation_id)
+        actuation = find_cached(actuation_id)
         if actuation is None or not isinstance(actuation.body, MaterializationRecord):
             continue
-        look(actuation.body.start)
-        intent = look(actuation.body.intent)
+        find_cached(actuation.body.start)
+        intent = find_cached(actuation.body.intent)
         if intent is not None and isinstance(intent.body, Intent) and intent.body.has_parents():
             # Versions of the same work, under the same permit.
-            for parent in set(actuation.body.inputs) - intent.body.inputs():
-                look(parent)
+            for parent in set(actuation.body.inputs) - intent.body.collect_input_ids():
+                find_cached(parent)
         if actuation.body.permit in records:
             continue
-        permit = look(actuation.body.permit)
+        permit = find_cached(actuation.body.permit)
         if permit is not None and isinstance(permit.body, Permit):
             for vote in permit.body.votes:
-                look(vote)
+                find_cached(vote)
     held = {i: record for i, record in records.items() if record is not None}
     return held, tuple(sorted(records.keys() - held.keys()))
 
 
-def relied_on(
+def collect_request_dependencies(
     ask: VoteRequest, intent: DecodedRecord[CanonicalStruct] | None, find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The records that an ask relies on, by id, and the ids of those that are missing. Lineage needs its `intent`."""
@@ -63,13 +63,13 @@ def relied_on(
     held |= {i: record for i, record in chains.items() if record is not None}
     missing |= chains.keys() - held.keys()
     if ask.lineage and intent is not None and isinstance(intent.body, Intent):
-        lineage, lacking = lineage_of(intent.body.inputs(), find)
+        lineage, lacking = collect_lineage(intent.body.collect_input_ids(), find)
         held |= lineage
         missing |= set(lacking)
     return held, tuple(sorted(missing))
 
 
-def dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
+def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
     """The ids of the records without which this one cannot be checked, sorted.
 
     An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
@@ -86,17 +86,19 @@ def dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
         value: bytes | tuple[bytes, ...] | None = getattr(body, name)
         wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
     if isinstance(body, MisbehaviorProof):
-        authorities = (signed.header.authority for signed in records_in_proof(body))
+        authorities = (signed.header.authority for signed in decode_proof_records(body))
         wanted.update(authority for authority in authorities if authority is not None)
     return tuple(sorted(wanted - {record.id}))
 
 
-def credentials_of(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
+def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
     """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 
 
-def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iterator[tuple[bytes, R | None]]:
+def iter_transitive_dependencies(
+    targets: Iterable[bytes], find: Callable[[bytes], R | None]
+) -> Iterator[tuple[bytes, R | None]]:
     """The ids of everything that the targets depend on, each with its record. None if a record could not be found."""
     queue = sorted(set(targets))
     seen = set(queue)
@@ -106,20 +108,20 @@ def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iter
         yield wanted, record
         if record is None:
             continue
-        named = dependencies(record)
+        named = list_direct_dependencies(record)
         if isinstance(record.body, VoteRequest):
-            relied, lacking = relied_on(record.body, find(record.body.intent), find)
-            named += (*relied, *lacking, *credentials_of(relied.values()))
+            relied, lacking = collect_request_dependencies(record.body, find(record.body.intent), find)
+            named += (*relied, *lacking, *list_intent_credentials(relied.values()))
         for dependency in named:
             if dependency not in seen:
                 seen.add(dependency)
                 queue.append(dependency)
 
 
-def with_dependencies(
+def collect_with_dependencies(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""
-    wanted = dict(closure(targets, find))
+    wanted = dict(iter_transitive_dependencies(targets, find))
     held = {record_id: record for record_id, record in wanted.items() if record is not None}
     return held, tuple(sorted(wanted.keys() - held.keys()))

@@ -55,20 +55,20 @@ class UnreadRecords:
     def count(self, kind: str) -> int:
         return self._kinds[kind]
 
-    def all(self) -> list[bytes]:
+    def list_ids(self) -> list[bytes]:
         return list(self._by_id)
 
-    def of_kind(self, kind: str) -> list[bytes]:
+    def list_ids_by_kind(self, kind: str) -> list[bytes]:
         return [i for i, brief in self._by_id.items() if brief.kind == kind] if self._kinds[kind] else []
 
-    def about(self, subjects: Iterable[bytes]) -> list[bytes]:
+    def find_ids_by_subject(self, subjects: Iterable[bytes]) -> list[bytes]:
         return [i for subject in subjects for i in self._about.get(subject, ())]
 
-    def named(self, header: Any) -> list[bytes]:
+    def find_ids_by_name(self, header: Any) -> list[bytes]:
         """The records with the kind, member and name of a header."""
         return self._named.get((header.kind, header.member, header.name), [])
 
-    def take(self, ids: Iterable[bytes]) -> list[bytes]:
+    def pop_with_authorities(self, ids: Iterable[bytes]) -> list[bytes]:
         """Remove records and the authorities above them. Returns the ids, each authority before what it vouches for."""
         taken: list[bytes] = []
         for record_id in ids:

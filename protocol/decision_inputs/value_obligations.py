@@ -13,10 +13,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.protocol.bodies.outcome import Obligation, Parameter
-from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, exempt_among, names_without
+from comity.protocol.decision_inputs.column_classes import (
+    ClassifiedColumns,
+    drop_withheld_columns,
+    find_exempt_columns,
+)
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
+from comity.protocol.serialization.name_escaping import escape_column_for_rule, unescape_column_name
 
 FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
 REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
@@ -60,7 +64,7 @@ class ColumnObligation:
     amount: Parameter = ""
 
 
-def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
+def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     """The parameter of an obligation that does not name columns.
 
     Raises:
@@ -68,7 +72,7 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     """
     naming = [parameters[name] for name in _NAMING if name in parameters]
     others = [(name, value) for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)]
-    if period_of(code, parameters) is not None:
+    if get_grace_period_days(code, parameters) is not None:
         others = [pair for pair in others if pair[0] != PERIOD]
     if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
         match code, others:
@@ -84,7 +88,7 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
             ):
                 return others[0]
             case "fixed", [("text", text)]:
-                return "value", _text_as_written(str(text))
+                return "value", _unescape_mask_text(str(text))
             case "coarser", [(("first" | "step"), int(amount))] if amount >= 1:
                 return others[0]
             case _:
@@ -92,18 +96,18 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     raise DecodeError(f"invalid parameters for {code}; use {EXAMPLES[code]}")
 
 
-def text_in_term(text: str) -> str:
+def escape_mask_text(text: str) -> str:
     """A mask as `text=` holds it: escaped like a column, and a character beyond U+FFFF as its two surrogates."""
     return "".join(
         character
         if character.isascii()
         else f"_x{character.encode('utf-16-be').hex(' ', 2).upper()}_".replace(" ", "__x")
-        for character in column_in_term(text)
+        for character in escape_column_for_rule(text)
     )
 
 
-def _text_as_written(escaped: str) -> str:
-    text = column_as_written(escaped)
+def _unescape_mask_text(escaped: str) -> str:
+    text = unescape_column_name(escaped)
     if "\0" in text:
         raise DecodeError(
             "in a mask, the `text` of `fixed` must not contain _x0000_ (an escaped NUL), because databases"
@@ -118,41 +122,43 @@ def _text_as_written(escaped: str) -> str:
         ) from None
 
 
-def period_of(code: str, parameters: Parameters) -> int | None:
+def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
     """The period of an obligation with a list, in days; None if it names no valid one."""
     days = parameters.get(PERIOD)
     return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
-def with_class_keys(obligation: Obligation, classed: Iterable[ClassifiedColumns], asset: str) -> Obligation:
+def add_class_keys_to_obligation(
+    obligation: Obligation, classed: Iterable[ClassifiedColumns], asset: str
+) -> Obligation:
     """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
     entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
         return obligation
     if any(entry.every or entry.listing for entry in entries):
         return obligation
-    keys = b"".join(sorted({key for entry in entries for key in entry.key_set()}))
+    keys = b"".join(sorted({key for entry in entries for key in entry.to_key_set()}))
     return Obligation(obligation.code, {**obligation.parameters, CLASS_KEYS: f"{keys.hex()} {asset}"})
 
 
-def columns_of(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
+def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
     """The columns that an obligation names, as a table names them. A class stands for those of `names` that have it."""
     if CLASS_KEYS in parameters:
         digits, _, asset = str(parameters[CLASS_KEYS]).partition(" ")
         keys = bytes.fromhex(digits)
-        others = set(names_without(names, keys, exempt_among(names, keys, asset)))
+        others = set(drop_withheld_columns(names, keys, find_exempt_columns(names, keys, asset)))
         return [name for name in names if name not in others]
     if "column" in parameters:
         return [str(parameters["column"])]
     named = str(parameters.get("columns", ""))
-    return [column_as_written(column) for column in named.split("|") if column]
+    return [unescape_column_name(column) for column in named.split("|") if column]
 
 
-def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
+def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
     """The parameters of as few obligations as possible that name these columns in place of a class."""
     others = {name: value for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)}
     lists = [""]
-    for name in (column_in_term(column).replace("|", "_x007C_") for column in columns):
+    for name in (escape_column_for_rule(column).replace("|", "_x007C_") for column in columns):
         if len(name) > NAME_BYTES_MAX:
             # No step can meet an obligation that still names its class.
             yield dict(parameters)
@@ -163,7 +169,7 @@ def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict
     yield from ({**others, "columns": names[1:]} for names in lists if names)
 
 
-def changes_of(
+def build_column_obligations(
     terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
     """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
@@ -177,7 +183,7 @@ def changes_of(
     conditions: dict[ColumnObligation, None] = {}
     replacements: dict[str, list[ColumnObligation]] = {}
     for code, parameters in (term for term in terms if term[0] in VALUE_OBLIGATIONS):
-        how, amount = manner_of(code, parameters)
+        how, amount = parse_obligation_option(code, parameters)
         if "class" in parameters and CLASS_KEYS not in parameters:
             raise DecodeError(
                 f"{code} applies to the class {parameters['class']}, but the columns with that class are"
@@ -186,16 +192,17 @@ def changes_of(
                 " also run `comity coalition upgrade`"
             )
         for change in (
-            ColumnObligation(code, column, how, amount) for column in columns_of(parameters, names)
+            ColumnObligation(code, column, how, amount)
+            for column in resolve_obligation_columns(parameters, names)
         ):
             if code in CONDITIONS:
                 conditions[change] = None
             else:
                 replacements.setdefault(change.column.casefold(), []).append(change)
-    return [*conditions, *map(_strictest, replacements.values())]
+    return [*conditions, *map(_merge_to_strictest, replacements.values())]
 
 
-def _strictest(changes: list[ColumnObligation]) -> ColumnObligation:
+def _merge_to_strictest(changes: list[ColumnObligation]) -> ColumnObligation:
     """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
 
     Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
@@ -215,14 +222,16 @@ def _strictest(changes: list[ColumnObligation]) -> ColumnObligation:
     return replace(first, amount=min(numbers) if first.how == "first" else math.lcm(*numbers))
 
 
-def in_words(code: str, parameters: Parameters) -> str:
+def describe_value_obligation(code: str, parameters: Parameters) -> str:
     """An obligation as a sentence; empty if it has other parameters."""
     try:
-        how, amount = manner_of(code, parameters)
+        how, amount = parse_obligation_option(code, parameters)
     except DecodeError:
         return ""
-    named = ", ".join(columns_of(parameters)) or f"columns with the class {parameters['class']}"
-    days = period_of(code, parameters)
+    named = (
+        ", ".join(resolve_obligation_columns(parameters)) or f"columns with the class {parameters['class']}"
+    )
+    days = get_grace_period_days(code, parameters)
     plural = "" if days == 1 else "s"
     period = "" if days is None else f", with withdrawals taking effect within {days} day{plural}"
     key = ", using the shared key" if amount == SHARED else ""

@@ -55,8 +55,10 @@ class VoucherCandidate(CanonicalStruct, frozen=True):
     asset: AssetId
     purpose: Code
 
-    def entry(self, to: bytes) -> bytes:
-        return entry_of(origin_of(to, self.versions), self.state, self.asset, self.purpose)
+    def compute_entry_digest(self, to: bytes) -> bytes:
+        return compute_voucher_entry(
+            compute_origin_digest(to, self.versions), self.state, self.asset, self.purpose
+        )
 
 
 class VoucherStatement(CanonicalStruct, frozen=True):
@@ -74,7 +76,7 @@ class VoucherStatement(CanonicalStruct, frozen=True):
     not_after: Timestamp
     onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_MAX)] = ()
 
-    def digest(self) -> bytes:
+    def compute_digest(self) -> bytes:
         """The subject of the members' observations."""
         return sha256(encode({"domain": "comity voucher v1", "statement": self}))
 
@@ -112,25 +114,25 @@ class RecognizedEpoch(CanonicalStruct, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-def origin_of(to: bytes, versions: Iterable[bytes]) -> bytes:
+def compute_origin_digest(to: bytes, versions: Iterable[bytes]) -> bytes:
     """The name of some versions in a coalition above. Only those who know the ids of their records can test it."""
     return sha256(encode({"domain": "comity origin v1", "to": to, "versions": sorted(versions)}))
 
 
-def entry_of(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
+def compute_voucher_entry(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
     """The digest by which a statement names one crossing into one output."""
     fields = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
     return sha256(encode({**fields, "domain": "comity entry v1"}))
 
 
-def stand_in(coalition: bytes, name: str) -> str:
+def build_placeholder_owner(coalition: bytes, name: str) -> str:
     """The one owner that stands above for the owners in a recognised coalition, such as `north.9c41….invalid`."""
     label = "-".join(re.findall("[a-z0-9]+", name.encode().lower().decode()))[:32].rstrip("-")
     domain = f"{coalition.hex()[:16]}.invalid"
     return f"{label}.{domain}" if label else domain
 
 
-def stands_for(owner: str, coalition: bytes | None = None) -> bool:
+def is_placeholder_owner(owner: str, coalition: bytes | None = None) -> bool:
     """Whether an owner is the stand-in of a coalition, or of any."""
     match = _STAND_IN.fullmatch(owner)
     return match is not None and (coalition is None or coalition.hex().startswith(match[1]))

@@ -50,14 +50,14 @@ class Bundle:
     epochs: tuple[SignedRecord, ...]
     records: tuple[SignedRecord, ...]
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return encode(
             SerializedBundle(
                 v=1,
                 coalition=self.coalition,
                 targets=self.targets,
-                epochs=tuple(record.encoded() for record in self.epochs),
-                records=tuple(record.encoded() for record in self.records),
+                epochs=tuple(record.to_bytes() for record in self.epochs),
+                records=tuple(record.to_bytes() for record in self.records),
             )
         )
 
@@ -65,8 +65,8 @@ class Bundle:
 def decode_bundle(data: bytes) -> Bundle:
     """Raises: DecodeError: malformed, not canonical, over a limit, or records or targets out of order."""
     form = decode(data, SerializedBundle, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
-    epochs = tuple(_record(item, "epoch", index) for index, item in enumerate(form.epochs))
-    records = tuple(_record(item, "record", index) for index, item in enumerate(form.records))
+    epochs = tuple(_decode_bundle_record(item, "epoch", index) for index, item in enumerate(form.epochs))
+    records = tuple(_decode_bundle_record(item, "record", index) for index, item in enumerate(form.records))
     ids = [record.id for record in records]
     if ids != sorted(set(ids)):
         raise DecodeError("records must be sorted by ID without duplicates")
@@ -79,13 +79,17 @@ def decode_bundle(data: bytes) -> Bundle:
     return Bundle(form.coalition, form.targets, epochs, records)
 
 
-def _record(data: bytes, what: str, index: int) -> SignedRecord:
+def _decode_bundle_record(data: bytes, what: str, index: int) -> SignedRecord:
     try:
         return decode_record(data)
     except DecodeError as exc:
         raise DecodeError(f"{what} {index}: {exc}") from exc
 
 
-def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:
+def collect_taxonomy_and_policy_digests(
+    epochs: Mapping[bytes, Epoch], used: Iterable[bytes]
+) -> frozenset[tuple[str, bytes]]:
     """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
-    return frozenset(body for epoch in used if epoch in epochs for body in epochs[epoch].governing())
+    return frozenset(
+        body for epoch in used if epoch in epochs for body in epochs[epoch].list_taxonomy_and_policies()
+    )

@@ -44,17 +44,17 @@ class FileRangeHeader(CanonicalStruct, frozen=True):
     sizes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()
     problem: ProblemFrame | None = None
 
-    def heading(self) -> bytes:
+    def to_prefixed_bytes(self) -> bytes:
         """The first bytes of the answer."""
         form = encode(self)
         return len(form).to_bytes(_LENGTH_BYTES) + form
 
-    def length(self, offset: int) -> int:
+    def compute_payload_length(self, offset: int) -> int:
         """The number of bytes that follow the heading."""
         return min(FILE_RANGE_BYTES, sum(self.sizes) - offset) if self.sizes else 0
 
 
-def split_answer(answer: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
+def parse_file_range_response(answer: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
     """The form and the bytes of the answer to a request with this offset.
 
     Raises:
@@ -65,9 +65,9 @@ def split_answer(answer: bytes, offset: int) -> tuple[FileRangeHeader, memoryvie
     data = memoryview(answer)[end:]
     if bool(form.sizes) == (form.problem is not None):
         raise DecodeError("a response must contain either files or an error")
-    if len(data) != form.length(offset):
+    if len(data) != form.compute_payload_length(offset):
         raise DecodeError(
-            f"the response declares {form.length(offset)} bytes of file data but contains {len(data)}"
+            f"the response declares {form.compute_payload_length(offset)} bytes of file data but contains {len(data)}"
         )
     if len(form.sizes) > 1 and sum(form.sizes) - offset > FILE_RANGE_BYTES:
         raise DecodeError("a response with multiple files must not contain a partial file")

@@ -348,21 +348,21 @@ def encode_frame(frame: Frame) -> bytes:
 
 def decode_request(data: bytes) -> PeerRequest:
     """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a request."""
-    frame = _decode(data)
+    frame = _decode_frame(data)
     if isinstance(frame, PeerRequest):
         return frame
     raise DecodeError("the peer's message is not a request")
 
 
-def decode_answer(data: bytes) -> PeerResponse:
+def decode_response(data: bytes) -> PeerResponse:
     """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not an answer."""
-    frame = _decode(data)
+    frame = _decode_frame(data)
     if isinstance(frame, PeerResponse):
         return frame
     raise DecodeError("the peer's message is not a response")
 
 
-def _decode(data: bytes) -> Frame:
+def _decode_frame(data: bytes) -> Frame:
     value = decode_value(data, FRAME_BYTES_MAX)
     try:
         frame: Frame = msgspec.convert(value, Frame, strict=True, builtin_types=(bytes,))

@@ -39,20 +39,20 @@ class SealedFileHeader(CanonicalStruct, frozen=True):
     partition: ShortText = ""
 
     @property
-    def secret(self) -> bytes:
+    def secret_id(self) -> bytes:
         """The id of the secret."""
         return self.seal[:SECRET_ID_BYTES]
 
-    def written(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """The first bytes of the file."""
         body = encode(self)
         return MAGIC + _LENGTH.pack(len(body)) + body
 
-    def key(self, secret: bytes) -> bytes:
-        return hmac.digest(secret, self.written(), "sha256")
+    def derive_key(self, secret: bytes) -> bytes:
+        return hmac.digest(secret, self.to_bytes(), "sha256")
 
 
-def heading_in(first: bytes) -> SealedFileHeader:
+def parse_sealed_header(first: bytes) -> SealedFileHeader:
     """The heading in the first bytes of a sealed file.
 
     Raises:
@@ -60,31 +60,31 @@ def heading_in(first: bytes) -> SealedFileHeader:
     """
     length = int.from_bytes(first[len(MAGIC) : _BEFORE])
     heading = decode(first[_BEFORE : _BEFORE + length], SealedFileHeader, HEADING_BYTES_MAX)
-    if not first.startswith(heading.written()):
+    if not first.startswith(heading.to_bytes()):
         raise DecodeError("invalid sealed file header")
     return heading
 
 
-def secret_id(secret: bytes) -> bytes:
+def compute_secret_id(secret: bytes) -> bytes:
     return sha256(b"comity sealing secret" + secret)[:SECRET_ID_BYTES]
 
 
-def salt_of(start: bytes, partition: str) -> bytes:
+def derive_seal_salt(start: bytes, partition: str) -> bytes:
     """The salt of a version that is made under a start. A step cannot choose it, so it gets no other version's key."""
     return sha256(encode({"domain": "comity seal v1", "partition": partition, "start": start}))
 
 
-def keys_subject(asset: str) -> bytes:
+def compute_key_release_subject(asset: str) -> bytes:
     """The subject of the records of an asset's keys. Under its versions, they would crowd out approvals."""
     return sha256(f"comity keys {asset}".encode())
 
 
-def recipient_statement(recipient: bytes, permit: bytes = b"") -> bytes:
+def encode_recipient_statement(recipient: bytes, permit: bytes = b"") -> bytes:
     """The bytes that vouch for the public key for which keys are wrapped. A node signs them with the permit's id."""
     return encode({"domain": "comity recipient v1", "permit": permit, "recipient": recipient})
 
 
-def salted(digest: str, salt: bytes) -> str:
+def compute_salted_digest(digest: str, salt: bytes) -> str:
     """The digest (hex) of a version, from the SHA-256 (hex) of its bytes. Without a salt, both are the same.
 
     Every member sees the digest, and a plain one confirms a guess at a small table. So the salt goes only with the

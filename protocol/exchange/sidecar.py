@@ -31,7 +31,7 @@ def decode_sidecar(data: bytes) -> Sidecar:
     return decode(data, Sidecar, SIDECAR_BYTES_MAX)
 
 
-def salt_in(sidecar: bytes) -> bytes:
+def read_sidecar_salt(sidecar: bytes) -> bytes:
     """The salt in a sidecar; empty if it has none, or cannot be read."""
     try:
         return decode_sidecar(sidecar).salt or b""
@@ -39,7 +39,7 @@ def salt_in(sidecar: bytes) -> bytes:
         return b""
 
 
-def with_salt(sidecar: bytes, salt: bytes) -> bytes:
+def replace_sidecar_salt(sidecar: bytes, salt: bytes) -> bytes:
     """A sidecar with a salt, or without any if `salt` is empty. Bytes that are no sidecar stay as they are."""
     try:
         before = decode_sidecar(sidecar)

@@ -146,7 +146,7 @@ class SiteResponse(PoolingStruct, frozen=True):
     parts: tuple[Annotated[tuple[AggregateRow, ...], msgspec.Meta(max_length=GROUPS_MAX)], ...] = ()
     one_row_each: bool = False
 
-    def of_part(self, place: int) -> SiteResponse:
+    def get_part_response(self, place: int) -> SiteResponse:
         """The answer to one part of the plan."""
         return SiteResponse(
             self.plan.parts[place], self.least_group, self.parts[place], one_row_each=self.one_row_each

@@ -13,21 +13,21 @@ from typing import Final, TypeAlias
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.aggregates import Aggregate
-from comity.protocol.pooling.intervals import common_ends, intervals
+from comity.protocol.pooling.intervals import find_common_interval_ends, iter_interval_counts
 from comity.protocol.pooling.merging import (
     BinSpan,
     PooledBins,
     PooledCell,
     PooledCount,
     PooledResult,
-    quantile_bounds,
-    quotient,
+    compute_mean_or_variance,
+    compute_quantile_bounds,
 )
-from comity.protocol.pooling.response_validation import bare_keys
-from comity.protocol.pooling.table_one import Estimate, TableOne, TableOneLine, grouping_of
+from comity.protocol.pooling.response_validation import find_group_key_columns
+from comity.protocol.pooling.table_one import Estimate, TableOne, TableOneLine, get_column_grouping
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.protocol.serialization.name_escaping import column_spelled
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"
@@ -93,7 +93,7 @@ class DisplayTable:
     rows: tuple[tuple[DisplayCell, ...], ...]
     notes: tuple[str, ...]
 
-    def has_bins_in(self, row: tuple[DisplayCell, ...]) -> bool:
+    def is_bins_row(self, row: tuple[DisplayCell, ...]) -> bool:
         """Whether a row has the bins behind a median. Only a Table 1 has such rows: other tables have columns."""
         return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
@@ -102,19 +102,24 @@ _TableOneRow: TypeAlias = tuple[str, list[tuple[DisplayCell, str]], bool]
 """A label, each group's cell with the sites that it rests on, and whether the row is exact."""
 
 
-def figure_table(terms: TableTerms, pooled: PooledResult, *, in_full: bool = True) -> DisplayTable:
+def build_display_table(terms: TableTerms, pooled: PooledResult, *, in_full: bool = True) -> DisplayTable:
     """The figures of a plan and of its parts. Unless `in_full`, bins and the sums behind a Table 1 are left out.
 
     Raises:
         DecodeError: no question has such a plan, or the counts of a Table 1 contradict each other.
     """
     if pooled.plan.describes:
-        return paper_table(terms, pooled, TableOne(terms, pooled), in_full=in_full)
+        return format_table_one(terms, pooled, TableOne(terms, pooled), in_full=in_full)
     plan, asked = pooled.plan, len(pooled.sites) + len(pooled.missing)
     headings = [
-        key.name if key else group.sql for key, group in zip(bare_keys(terms, plan), plan.groups, strict=True)
+        key.name if key else group.sql
+        for key, group in zip(find_group_key_columns(terms, plan), plan.groups, strict=True)
     ]
-    headings += (form.format(figure.column) for figure in plan.figures for form in _forms(figure, in_full))
+    headings += (
+        form.format(figure.column)
+        for figure in plan.figures
+        for form in _get_heading_templates(figure, in_full)
+    )
     rows: list[tuple[DisplayCell, ...]] = []
     for part in (pooled, *pooled.parts):
         if part.plan.where != plan.where:
@@ -127,39 +132,44 @@ def figure_table(terms: TableTerms, pooled: PooledResult, *, in_full: bool = Tru
                 "a part of the query plan is not a subtotal of the plan's aggregates; it uses a grouping"
                 " key or an aggregate that the main query does not"
             )
-        columns = [terms.column(figure.column) for figure in part.plan.figures]
+        columns = [terms.find_column(figure.column) for figure in part.plan.figures]
         for row in part.rows:
-            values = dict(zip(part.plan.groups, map(value_text, row.group), strict=True))
+            values = dict(zip(part.plan.groups, map(format_group_value, row.group), strict=True))
             given = dict(zip(part.plan.figures, zip(columns, row.cells, strict=True), strict=True))
             cells = [DisplayCell(values.get(group, "(all)")) for group in plan.groups]
             for figure in plan.figures:
-                width = len(_forms(figure, in_full))
+                width = len(_get_heading_templates(figure, in_full))
                 cells += (
-                    _marked(figure, *given[figure], asked)[:width]
+                    _format_cells_with_coverage(figure, *given[figure], asked)[:width]
                     if figure in given
                     else [DisplayCell("")] * width
                 )
             sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
-            exact = "yes" if all(_is_exact(*pair, asked) for pair in given.values()) else "no"
+            exact = "yes" if all(_is_exact_at_all_sites(*pair, asked) for pair in given.values()) else "no"
             rows.append((*cells, DisplayCell(sites), DisplayCell(exact)))
     return DisplayTable(
-        (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
+        (*map(escape_column_name, headings), "sites", "exact"), tuple(rows), tuple(iter_result_notes(pooled))
     )
 
 
-def paper_table(
+def format_table_one(
     terms: TableTerms, pooled: PooledResult, table: TableOne, *, in_full: bool = False
 ) -> DisplayTable:
     """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
-    key = bare_keys(terms, pooled.parts[0].plan)[0] if table.by else None
-    names = ["all", *(value_text(group[0]) for group in table.groups[1:])]
+    key = find_group_key_columns(terms, pooled.parts[0].plan)[0] if table.by else None
+    names = ["all", *(format_group_value(group[0]) for group in table.groups[1:])]
     if "all" in names[1:] or any(group.type != "text" for group in table.by):
-        names[1:] = (_label_level(column_spelled(key.name) if key else "group", name) for name in names[1:])
+        names[1:] = (
+            _format_level_label(escape_column_name(key.name) if key else "group", name) for name in names[1:]
+        )
     headings = (_CHARACTERISTIC, *(heading for name in names for heading in (name, f"{name}_sites")))
     rows: list[tuple[DisplayCell, ...]] = []
-    for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
+    for label, cells, is_exact in (
+        *_iter_table_one_rows(table),
+        *(_iter_detail_rows(table) if in_full else ()),
+    ):
         pairs = ((cell, DisplayCell(sites)) for cell, sites in cells)
-        row = (DisplayCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
+        row = (DisplayCell(escape_column_name(label)), *(cell for pair in pairs for cell in pair))
         rows.append((*row, DisplayCell("yes" if is_exact else "no")) if in_full else row)
     notes = [
         (
@@ -170,7 +180,7 @@ def paper_table(
     if table.by:
         notes.append("The percentage next to a group's n is relative to all rows.")
     if table.by and key is None:
-        notes.append(f"Rows are grouped by {column_spelled(table.by[0].sql)}.")
+        notes.append(f"Rows are grouped by {escape_column_name(table.by[0].sql)}.")
     if not table.has_all_levels:
         notes.append(
             "The table definition lists too many values to show in one table, so values that no site"
@@ -179,27 +189,28 @@ def paper_table(
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
     return DisplayTable(
-        (*headings, "exact") if in_full else headings, tuple(rows), (*notes, *notes_on(pooled))
+        (*headings, "exact") if in_full else headings, tuple(rows), (*notes, *iter_result_notes(pooled))
     )
 
 
-def _paper_rows(table: TableOne) -> Iterator[_TableOneRow]:
+def _iter_table_one_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for line in table.lines:
         figures = [figure for cell in line.cells for figure in cell.values()]
         is_exact = all(figure.is_point and figure.sites == table.asked for figure in figures)
         cells = [
-            (_paper_cell(line, cell, table.asked), _label_sites(cell, table.asked)) for cell in line.cells
+            (_format_table_one_cell(line, cell, table.asked), _format_site_coverage(cell, table.asked))
+            for cell in line.cells
         ]
-        subject = line.column if line.level is None else _label_level(line.column or "", line.level)
+        subject = line.column if line.level is None else _format_level_label(line.column or "", line.level)
         yield _LABELS[line.kind].format(subject), cells, is_exact
 
 
-def _label_level(column: str, level: str) -> str:
+def _format_level_label(column: str, level: str) -> str:
     """Join a column and a level. `packyears=<10` would read as a comparison, so such levels get a colon."""
     return f"{column}: {level}" if level.startswith(tuple("<>=≤≥")) else f"{column}={level}"
 
 
-def _label_sites(figures: Mapping[str, Estimate], asked: int) -> str:
+def _format_site_coverage(figures: Mapping[str, Estimate], asked: int) -> str:
     """Describe the sites behind a cell. A site can release a mean but withhold its SD."""
     sites, spread = next(iter(figures.values())).sites, figures.get("sd", Estimate()).sites
     return (
@@ -207,116 +218,125 @@ def _label_sites(figures: Mapping[str, Estimate], asked: int) -> str:
     )
 
 
-def _paper_cell(line: TableOneLine, figures: Mapping[str, Estimate], asked: int) -> DisplayCell:
+def _format_table_one_cell(line: TableOneLine, figures: Mapping[str, Estimate], asked: int) -> DisplayCell:
     """The text of a cell. Only percentages have bounds for a bar: other figures of a column have no common scale."""
     if line.kind in ("mean", "median"):
         sites = min((figure.sites for figure in figures.values() if figure.sites), default=0)
-        form, digits = ("{} ({})", _short) if line.kind == "mean" else ("{} [{}, {}]", float_text)
-        text = form.format(
-            *(_bounds_text(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
+        form, digits = (
+            ("{} ({})", _format_short_float) if line.kind == "mean" else ("{} [{}, {}]", format_float)
         )
-        mark = f" ({_label_sites(figures, asked)})" if sites < asked else ""
+        text = form.format(
+            *(_format_estimate(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
+        )
+        mark = f" ({_format_site_coverage(figures, asked)})" if sites < asked else ""
         return DisplayCell(text + mark if sites else WITHHELD)
     count, percent = figures[line.kind], figures.get("percent")
-    text = "unknown" if (count.low, count.high) == (0, None) else _bounds_text(count, str)
+    text = "unknown" if (count.low, count.high) == (0, None) else _format_estimate(count, str)
     if percent is None or (percent.low, percent.high) == (0, 100):
         return DisplayCell(text)
-    return DisplayCell(f"{text} ({_bounds_text(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
+    return DisplayCell(f"{text} ({_format_estimate(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
 
 
-def _bounds_text(figure: Estimate, digits: Callable[[float], str]) -> str:
-    return range_text(*(None if bound is None else digits(bound) for bound in (figure.low, figure.high)))
+def _format_estimate(figure: Estimate, digits: Callable[[float], str]) -> str:
+    return format_range(*(None if bound is None else digits(bound) for bound in (figure.low, figure.high)))
 
 
-def _short(value: float) -> str:
+def _format_short_float(value: float) -> str:
     return f"{value:.2f}" if abs(value) >= 1 else f"{value:.3g}"
 
 
-def _further_rows(table: TableOne) -> Iterator[_TableOneRow]:
+def _iter_detail_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for column in table.columns:
-        for figure in (figure for figure in grouping_of(column)[1] if figure.column):
-            given = [table.cell(column.name, group, figure.kind) for group in table.groups]
-            shown = [cell and _marked(figure, column, cell, table.asked) for cell in given]
+        for figure in (figure for figure in get_column_grouping(column)[1] if figure.column):
+            given = [table.get_cell(column.name, group, figure.kind) for group in table.groups]
+            shown = [
+                cell and _format_cells_with_coverage(figure, column, cell, table.asked) for cell in given
+            ]
             for place, form in enumerate(_HEADINGS[figure.kind]):
                 if form not in _IN_LINES:
                     texts = (DisplayCell(cells[place].text if cells else WITHHELD) for cells in shown)
                     sites = (f"{len(cell.sites) if cell else 0} of {table.asked}" for cell in given)
-                    is_exact = all(cell and _is_exact(None, cell, table.asked) for cell in given)
+                    is_exact = all(cell and _is_exact_at_all_sites(None, cell, table.asked) for cell in given)
                     yield form.format(column.name), list(zip(texts, sites, strict=True)), is_exact
 
 
-def value_text(value: str | None) -> str:
-    return NO_VALUE if value is None else column_spelled(value)
+def format_group_value(value: str | None) -> str:
+    return NO_VALUE if value is None else escape_column_name(value)
 
 
-def _forms(figure: Aggregate, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
+def _get_heading_templates(figure: Aggregate, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
     forms = _HEADINGS[figure.kind]
     return forms[:1] if figure.kind == "bins" and not in_full else forms
 
 
-def _is_exact(column: Column | None, cell: PooledCell, asked: int) -> bool:
+def _is_exact_at_all_sites(column: Column | None, cell: PooledCell, asked: int) -> bool:
     """Whether all sites gave the figure exactly. Bins are always rounded, and their median needs equal bounds."""
     if not isinstance(cell, PooledBins):
         return cell.exact
     if len(cell.sites) < asked:
         return False
-    return column is None or Estimate(*quantile_bounds(column, cell, Fraction(1, 2))).is_point
+    return column is None or Estimate(*compute_quantile_bounds(column, cell, Fraction(1, 2))).is_point
 
 
-def _marked(figure: Aggregate, column: Column | None, cell: PooledCell, asked: int) -> list[DisplayCell]:
+def _format_cells_with_coverage(
+    figure: Aggregate, column: Column | None, cell: PooledCell, asked: int
+) -> list[DisplayCell]:
     return [
-        replace(shown, text=shown.text + basis_text(cell, asked)) for shown in _cells(figure, column, cell)
+        replace(shown, text=shown.text + format_coverage_suffix(cell, asked))
+        for shown in _format_aggregate_cells(figure, column, cell)
     ]
 
 
-def _cells(figure: Aggregate, column: Column | None, cell: PooledCell) -> Sequence[DisplayCell]:
+def _format_aggregate_cells(
+    figure: Aggregate, column: Column | None, cell: PooledCell
+) -> Sequence[DisplayCell]:
     if isinstance(cell, PooledCount):
-        text = range_text(cell.low, cell.high, least="0")
+        text = format_range(cell.low, cell.high, least="0")
         return [DisplayCell(text, float(cell.low), float(cell.high) if cell.high else None)]
     if not cell.sites:
         return [DisplayCell(WITHHELD)] * len(_HEADINGS[figure.kind])
     if isinstance(cell, PooledBins):
-        return _median_and_bins(column, cell) if column else ()
+        return _format_median_and_bins(column, cell) if column else ()
     if figure.kind == "squares":
-        variance = quotient(cell, 1)
-        return [_number(variance), _number(variance and math.sqrt(variance))]
-    total = _number(float(cell.total))
+        variance = compute_mean_or_variance(cell, 1)
+        return [_format_number_cell(variance), _format_number_cell(variance and math.sqrt(variance))]
+    total = _format_number_cell(float(cell.total))
     is_float = column is not None and column.type == "float"
     return [
         total if is_float else replace(total, text=cell.total),
-        replace(_number(float(cell.values)), text=cell.values),
-        _number(quotient(cell)),
+        replace(_format_number_cell(float(cell.values)), text=cell.values),
+        _format_number_cell(compute_mean_or_variance(cell)),
     ]
 
 
-def _median_and_bins(column: Column, cell: PooledBins) -> list[DisplayCell]:
-    low, high = quantile_bounds(column, cell, Fraction(1, 2))
-    median = range_text(*(None if bound is None else float_text(bound) for bound in (low, high)))
-    spans = intervals(cell, common_ends(cell, len(column.edges)))
-    bins = (f"{_span_text(column.edges, span)}: {range_text(span.low, span.high)}" for span in spans)
+def _format_median_and_bins(column: Column, cell: PooledBins) -> list[DisplayCell]:
+    low, high = compute_quantile_bounds(column, cell, Fraction(1, 2))
+    median = format_range(*(None if bound is None else format_float(bound) for bound in (low, high)))
+    spans = iter_interval_counts(cell, find_common_interval_ends(cell, len(column.edges)))
+    bins = (f"{_format_bin_span(column.edges, span)}: {format_range(span.low, span.high)}" for span in spans)
     return [DisplayCell(median, low, high), DisplayCell("; ".join(bins))]
 
 
-def _span_text(edges: Sequence[str], span: BinSpan) -> str:
+def _format_bin_span(edges: Sequence[str], span: BinSpan) -> str:
     start = [f"from {edges[span.first - 1]}"] if span.first else []
     end = [f"below {edges[span.last]}"] if span.last < len(edges) else []
     return " to ".join(start + end) or "all"
 
 
-def _number(value: float | None) -> DisplayCell:
+def _format_number_cell(value: float | None) -> DisplayCell:
     if value is None:
         return DisplayCell(NO_VALUE)
-    return DisplayCell(float_text(value), value, value) if math.isfinite(value) else DisplayCell(str(value))
+    return DisplayCell(format_float(value), value, value) if math.isfinite(value) else DisplayCell(str(value))
 
 
-def float_text(value: float) -> str:
+def format_float(value: float) -> str:
     """A float in full if it is short, and otherwise to four places, or to four digits if it is below 1."""
     if len(repr(value)) > _SHORT:
         value = round(value, 4) if abs(value) >= 1 else float(f"{value:.4g}")
     return repr(value).removesuffix(".0")
 
 
-def range_text(low: str | None, high: str | None, *, least: str | None = None) -> str:
+def format_range(low: str | None, high: str | None, *, least: str | None = None) -> str:
     """A range in words. A range from the `least` possible value without end says nothing."""
     if low is None:
         return "unknown" if high is None else f"at most {high}"
@@ -325,13 +345,13 @@ def range_text(low: str | None, high: str | None, *, least: str | None = None) -
     return low if low == high else f"{low} to {high}"
 
 
-def basis_text(cell: PooledCell, asked: int) -> str:
+def format_coverage_suffix(cell: PooledCell, asked: int) -> str:
     """The mark behind a figure that leaves sites out. The range of a count covers all sites."""
     is_partial = not isinstance(cell, PooledCount) and 0 < len(cell.sites) < asked
     return f" ({len(cell.sites)} of {asked})" if is_partial else ""
 
 
-def notes_on(pooled: PooledResult) -> Iterator[str]:
+def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
     """Sentences on all that the figures leave out."""
     if pooled.missing:
         yield (
@@ -339,37 +359,39 @@ def notes_on(pooled: PooledResult) -> Iterator[str]:
             " and counts have no upper bound."
         )
     if any(part.plan.groups for part in (pooled, *pooled.parts)):
-        least = range_text(str(min(pooled.least_groups)), str(max(pooled.least_groups)))
+        least = format_range(str(min(pooled.least_groups)), str(max(pooled.least_groups)))
         small = (
             f"Small groups are suppressed: a site reports a group only if it contains at least {least}"
             " people at that site."
         )
         yield "Any group that is not listed is empty." if pooled.no_others and pooled.plan.groups else small
     cells = [cell for part in (pooled, *pooled.parts) for row in part.rows for cell in row.cells]
-    causes = sorted({pair for cell in cells for pair in cell.causes if not _is_rounding(cell, pair[0])})
+    causes = sorted(
+        {pair for cell in cells for pair in cell.causes if not _has_bins_from_site(cell, pair[0])}
+    )
     for wanted, sentence in _CAUSES.items():
         if sites := [pooled.sites[site] for site, cause in causes if cause == wanted]:
             yield (
                 f"Some aggregates from {', '.join(sites)} are withheld or shown as ranges, because {sentence}"
             )
-    if any(basis_text(cell, len(pooled.sites) + len(pooled.missing)) for cell in cells):
+    if any(format_coverage_suffix(cell, len(pooled.sites) + len(pooled.missing)) for cell in cells):
         yield "Sums, means, variances, and medians are based only on the sites that reported them."
     if len(pooled.sites) > 1:
         yield "A person who appears at two sites is counted twice."
 
 
-def _is_rounding(cell: PooledCell, site: int) -> bool:
+def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
     """Whether a site gave bins. Before the sixth edition, their rounding has the cause `threshold`."""
     return isinstance(cell, PooledBins) and site in cell.sites
 
 
-def cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
+def format_data_cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
     """The day in UTC of each site's data cut. A site with the time 0 has none."""
-    return {site: date_of(time)[:10] if time else None for site, time in sorted(cuts.items())}
+    return {site: format_utc_timestamp(time)[:10] if time else None for site, time in sorted(cuts.items())}
 
 
-def cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:
-    dates = cut_dates(cuts)
+def iter_data_cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:
+    dates = format_data_cut_dates(cuts)
     if made := [f"{site} on {day}" for site, day in dates.items() if day]:
         yield f"Data cut: {', '.join(made)}. Rows added later are excluded."
     if others := [site for site, day in dates.items() if not day]:

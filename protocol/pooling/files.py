@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, compute_salted_digest
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import MemberId, Salt, sha256
@@ -36,7 +36,7 @@ class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
         """The digest for its record. A sealed file only claims it, until it is opened."""
         if self.is_sealed:
             return self.content[-ENDING.size :][:32]
-        return bytes.fromhex(salted(sha256(self.content).hex(), self.salt))
+        return bytes.fromhex(compute_salted_digest(sha256(self.content).hex(), self.salt))
 
 
 class PooledProof(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
@@ -50,11 +50,11 @@ class PooledProof(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
     answers: Annotated[dict[MemberId, AggregatesFile], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
-    def written(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return PROOF_MAGIC + encode(self)
 
 
-def read_proof(data: bytes) -> PooledProof:
+def decode_pooled_proof(data: bytes) -> PooledProof:
     """Raises: DecodeError: the file is cut or changed."""
     try:
         return decode(data.removeprefix(PROOF_MAGIC), PooledProof, BUNDLE_BYTES_MAX)

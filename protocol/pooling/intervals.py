@@ -8,24 +8,24 @@ from itertools import pairwise
 from comity.protocol.pooling.merging import BinSpan, PooledBins
 
 
-def common_ends(cell: PooledBins, edges: int) -> list[int]:
+def find_common_interval_ends(cell: PooledBins, edges: int) -> list[int]:
     """The last bin of each interval that all sites have. The measure has so many `edges`."""
     crossed = {place for span in cell.spans for place in range(span.first, span.last)}
     return [*sorted({span.last for span in cell.spans} - crossed - {edges}), edges]
 
 
-def intervals(cell: PooledBins, ends: Sequence[int]) -> Iterator[BinSpan]:
+def iter_interval_counts(cell: PooledBins, ends: Sequence[int]) -> Iterator[BinSpan]:
     """The true bounds of the count in each interval, at the sites that gave bins. No span crosses one of `ends`."""
     for before, last in pairwise([-1, *ends]):
-        low, high = _total([span for span in cell.spans if before < span.last <= last])
+        low, high = _sum_span_bounds([span for span in cell.spans if before < span.last <= last])
         if before >= 0 and last != ends[-1]:
             # The interval is the difference of two sums from below.
-            least, most = _total([span for span in cell.spans if span.last <= before])
+            least, most = _sum_span_bounds([span for span in cell.spans if span.last <= before])
             low = 0 if most is None else max(0, low - (most - least))
             high = None if most is None or high is None else high + (most - least)
         yield BinSpan(before + 1, last, str(low), None if high is None else str(high))
 
 
-def _total(spans: Sequence[BinSpan]) -> tuple[int, int | None]:
+def _sum_span_bounds(spans: Sequence[BinSpan]) -> tuple[int, int | None]:
     highs = [int(span.high) for span in spans if span.high is not None]
     return sum(int(span.low) for span in spans), sum(highs) if len(highs) == len(spans) else None

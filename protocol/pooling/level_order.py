@@ -10,7 +10,7 @@ from typing import Final
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.aggregates import AggregateRow, GroupExpression, QueryPlan
-from comity.protocol.pooling.response_validation import GroupValues, group_values
+from comity.protocol.pooling.response_validation import GroupValues, normalize_group_values
 from comity.protocol.pooling.terms import Column
 
 _COMPARISONS: Final = {"<=": -1, "<": -2, "≤": -1, ">=": 1, ">": 2, "≥": 1}
@@ -28,7 +28,9 @@ def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValu
         # No site can report a value that does not have the key's type.
         with suppress(DecodeError):
             levels.append(
-                group_values(plan, AggregateRow((value[:4].lstrip("0") if is_by_year else value,), ()))
+                normalize_group_values(
+                    plan, AggregateRow((value[:4].lstrip("0") if is_by_year else value,), ())
+                )
             )
     return levels
 
@@ -40,7 +42,7 @@ def order_levels(
     is_custom = group.type == "text" and listed != sorted(listed)
     positions = {level: position for position, level in enumerate(listed)} if is_custom else {}
 
-    def rank(level: GroupValues) -> tuple[int, list[tuple[str, Decimal, int]], str]:
+    def get_sort_key(level: GroupValues) -> tuple[int, list[tuple[str, Decimal, int]], str]:
         text = level[0]
         if text is None:
             return len(listed) + 1, [], ""
@@ -48,7 +50,7 @@ def order_levels(
         parts = [("", Decimal(text), 0)] if is_number else _split_numbers(text)
         return positions.get(level, len(listed)), parts, text
 
-    return sorted(set(levels), key=rank)
+    return sorted(set(levels), key=get_sort_key)
 
 
 def _split_numbers(text: str) -> list[tuple[str, Decimal, int]]:

@@ -30,8 +30,8 @@ from comity.protocol.pooling.aggregates import (
 )
 from comity.protocol.pooling.response_validation import (
     GroupValues,
-    group_values,
-    require_fitting,
+    normalize_group_values,
+    require_poolable_response,
 )
 from comity.protocol.pooling.terms import Column, TableTerms
 
@@ -102,7 +102,7 @@ class PooledResult(PoolingStruct, frozen=True):
     parts: tuple[PooledResult, ...] = ()
 
 
-def pool_answers(
+def pool_responses(
     terms: TableTerms,
     answers: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
@@ -122,7 +122,7 @@ def pool_answers(
         if site in missing:
             raise DecodeError(f"{site} has a response but is also listed as missing")
         try:
-            require_fitting(terms, plan, answers[site])
+            require_poolable_response(terms, plan, answers[site])
         except DecodeError as exc:
             raise DecodeError(f"the response from {site} cannot be pooled: {exc}") from exc
     merger = _ResponseMerger(terms, [answers[site] for site in sites], is_whole=not missing)
@@ -130,11 +130,11 @@ def pool_answers(
         plan,
         tuple(sites),
         tuple(sorted(set(missing))),
-        tuple(map(merger.row, merger.groups() if groups is None else groups)),
+        tuple(map(merger.merge_row, merger.list_groups() if groups is None else groups)),
         tuple(answers[site].least_group for site in sites),
         not missing and all(answer.no_others for answer in answers.values()),
         tuple(
-            pool_answers(terms, {site: answers[site].of_part(place) for site in sites}, missing)
+            pool_responses(terms, {site: answers[site].get_part_response(place) for site in sites}, missing)
             for place in range(len(plan.parts))
         ),
     )
@@ -143,47 +143,52 @@ def pool_answers(
 class _ResponseMerger:
     def __init__(self, terms: TableTerms, answers: Sequence[SiteResponse], *, is_whole: bool) -> None:
         self._terms, self._answers, self._plan, self._is_whole = terms, answers, answers[0].plan, is_whole
-        self._rows = [{group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers]
+        self._rows = [
+            {normalize_group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers
+        ]
         empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
         zeros = tuple(empty.get(figure.kind, Count("0", "0")) for figure in self._plan.figures)
         self._absent = [
             zeros if answer.no_others else (WithheldCell("threshold"),) * len(zeros) for answer in answers
         ]
 
-    def groups(self) -> list[GroupValues]:
+    def list_groups(self) -> list[GroupValues]:
         if not self._plan.groups:
             return [()]
-        return sorted({group for rows in self._rows for group in rows}, key=self._rank)
+        return sorted({group for rows in self._rows for group in rows}, key=self._get_group_sort_key)
 
-    def _rank(self, values: GroupValues) -> list[tuple[int, Any]]:
-        def rank(text: str | None, column_type: str) -> tuple[int, Any]:
+    def _get_group_sort_key(self, values: GroupValues) -> list[tuple[int, Any]]:
+        def get_value_sort_key(text: str | None, column_type: str) -> tuple[int, Any]:
             if text is None:
                 return 2, ""
             if column_type in ("text", "date", "boolean"):
                 return 0, text
             return (1, "") if text == "nan" else (0, Decimal(text))
 
-        return [rank(text, group.type) for text, group in zip(values, self._plan.groups, strict=True)]
+        return [
+            get_value_sort_key(text, group.type)
+            for text, group in zip(values, self._plan.groups, strict=True)
+        ]
 
-    def row(self, group: GroupValues) -> PooledRow:
+    def merge_row(self, group: GroupValues) -> PooledRow:
         of_sites = [rows.get(group, absent) for rows, absent in zip(self._rows, self._absent, strict=True)]
         cells = dict(zip(self._plan.figures, zip(*of_sites, strict=True), strict=True))
-        return PooledRow(group, tuple(self._cell(figure, cells) for figure in cells))
+        return PooledRow(group, tuple(self._merge_cell(figure, cells) for figure in cells))
 
-    def _cell(self, figure: Aggregate, of_figures: Mapping[Aggregate, Sequence[Cell]]) -> PooledCell:
+    def _merge_cell(self, figure: Aggregate, of_figures: Mapping[Aggregate, Sequence[Cell]]) -> PooledCell:
         cells = of_figures[figure]
         match figure.kind:
             case "sum":
                 sums = [cell for cell in cells if isinstance(cell, Sum)]
                 return PooledSum(
-                    *self._sites_causes_and_exactness(cells),
-                    decimal_text(_total(sums)),
-                    str(_value_count(sums)),
+                    *self._summarize_site_coverage(cells),
+                    format_decimal(_add_totals(sums)),
+                    str(_count_values(sums)),
                 )
             case "squares":
-                return self._squares(cells, of_figures[Aggregate("sum", figure.column)])
+                return self._merge_sums_of_squares(cells, of_figures[Aggregate("sum", figure.column)])
             case "bins":
-                return PooledBins(*self._sites_causes_and_exactness(cells), _spans(cells))
+                return PooledBins(*self._summarize_site_coverage(cells), _merge_bin_spans(cells))
             case _:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
                 counts: list[Count] = []
@@ -192,21 +197,21 @@ class _ResponseMerger:
                         str(answer.least_group - 1) if is_of_persons or answer.one_row_each else None
                     )
                     counts.append(cell if isinstance(cell, Count) else Count("0", withheld_max))
-                low, high = _sum_range(counts)
+                low, high = _sum_count_ranges(counts)
                 return PooledCount(
-                    *self._sites_causes_and_exactness(cells), low, high if self._is_whole else None
+                    *self._summarize_site_coverage(cells), low, high if self._is_whole else None
                 )
 
-    def _sites_causes_and_exactness(
+    def _summarize_site_coverage(
         self, cells: Sequence[Cell]
     ) -> tuple[tuple[int, ...], tuple[tuple[int, InexactCause], ...], bool]:
         sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, WithheldCell))
         causes: list[tuple[int, InexactCause]] = [
-            (site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)
+            (site, cause) for site, cell in enumerate(cells) for cause in _list_inexact_causes(cell)
         ]
         return sites, tuple(causes), self._is_whole and not causes
 
-    def _squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
+    def _merge_sums_of_squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
         if len(cells) > 1:
             # A site's squares are centred on its own mean, so they merge only beside its sum.
             cells = [
@@ -216,84 +221,86 @@ class _ResponseMerger:
         squares = [cell for cell in cells if isinstance(cell, Sum)]
         beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
         sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
-        of_all = _total(sums) ** 2 / (_value_count(sums) or 1)
-        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - of_all
+        of_all = _add_totals(sums) ** 2 / (_count_values(sums) or 1)
+        between = sum(_add_totals([total]) ** 2 / int(total.values) for total in sums) - of_all
         return PooledSum(
-            *self._sites_causes_and_exactness(cells),
-            decimal_text(_total(squares) + between),
-            str(_value_count(squares)),
+            *self._summarize_site_coverage(cells),
+            format_decimal(_add_totals(squares) + between),
+            str(_count_values(squares)),
         )
 
 
-def _causes(cell: Cell) -> list[InexactCause]:
+def _list_inexact_causes(cell: Cell) -> list[InexactCause]:
     match cell:
         case WithheldCell(cause):
             return [cause]
         case Count(low, high, cause) if int(low) != int(high or -1):
             return [cause or "threshold"]
         case Bins(runs):
-            causes: set[InexactCause] = {cause for _, count in runs for cause in _causes(count)}
+            causes: set[InexactCause] = {cause for _, count in runs for cause in _list_inexact_causes(count)}
             return sorted(causes)
         case _:
             return []
 
 
-def _total(sums: Iterable[Sum]) -> Fraction:
+def _add_totals(sums: Iterable[Sum]) -> Fraction:
     return sum((Fraction(part.total) for part in sums), Fraction())
 
 
-def _value_count(sums: Iterable[Sum]) -> int:
+def _count_values(sums: Iterable[Sum]) -> int:
     return sum(int(part.values) for part in sums)
 
 
-def _sum_range(counts: Sequence[Count | BinSpan]) -> tuple[str, str | None]:
+def _sum_count_ranges(counts: Sequence[Count | BinSpan]) -> tuple[str, str | None]:
     highs = [int(count.high) for count in counts if count.high is not None]
     high = str(sum(highs)) if len(highs) == len(counts) else None
     return str(sum(int(count.low) for count in counts)), high
 
 
-def _spans(cells: Iterable[Cell]) -> tuple[BinSpan, ...]:
+def _merge_bin_spans(cells: Iterable[Cell]) -> tuple[BinSpan, ...]:
     counts = defaultdict[tuple[int, int], list[Count]](list)
     for runs in (cell.runs for cell in cells if isinstance(cell, Bins)):
         first = 0
         for last, count in runs:
             counts[first, last].append(count)
             first = last + 1
-    return tuple(BinSpan(*bins, *_sum_range(counts[bins])) for bins in sorted(counts))
+    return tuple(BinSpan(*bins, *_sum_count_ranges(counts[bins])) for bins in sorted(counts))
 
 
-def decimal_text(number: Fraction) -> str:
+def format_decimal(number: Fraction) -> str:
     """A number with at most `DIGITS` significant digits, without exponent and without zeros at its end."""
     context = Context(DIGITS, ROUND_HALF_EVEN, -999_999, 999_999, clamp=0, traps=[])
     return format(context.normalize(context.divide(number.numerator, number.denominator)), "f")
 
 
-def quotient(cell: PooledSum, less: int = 0) -> float | None:
+def compute_mean_or_variance(cell: PooledSum, less: int = 0) -> float | None:
     """The total divided by its values, less some: a mean or a variance. None if there are too few values."""
     divisor = int(cell.values) - less
-    return float(decimal_text(Fraction(cell.total) / divisor)) if divisor > 0 else None
+    return float(format_decimal(Fraction(cell.total) / divisor)) if divisor > 0 else None
 
 
-def quantile_bounds(column: Column, cell: PooledBins, share: Fraction) -> tuple[float | None, float | None]:
+def compute_quantile_bounds(
+    column: Column, cell: PooledBins, share: Fraction
+) -> tuple[float | None, float | None]:
     """The range that holds a quantile of the values in the bins, whether it is interpolated or not."""
 
     def may_be_below(edge: int) -> bool:
-        _, below = _sum_range([span for span in cell.spans if span.first <= edge])
-        above, _ = _sum_range([span for span in cell.spans if span.first > edge])
+        _, below = _sum_count_ranges([span for span in cell.spans if span.first <= edge])
+        above, _ = _sum_count_ranges([span for span in cell.spans if span.first > edge])
         return below is None or int(below) > share * (int(below) + int(above) - 1)
 
     def is_below(edge: int) -> bool:
-        below, _ = _sum_range([span for span in cell.spans if span.last <= edge])
-        _, above = _sum_range([span for span in cell.spans if span.last > edge])
+        below, _ = _sum_count_ranges([span for span in cell.spans if span.last <= edge])
+        _, above = _sum_count_ranges([span for span in cell.spans if span.last > edge])
         return above is not None and share * (int(below) + int(above) - 1) <= int(below) - 1
 
     places, is_whole = range(len(column.edges)), column.type == "integer"
     lower, upper = bisect_left(places, True, key=may_be_below) - 1, bisect_left(places, True, key=is_below)
 
-    def bound(place: int, less: int) -> float | None:
+    def get_edge_value(place: int, less: int) -> float | None:
         if place not in places:
             return None
         edge = Fraction(column.edges[place])
         return float(math.ceil(edge) - less if is_whole else edge)
 
-    return bound(lower, 0), bound(upper, 1)
+    return get_edge_value(lower, 0), get_edge_value(upper, 1)

@@ -87,29 +87,29 @@ class PooledQuery(CanonicalStruct, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
 
-def terms_digest(terms: TableTerms) -> bytes:
+def compute_terms_digest(terms: TableTerms) -> bytes:
     return sha256(encode(terms))
 
 
-def asset_of(member: str, kind: str, table: str, coalition: bytes, question: bytes) -> str:
+def build_query_asset_id(member: str, kind: str, table: str, coalition: bytes, question: bytes) -> str:
     """The id of a member's `ANSWERS` or `POOLED` figures for one question. So one answer never outdates another."""
     return f"{member}/{kind}/{table}/{coalition.hex()[:16]}-{question.hex()[:16]}"
 
 
-def is_answer(asset: str) -> bool:
+def is_site_response_asset(asset: str) -> bool:
     parts = _ASSET.fullmatch(asset)
     return parts is not None and parts[1] == ANSWERS
 
 
-def is_of_another(asset: str, coalition: bytes) -> bool:
+def belongs_to_other_coalition(asset: str, coalition: bytes) -> bool:
     """Whether an asset belongs to a question of another coalition."""
     parts = _ASSET.fullmatch(asset)
     return parts is not None and not coalition.hex().startswith(parts[2])
 
 
-def is_for_questions(pattern: str) -> bool:
-    return AssetName.of_id(pattern).parts[0] in (ANSWERS, POOLED)
+def is_pooled_query_pattern(pattern: str) -> bool:
+    return AssetName.from_id(pattern).parts[0] in (ANSWERS, POOLED)
 
 
-def offer_named(revision: str) -> bytes | None:
+def parse_offer_id(revision: str) -> bytes | None:
     return bytes.fromhex(revision) if re.fullmatch("[0-9a-f]{64}", revision) else None

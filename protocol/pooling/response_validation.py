@@ -44,13 +44,13 @@ def _require(holds: object, problem: str) -> None:
         raise DecodeError(problem)
 
 
-def group_values(plan: QueryPlan, row: AggregateRow) -> GroupValues:
+def normalize_group_values(plan: QueryPlan, row: AggregateRow) -> GroupValues:
     """The group of a row, in the one spelling by which the rows of all sites are matched."""
     pairs = zip(row.group, plan.groups, strict=True)
-    return tuple(None if text is None else _spelled(text, group.type) for text, group in pairs)
+    return tuple(None if text is None else _normalize_group_value(text, group.type) for text, group in pairs)
 
 
-def _spelled(text: str, column_type: ColumnType) -> str:
+def _normalize_group_value(text: str, column_type: ColumnType) -> str:
     _require(_FORMS[column_type].fullmatch(text), "a group value has the wrong type")
     match column_type:
         case "integer":
@@ -69,13 +69,13 @@ def _spelled(text: str, column_type: ColumnType) -> str:
     return text
 
 
-def bare_keys(terms: TableTerms, plan: QueryPlan) -> list[Column | None]:
+def find_group_key_columns(terms: TableTerms, plan: QueryPlan) -> list[Column | None]:
     """For each group its key, unless it has bins."""
     by_sql = {'"' + column.name.replace('"', '""') + '"': column for column in terms.columns}
     return [by_sql.get(group.sql) for group in plan.groups]
 
 
-def require_consistent(answer: SiteResponse) -> None:
+def require_consistent_response(answer: SiteResponse) -> None:
     """Raises: DecodeError: parts of the answer contradict each other."""
     plan, figures = answer.plan, set(answer.plan.figures)
     _require(
@@ -90,9 +90,10 @@ def require_consistent(answer: SiteResponse) -> None:
         )
         cells = dict(zip(plan.figures, row.cells, strict=True))
         for figure in cells:
-            _require_cell(figure, cells)
+            _require_valid_cell(figure, cells)
     _require(
-        len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group appears twice"
+        len({normalize_group_values(plan, row) for row in answer.rows}) == len(answer.rows),
+        "a group appears twice",
     )
     _require(len(answer.parts) == len(plan.parts), "the response does not cover every part of its query plan")
     for place, part in enumerate(plan.parts):
@@ -101,13 +102,13 @@ def require_consistent(answer: SiteResponse) -> None:
             set(part.columns) <= set(plan.columns),
             "a part of the query plan uses columns that are not in the main plan",
         )
-        require_consistent(answer.of_part(place))
+        require_consistent_response(answer.get_part_response(place))
 
 
-def _require_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
+def _require_valid_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
     match figure.kind, cells[figure]:
         case "rows" | "persons" | "values", Count() as count:
-            _require_range(count)
+            _require_valid_range(count)
         case "sum" | "squares", Sum(total, values):
             _require(int(values) or not Decimal(total), "a sum is nonzero but is based on zero values")
             _require(figure.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
@@ -120,7 +121,7 @@ def _require_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
             ends = [-1, *(last for last, _ in runs)]
             _require(runs and ends == sorted(set(ends)), "the bins are not in ascending order")
             for _, count in runs:
-                _require_range(count)
+                _require_valid_range(count)
         case _, WithheldCell("threshold"):
             pass
         case "sum" | "squares" | "bins", WithheldCell("values" | "remainder" | "earlier" | "memory" | "full"):
@@ -132,18 +133,18 @@ def _require_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
             )
 
 
-def _require_range(count: Count) -> None:
+def _require_valid_range(count: Count) -> None:
     _require(int(count.low) <= int(count.high or count.low), "a range's upper bound is below its lower bound")
 
 
-def require_fitting(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) -> None:
+def require_poolable_response(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) -> None:
     """Check that an answer can be pooled with all others that pass this check.
 
     Raises:
         DecodeError: it is inconsistent, has another plan, or contradicts the terms.
     """
     _require((answer.plan, plan.table) == (plan, terms.name), "the response is for a different query")
-    require_consistent(answer)
+    require_consistent_response(answer)
     _require(
         answer.least_group >= terms.least_group,
         "the response uses a smaller minimum group size than the table definition requires",
@@ -152,7 +153,7 @@ def require_fitting(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) ->
         terms.zeros or not answer.no_others,
         "the response reveals empty groups, but the table definition does not allow zero counts",
     )
-    for place, key in enumerate(bare_keys(terms, plan)):
+    for place, key in enumerate(find_group_key_columns(terms, plan)):
         if plan.groups[place].type == "decimal":
             for text in filter(None, (row.group[place] for row in answer.rows)):
                 _require(
@@ -161,19 +162,19 @@ def require_fitting(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) ->
                 )
                 _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group value has too many digits")
     for place, figure in enumerate(plan.figures):
-        if column := terms.column(figure.column):
+        if column := terms.find_column(figure.column):
             for row in answer.rows:
-                _require_of_column(column, figure, row.cells[place])
+                _require_cell_matches_column(column, figure, row.cells[place])
         else:
             _require(
                 figure in (Aggregate("rows"), Aggregate("persons")),
                 "the query plan uses a column that is not in the table definition",
             )
     for place, part in enumerate(plan.parts):
-        require_fitting(terms, part, answer.of_part(place))
+        require_poolable_response(terms, part, answer.get_part_response(place))
 
 
-def _require_of_column(column: Column, figure: Aggregate, cell: Cell) -> None:
+def _require_cell_matches_column(column: Column, figure: Aggregate, cell: Cell) -> None:
     match figure.kind, cell:
         case _, Bins(runs):
             _require(
@@ -189,7 +190,7 @@ def _require_of_column(column: Column, figure: Aggregate, cell: Cell) -> None:
             pass
 
 
-def decode_answer_file(data: bytes) -> SiteResponse:
+def decode_site_response(data: bytes) -> SiteResponse:
     """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
     if len(data) > ANSWER_BYTES_MAX:
         raise DecodeError(f"a site response must be at most {ANSWER_BYTES_MAX} bytes")
@@ -197,5 +198,5 @@ def decode_answer_file(data: bytes) -> SiteResponse:
         answer = msgspec.json.decode(data, type=SiteResponse)
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
         raise DecodeError("the file is not a valid JSON site response") from exc
-    require_consistent(answer)
+    require_consistent_response(answer)
     return answer

@@ -17,10 +17,10 @@ from comity.protocol.pooling.merging import (
     PooledCount,
     PooledResult,
     PooledSum,
-    quantile_bounds,
-    quotient,
+    compute_mean_or_variance,
+    compute_quantile_bounds,
 )
-from comity.protocol.pooling.response_validation import GroupValues, bare_keys
+from comity.protocol.pooling.response_validation import GroupValues, find_group_key_columns
 from comity.protocol.pooling.terms import Column, TableTerms
 
 CELLS_MAX: Final = 100_000
@@ -53,11 +53,11 @@ class TableOneLine(NamedTuple):
     cells: Sequence[Mapping[str, Estimate]]
 
 
-def totals_of(terms: TableTerms) -> tuple[Aggregate, ...]:
+def get_total_aggregates(terms: TableTerms) -> tuple[Aggregate, ...]:
     return (Aggregate("rows"), Aggregate("persons")) if terms.person else (Aggregate("rows"),)
 
 
-def grouping_of(column: Column) -> Grouping:
+def get_column_grouping(column: Column) -> Grouping:
     """The groups and the figures that describe a column."""
     if column.measure and not column.values:
         name = column.name
@@ -74,33 +74,33 @@ def grouping_of(column: Column) -> Grouping:
     return (levels,), (Aggregate("rows"),)
 
 
-def groupings(
+def iter_table_one_groupings(
     terms: TableTerms, by: tuple[GroupExpression, ...], columns: Sequence[Column]
 ) -> Iterator[tuple[str, Grouping]]:
     """The parts of a Table 1 by one group or none, each with the name of the column that it describes."""
     if by:
-        yield "", (by, totals_of(terms))
+        yield "", (by, get_total_aggregates(terms))
     for column in columns:
-        groups, figures = grouping_of(column)
+        groups, figures = get_column_grouping(column)
         yield column.name, (groups, figures)
         if by:
             yield column.name, ((*by, *groups), figures)
 
 
-def share_of(count: Estimate, total: Estimate, scale: int = 1) -> Estimate:
+def estimate_share(count: Estimate, total: Estimate, scale: int = 1) -> Estimate:
     """The share of a count in a total that contains it."""
     low = scale * (count.low or 0) / total.high if total.high else 0.0
     high = scale * count.high / total.low if total.low and count.high is not None else scale
     return Estimate(low, float(min(high, scale)), min(count.sites, total.sites))
 
 
-def count_of(cell: PooledCell | None) -> Estimate:
+def estimate_count(cell: PooledCell | None) -> Estimate:
     if not isinstance(cell, PooledCount):
         return Estimate(0)
     return Estimate(int(cell.low), None if cell.high is None else int(cell.high), len(cell.sites))
 
 
-def within(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
+def bound_counts_by_total(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
     """Counts of separate rows of a total. Each count is at most the total less the other counts.
 
     Raises:
@@ -116,16 +116,18 @@ def within(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
     return [count._replace(high=min(high, (count.low or 0) + rest)) for count, high in pairs]
 
 
-def _described(terms: TableTerms, pooled: PooledResult) -> tuple[tuple[GroupExpression, ...], list[Column]]:
+def _parse_table_one_plan(
+    terms: TableTerms, pooled: PooledResult
+) -> tuple[tuple[GroupExpression, ...], list[Column]]:
     """The group and the columns of a Table 1. A plan with any further figure is refused, so the table shows all."""
     plans = [part.plan for part in pooled.parts]
     parts = [(plan.groups, plan.figures) for plan in plans]
     by = plans[0].groups[:1] if plans[2:] and plans[2].groups[:1] == plans[0].groups else ()
-    known = {grouping_of(column): column for column in terms.columns}
+    known = {get_column_grouping(column): column for column in terms.columns}
     columns = [known[part] for part in dict.fromkeys(parts[1::2] if by else parts) if part in known]
     expected = (
-        parts == [part for _, part in groupings(terms, by, columns)],
-        (pooled.plan.groups, pooled.plan.figures) == ((), totals_of(terms)),
+        parts == [part for _, part in iter_table_one_groupings(terms, by, columns)],
+        (pooled.plan.groups, pooled.plan.figures) == ((), get_total_aggregates(terms)),
         all(plan.where == pooled.plan.where for plan in plans),
     )
     if not all(expected):
@@ -144,11 +146,11 @@ class TableOne:
     """
 
     def __init__(self, terms: TableTerms, pooled: PooledResult) -> None:
-        self.by, self.columns = _described(terms, pooled)
+        self.by, self.columns = _parse_table_one_plan(terms, pooled)
         self.asked = len(pooled.sites) + len(pooled.missing)
         self._given = defaultdict[tuple[str, GroupValues], _Levels](dict)
         self._levels = defaultdict[str, dict[GroupValues, None]](dict)
-        names = ["", *(name for name, _ in groupings(terms, self.by, self.columns))]
+        names = ["", *(name for name, _ in iter_table_one_groupings(terms, self.by, self.columns))]
         for place, (name, part) in enumerate(zip(names, (pooled, *pooled.parts), strict=True)):
             width = len(self.by) if place % 2 else 0
             for row in part.rows:
@@ -163,16 +165,19 @@ class TableOne:
                 f"a Table 1 is limited to {CELLS_MAX:,} cells; choose keys with fewer distinct values"
             )
         self.has_all_levels = self._add_listed_levels(
-            bare_keys(terms, pooled.parts[0].plan)[0] if self.by else None
+            find_group_key_columns(terms, pooled.parts[0].plan)[0] if self.by else None
         )
         is_bounded = terms.person is None and not pooled.missing
         self._unlisted = Estimate(0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None)
-        self._totals = self._by_groups([self._count("", group, "rows") for group in self.groups])
-        self.lines = [*self._total_lines(terms), *(line for key in self.columns for line in self._lines(key))]
+        self._totals = self._bound_group_counts([self._get_count("", group, "rows") for group in self.groups])
+        self.lines = [
+            *self._iter_total_lines(terms),
+            *(line for key in self.columns for line in self._iter_column_lines(key)),
+        ]
 
     def _add_listed_levels(self, by_key: Column | None) -> bool:
         """Order all levels and groups, and add those that no site has reported. Return whether they fit."""
-        keys = {column: group for column in self.columns for group in grouping_of(column)[0]}
+        keys = {column: group for column in self.columns for group in get_column_grouping(column)[0]}
         listed = {column.name: list_levels(column, group) for column, group in keys.items()}
         listed_groups = list_levels(by_key, self.by[0]) if self.by else []
         lines = sum(len({*self._levels[name], *listed.get(name, ())}) for name in {*self._levels, *listed})
@@ -185,83 +190,92 @@ class TableOne:
             self.groups[1:] = order_levels(groups, listed_groups, self.by[0])
         return fits
 
-    def cell(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> PooledCell | None:
+    def get_cell(
+        self, name: str, group: GroupValues, kind: str, level: GroupValues = ()
+    ) -> PooledCell | None:
         """A figure as the sites gave it. None if no site lists its group."""
         return self._given.get((name, group), {}).get(level, {}).get(kind)
 
-    def _count(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> Estimate:
-        cell = self.cell(name, group, kind, level)
-        return self._unlisted if cell is None else count_of(cell)
+    def _get_count(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> Estimate:
+        cell = self.get_cell(name, group, kind, level)
+        return self._unlisted if cell is None else estimate_count(cell)
 
-    def _settled(self, count: Estimate) -> Estimate:
+    def _attribute_to_all_sites(self, count: Estimate) -> Estimate:
         """Label a count that has an upper bound with all sites: its range includes the sites that withheld it."""
         return count if count.high is None else count._replace(sites=self.asked)
 
-    def _by_groups(self, counts: Sequence[Estimate]) -> list[Estimate]:
+    def _bound_group_counts(self, counts: Sequence[Estimate]) -> list[Estimate]:
         """The count of all rows, and then those of the groups, which it bounds."""
-        return [*map(self._settled, (counts[0], *within(counts[0], counts[1:])))]
+        return [
+            *map(self._attribute_to_all_sites, (counts[0], *bound_counts_by_total(counts[0], counts[1:])))
+        ]
 
-    def _with_percent(self, name: str, count: Estimate, total: Estimate) -> dict[str, Estimate]:
-        return {name: count, "percent": share_of(count, total, 100)}
+    def _add_percent(self, name: str, count: Estimate, total: Estimate) -> dict[str, Estimate]:
+        return {name: count, "percent": estimate_share(count, total, 100)}
 
-    def _count_line(
+    def _build_count_line(
         self, kind: Literal["count", "missing"], name: str, level: str | None, counts: Sequence[Estimate]
     ) -> TableOneLine:
-        pairs = zip(self._by_groups(counts), self._totals, strict=True)
-        return TableOneLine(kind, name, level, [self._with_percent(kind, *pair) for pair in pairs])
+        pairs = zip(self._bound_group_counts(counts), self._totals, strict=True)
+        return TableOneLine(kind, name, level, [self._add_percent(kind, *pair) for pair in pairs])
 
-    def _total_lines(self, terms: TableTerms) -> Iterator[TableOneLine]:
+    def _iter_total_lines(self, terms: TableTerms) -> Iterator[TableOneLine]:
         total, *counts = self._totals
         yield TableOneLine(
-            "n", None, None, [{"n": total}, *(self._with_percent("n", n, total) for n in counts)]
+            "n", None, None, [{"n": total}, *(self._add_percent("n", n, total) for n in counts)]
         )
         if terms.person:
             pairs = zip(self.groups, self._totals, strict=True)
-            persons = (within(n, [self._count("", group, "persons")])[0] for group, n in pairs)
+            persons = (
+                bound_counts_by_total(n, [self._get_count("", group, "persons")])[0] for group, n in pairs
+            )
             yield TableOneLine(
-                "persons", None, None, [{"persons": self._settled(count)} for count in persons]
+                "persons", None, None, [{"persons": self._attribute_to_all_sites(count)} for count in persons]
             )
 
-    def _lines(self, column: Column) -> Iterator[TableOneLine]:
+    def _iter_column_lines(self, column: Column) -> Iterator[TableOneLine]:
         name, pairs = column.name, list(zip(self.groups, self._totals, strict=True))
-        if grouping_of(column)[0]:
+        if get_column_grouping(column)[0]:
             levels: list[GroupValues] = [*(key for key in self._levels[name] if key != (None,)), (None,)]
             counts = (
-                within(n, [self._count(name, group, "rows", key) for key in levels]) for group, n in pairs
+                bound_counts_by_total(n, [self._get_count(name, group, "rows", key) for key in levels])
+                for group, n in pairs
             )
             for (level,), of_groups in zip(levels, zip(*counts, strict=True), strict=True):
-                yield self._count_line("missing" if level is None else "count", name, level, of_groups)
+                yield self._build_count_line("missing" if level is None else "count", name, level, of_groups)
             return
         if column.measure:
-            yield TableOneLine("mean", name, None, [self._mean(name, group) for group in self.groups])
+            yield TableOneLine(
+                "mean", name, None, [self._compute_mean_and_sd(name, group) for group in self.groups]
+            )
         if column.edges:
             yield TableOneLine(
-                "median", name, None, [self._quartiles(column, group) for group in self.groups]
+                "median", name, None, [self._compute_quartiles(column, group) for group in self.groups]
             )
-        missing = [_missing(n, self._count(name, group, "values")) for group, n in pairs]
-        yield self._count_line("missing", name, None, missing)
+        missing = [_estimate_missing_count(n, self._get_count(name, group, "values")) for group, n in pairs]
+        yield self._build_count_line("missing", name, None, missing)
 
-    def _mean(self, name: str, group: GroupValues) -> dict[str, Estimate]:
+    def _compute_mean_and_sd(self, name: str, group: GroupValues) -> dict[str, Estimate]:
         figures = {"mean": Estimate(), "sd": Estimate()}
-        if isinstance(total := self.cell(name, group, "sum"), PooledSum):
-            figures["mean"] = Estimate(mean := quotient(total), mean, len(total.sites))
-        if isinstance(squares := self.cell(name, group, "squares"), PooledSum):
-            variance = quotient(squares, 1)
+        if isinstance(total := self.get_cell(name, group, "sum"), PooledSum):
+            figures["mean"] = Estimate(mean := compute_mean_or_variance(total), mean, len(total.sites))
+        if isinstance(squares := self.get_cell(name, group, "squares"), PooledSum):
+            variance = compute_mean_or_variance(squares, 1)
             figures["sd"] = Estimate(spread := variance and math.sqrt(variance), spread, len(squares.sites))
         return figures
 
-    def _quartiles(self, column: Column, group: GroupValues) -> dict[str, Estimate]:
-        cell = self.cell(column.name, group, "bins")
+    def _compute_quartiles(self, column: Column, group: GroupValues) -> dict[str, Estimate]:
+        cell = self.get_cell(column.name, group, "bins")
         if not isinstance(cell, PooledBins):
             return dict.fromkeys(_QUARTILES, Estimate())
         return {
-            name: Estimate(*quantile_bounds(column, cell, share), len(cell.sites))
+            name: Estimate(*compute_quantile_bounds(column, cell, share), len(cell.sites))
             for name, share in _QUARTILES.items()
         }
 
 
-def _missing(total: Estimate, values: Estimate) -> Estimate:
-    (values,) = within(total, [values])
+def _estimate_missing_count(total: Estimate, values: Estimate) -> Estimate:
+    (values,) = bound_counts_by_total(total, [values])
     low = 0 if values.high is None else max(0, (total.low or 0) - values.high)
     high = None if total.high is None else total.high - (values.low or 0)
     return Estimate(low, high, min(total.sites, values.sites))

@@ -101,6 +101,6 @@ class TableTerms(CanonicalStruct, frozen=True):
         """All columns, beginning with that of the person."""
         return [*filter(None, [self.person]), *(column.name for column in self.columns)]
 
-    def column(self, name: str) -> Column | None:
+    def find_column(self, name: str) -> Column | None:
         """A key or a measure, by its name in any letter case."""
         return next((column for column in self.columns if column.name.casefold() == name.casefold()), None)

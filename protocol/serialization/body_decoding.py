@@ -65,7 +65,7 @@ def decode_body(record: SignedRecord, form: type[CanonicalStruct] = CanonicalStr
     return decode(record.body_bytes, record.kind.form, record.kind.bytes_max)
 
 
-def decoded(record: SignedRecord | None, form: type[B]) -> DecodedRecord[B] | None:
+def try_decode_record(record: SignedRecord | None, form: type[B]) -> DecodedRecord[B] | None:
     """A record with its body; None if there is no record, or if `decode_body` cannot read it."""
     try:
         return DecodedRecord(record, decode_body(record, form)) if record is not None else None

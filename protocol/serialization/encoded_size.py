@@ -16,7 +16,7 @@ _PLAIN, _BYTES, _ARRAY, _MAP, _END = range(5)
 _IN_HEAD: Final = -1
 
 
-def _heads() -> tuple[tuple[int, int, int], ...]:
+def _build_format_table() -> tuple[tuple[int, int, int], ...]:
     """For each first byte: the kind of value, how many bytes hold its size, and the mask of a size in the head.
 
     The width of a plain value is that of the value itself. Extensions and the byte that is never used end the
@@ -38,10 +38,10 @@ def _heads() -> tuple[tuple[int, int, int], ...]:
     return tuple(table)
 
 
-_HEADS: Final = _heads()
+_HEADS: Final = _build_format_table()
 
 
-def measure(data: bytes, array_max: int) -> None:
+def check_encoded_limits(data: bytes, array_max: int) -> None:
     """Walk over the heads of a value.
 
     Raises:

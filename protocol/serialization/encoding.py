@@ -23,7 +23,7 @@ import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, ITEMS_MAX, STRING_BYTES_MAX
-from comity.protocol.serialization.encoded_size import measure
+from comity.protocol.serialization.encoded_size import check_encoded_limits
 
 Value: TypeAlias = "bool | int | str | bytes | list[Any] | dict[str, Any]"
 
@@ -68,7 +68,7 @@ def encode(form: msgspec.Struct | Value) -> bytes:
     if plain is not None:
         return plain
     value = msgspec.to_builtins(form, builtin_types=(bytes,), order="sorted")
-    problem = _problem(value, 0)
+    problem = _find_value_problem(value, 0)
     if problem is not None:
         raise LocalProtocolError(f"cannot encode value: {problem}")
     return pack(value)
@@ -87,7 +87,7 @@ def decode_value(data: bytes, bytes_max: int, array_max: int = ITEMS_MAX) -> Val
 
 
 def _require_canonical(value: Value, data: bytes) -> None:
-    problem = _problem(value, 0)
+    problem = _find_value_problem(value, 0)
     if problem is not None:
         raise DecodeError(problem)
     if pack(value) != data:
@@ -101,7 +101,7 @@ def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MA
         DecodeError: as `decode_value`; or the value is not of the form; or a field is written although it equals
             its default; or a field named in `critical` is not known here.
     """
-    typed = decode_plain(data, form, bytes_max, array_max)
+    typed = try_decode_fast(data, form, bytes_max, array_max)
     if typed is not None:
         return typed
     value = _unpack(data, bytes_max, array_max)
@@ -116,7 +116,7 @@ def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MA
         return typed
     # The data is outside of the model, not canonical, or has fields that this reader does not know.
     _require_canonical(value, data)
-    _compare_known(again, value, form.__name__)
+    _compare_known_fields(again, value, form.__name__)
     return typed
 
 
@@ -124,7 +124,7 @@ _decoders: dict[type[Any], msgspec.msgpack.Decoder[Any]] = {}
 """One decoder for each form that was read: making a decoder takes longer than reading."""
 
 
-def _decoder(form: type[T]) -> msgspec.msgpack.Decoder[T]:
+def _get_decoder(form: type[T]) -> msgspec.msgpack.Decoder[T]:
     known = _decoders.get(form)
     if known is None:
         known = _decoders[form] = msgspec.msgpack.Decoder(form)
@@ -144,13 +144,13 @@ def _encode_fast(form: CanonicalStruct) -> bytes | None:
         data = _encoder.encode(form)
         if len(data) > STRING_BYTES_MAX:
             return None
-        _decoder(type(form)).decode(data)
+        _get_decoder(type(form)).decode(data)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError):
         return None
     return data
 
 
-def decode_plain(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T | None:
+def try_decode_fast(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T | None:
     """Read a form on a fast path. Return None if it is long, has unknown fields, or would be written differently.
 
     Most forms take this path. The data is read straight into its type, so nothing is built that the form has no field
@@ -160,7 +160,7 @@ def decode_plain(data: bytes, form: type[T], bytes_max: int, array_max: int = IT
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None
     try:
-        typed = _decoder(form).decode(data)
+        typed = _get_decoder(form).decode(data)
         return typed if _encoder.encode(typed) == data else None
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError):
         return None
@@ -169,7 +169,7 @@ def decode_plain(data: bytes, form: type[T], bytes_max: int, array_max: int = IT
 def _unpack(data: bytes, bytes_max: int, array_max: int) -> Value:
     if len(data) > bytes_max:
         raise DecodeError(f"the data is {len(data)} bytes, but the limit is {bytes_max}")
-    measure(data, array_max)
+    check_encoded_limits(data, array_max)
     try:
         value: Value = msgpack.unpackb(
             data,
@@ -189,7 +189,7 @@ def _unpack(data: bytes, bytes_max: int, array_max: int) -> Value:
     return value
 
 
-def _problem(value: Any, depth: int) -> str | None:
+def _find_value_problem(value: Any, depth: int) -> str | None:
     """The reason why a value is outside of the value model, or None."""
     kind: type[object] = value.__class__
     if kind is str:
@@ -202,7 +202,10 @@ def _problem(value: Any, depth: int) -> str | None:
         return f"nested more than {DEPTH_MAX} levels deep"
     if kind is list or kind is tuple:
         for item in value:
-            if not _is_plain(item) and (problem := _problem(item, depth + 1)) is not None:
+            if (
+                not _is_trivially_valid(item)
+                and (problem := _find_value_problem(item, depth + 1)) is not None
+            ):
                 return problem
         return None
     if kind is dict:
@@ -213,7 +216,10 @@ def _problem(value: Any, depth: int) -> str | None:
             if last is not None and key <= last:
                 return f"map keys are out of order at {key[:80]!r}"
             last = key
-            if not _is_plain(item) and (problem := _problem(item, depth + 1)) is not None:
+            if (
+                not _is_trivially_valid(item)
+                and (problem := _find_value_problem(item, depth + 1)) is not None
+            ):
                 return problem
         return None
     return (
@@ -221,7 +227,7 @@ def _problem(value: Any, depth: int) -> str | None:
     )
 
 
-def _is_plain(value: Any) -> bool:
+def _is_trivially_valid(value: Any) -> bool:
     """Whether a quick check shows that a value is within the model. Most values pass it and need no full check."""
     kind: type[object] = value.__class__
     return (
@@ -242,7 +248,7 @@ def _is_array(value: Any) -> TypeGuard[Sequence[Any]]:
     return isinstance(value, list | tuple)
 
 
-def _compare_known(again: Any, value: Any, where: str) -> None:
+def _compare_known_fields(again: Any, value: Any, where: str) -> None:
     """Reject written defaults and unknown critical fields; accept other unknown fields.
 
     `again` is the value as this reader understands it; a difference means a field that is unknown here, or
@@ -251,22 +257,22 @@ def _compare_known(again: Any, value: Any, where: str) -> None:
     if _is_map(again) and _is_map(value):
         for key in value:
             if key in again:
-                _compare_known(again[key], value[key], f"{where}.{key[:80]}")
+                _compare_known_fields(again[key], value[key], f"{where}.{key[:80]}")
         unknown = {key: item for key, item in value.items() if key not in again}
         if unknown:
-            _check_unknown(unknown, value.get("critical", []), where)
+            _check_unknown_fields(unknown, value.get("critical", []), where)
         return
     if _is_array(again) and _is_array(value):
         if len(again) != len(value):
             raise DecodeError(f"{where}: the list is not in canonical form")
         for left, right in zip(again, value, strict=True):
-            _compare_known(left, right, where)
+            _compare_known_fields(left, right, where)
         return
     if again != value:
         raise DecodeError(f"{where}: the value is not in canonical form")
 
 
-def _check_unknown(unknown: dict[str, Any], critical: Any, where: str) -> None:
+def _check_unknown_fields(unknown: dict[str, Any], critical: Any, where: str) -> None:
     if not _is_array(critical) or not all(isinstance(name, str) for name in critical):
         raise DecodeError(f"{where}: `critical` must be a list of field names")
     # The field `critical` itself is known in every form, even if the form does not declare it.
@@ -281,7 +287,7 @@ def _check_unknown(unknown: dict[str, Any], critical: Any, where: str) -> None:
             raise DecodeError(f"{where}: the empty field {key[:80]!r} must be omitted")
 
 
-def values_in(data: bytes) -> list[bytes]:
+def split_encoded_values(data: bytes) -> list[bytes]:
     """The bytes of each of some values that follow each other. Malformed bytes are the last value."""
     reader, ends = msgpack.Unpacker(max_buffer_size=max(len(data), 1)), [0]
     reader.feed(data)

@@ -28,7 +28,13 @@ from comity.protocol.limits import (
     SIGNATURES_MAX,
     SUBJECTS_MAX,
 )
-from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_plain, decode_value, encode
+from comity.protocol.serialization.encoding import (
+    CanonicalStruct,
+    decode,
+    decode_value,
+    encode,
+    try_decode_fast,
+)
 from comity.protocol.serialization.identifiers import (
     DIGEST_BYTES,
     Code,
@@ -123,20 +129,23 @@ class SignedRecord:
     def __hash__(self) -> int:
         return hash(self.id)
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """The record as it travels: an array of payload type, header, signatures and body (empty if absent)."""
         signatures = [[signature.key, signature.suite, signature.value] for signature in self.signatures]
         return _encode_parts([PAYLOAD_TYPE, self.header_bytes, signatures, self.body_bytes or b""])
 
+    # Aliases for the names in earlier releases.
+    encoded = to_bytes
 
-def pre_authentication_encoding(payload_type: str, payload: bytes) -> bytes:
+
+def encode_dsse_pae(payload_type: str, payload: bytes) -> bytes:
     """DSSE v1 PAE: `"DSSEv1" SP LEN(type) SP type SP LEN(body) SP body`, lengths in ASCII decimal."""
     type_bytes = payload_type.encode()
     return b"DSSEv1 %d %s %d %s" % (len(type_bytes), type_bytes, len(payload), payload)
 
 
-def record_id(header_bytes: bytes) -> RecordId:
-    return sha256(pre_authentication_encoding(PAYLOAD_TYPE, header_bytes))
+def compute_record_id(header_bytes: bytes) -> RecordId:
+    return sha256(encode_dsse_pae(PAYLOAD_TYPE, header_bytes))
 
 
 def encode_header(header: Header) -> bytes:
@@ -144,7 +153,7 @@ def encode_header(header: Header) -> bytes:
     return encode(header)
 
 
-def body_reference(body_bytes: bytes, form: Literal["clear", "sealed"] = "clear") -> BodyReference:
+def build_body_reference(body_bytes: bytes, form: Literal["clear", "sealed"] = "clear") -> BodyReference:
     return BodyReference(form=form, digest=sha256(body_bytes), size=len(body_bytes))
 
 
@@ -153,7 +162,7 @@ def _is_sorted_and_unique(values: tuple[bytes, ...]) -> bool:
     return len(values) < 2 or list(values) == sorted(set(values))  # noqa: PLR2004 - two can be out of order
 
 
-def assemble(
+def assemble_record(
     header_bytes: bytes, body_bytes: bytes | None, signatures: tuple[Signature, ...]
 ) -> SignedRecord:
     """Join the parts of a record, without verifying signatures. Only a record of an erasable kind may lack its body.
@@ -192,7 +201,7 @@ def assemble(
         raise DecodeError(f"the body of this {header.kind} record is missing")
     if not signatures or not _is_sorted_and_unique(tuple(signature.key for signature in signatures)):
         raise DecodeError("signatures must be present and sorted by key, with one signature per key")
-    return SignedRecord(record_id(header_bytes), header, header_bytes, body_bytes, signatures, kind)
+    return SignedRecord(compute_record_id(header_bytes), header, header_bytes, body_bytes, signatures, kind)
 
 
 _Suite: TypeAlias = Annotated[str, msgspec.Meta(max_length=SUITE_BYTES_MAX)]
@@ -203,16 +212,16 @@ _EncodedRecord: TypeAlias = tuple[str, bytes, _Signatures, bytes]
 _ENCODED_RECORD: Final[Any] = _EncodedRecord  # a type to msgspec, and a special form to mypy
 
 
-def id_of(data: bytes) -> RecordId | None:
+def peek_record_id(data: bytes) -> RecordId | None:
     """The id of an encoded record, without decoding its header and body.
 
     None if the fast decoder cannot read the data, or the payload type is unknown. Call `decode_record` then.
     """
-    plain: _EncodedRecord | None = decode_plain(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
+    plain: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if plain is None:
         return None
     payload_type, header_bytes, _, _ = plain
-    return record_id(header_bytes) if payload_type == PAYLOAD_TYPE else None
+    return compute_record_id(header_bytes) if payload_type == PAYLOAD_TYPE else None
 
 
 def decode_record(data: bytes) -> SignedRecord:
@@ -221,10 +230,12 @@ def decode_record(data: bytes) -> SignedRecord:
     Raises:
         DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind, or with a wrong body.
     """
-    plain: _EncodedRecord | None = decode_plain(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
+    plain: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if plain is not None and plain[0] == PAYLOAD_TYPE:
         _, header_bytes, signature_fields, body = plain
-        return assemble(header_bytes, body or None, tuple(Signature(*fields) for fields in signature_fields))
+        return assemble_record(
+            header_bytes, body or None, tuple(Signature(*fields) for fields in signature_fields)
+        )
     # The fast path did not apply. Read a value of any type, so that the error can say what is wrong.
     value: Any = decode_value(data, RECORD_BYTES_MAX)
     match value:
@@ -249,4 +260,4 @@ def decode_record(data: bytes) -> SignedRecord:
                 signatures.append(Signature(key, suite, signature))
             case _:
                 raise DecodeError("a signature must be an array of key ID, suite, and value")
-    return assemble(header_bytes, body or None, tuple(signatures))
+    return assemble_record(header_bytes, body or None, tuple(signatures))

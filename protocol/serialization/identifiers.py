@@ -95,13 +95,13 @@ def sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def member_of(name: str) -> str:
+def get_member_id(name: str) -> str:
     """The trust domain that a SPIFFE id or an asset id begins with. Empty if the name begins with no trust domain."""
     match = _DOMAIN_OF.match(name)
     return match.group(1) if match else ""
 
 
-def has_form(value: object, form: Any) -> bool:
+def matches_type(value: object, form: Any) -> bool:
     """Whether a value is a name or a digest of some form, such as `SpiffeId`."""
     try:
         # Without `builtin_types`, a text in base64 would be accepted as bytes.
@@ -111,7 +111,7 @@ def has_form(value: object, form: Any) -> bool:
     return True
 
 
-def pattern_matches(pattern: str, asset: str) -> bool:
+def matches_pattern(pattern: str, asset: str) -> bool:
     """Whether an asset id falls under an `AssetPattern`."""
     if "*" not in pattern:
         return pattern == asset
@@ -126,7 +126,7 @@ def pattern_matches(pattern: str, asset: str) -> bool:
     return len(wanted) == len(segments)
 
 
-def pattern_within(inner: str, outer: str) -> bool:
+def is_pattern_within(inner: str, outer: str) -> bool:
     """Whether every asset that `inner` matches is matched by `outer` too. Sound, and exact for this grammar."""
     left, right = inner.split("/"), outer.split("/")
     if right[0] != "*" and left[0] != right[0]:
@@ -141,7 +141,7 @@ def pattern_within(inner: str, outer: str) -> bool:
     return len(left) == len(right)
 
 
-def patterns_overlap(one: str, other: str) -> bool:
+def are_patterns_overlapping(one: str, other: str) -> bool:
     """Whether some asset matches both patterns."""
     left, right = one.split("/"), other.split("/")
     for first, second in zip(left, right, strict=False):

@@ -87,7 +87,7 @@ class RecordKind:
     def is_adverse(self, outcome: str | None) -> bool:
         return self.polarity == "adverse" or (outcome is not None and outcome in self.adverse_outcomes)
 
-    def log_of(self, outcome: str | None) -> Log:
+    def select_log(self, outcome: str | None) -> Log:
         return "governance" if self.is_adverse(outcome) else self.log
 
 
@@ -95,7 +95,7 @@ _EXECUTION: Final = range(32, 64)
 """The numbers of the execution family."""
 
 
-def _kind(
+def _define_kind(
     number: int,
     name: str,
     form: type[CanonicalStruct],
@@ -130,65 +130,65 @@ def _kind(
 
 _TABLE: Final = (
     # Governance
-    _kind(1, "epoch", governance.Epoch, "favourable", "members", "submitted logged"),
-    _kind(2, "proposal", governance.Proposal, "neutral", "organization"),
-    _kind(3, "prepare", governance.Prepare, "neutral", "ballot"),
-    _kind(4, "commit", governance.Commit, "neutral", "ballot", "submitted"),
-    _kind(5, "node_certificate", governance.NodeCertificate, "favourable", "organization",
+    _define_kind(1, "epoch", governance.Epoch, "favourable", "members", "submitted logged"),
+    _define_kind(2, "proposal", governance.Proposal, "neutral", "organization"),
+    _define_kind(3, "prepare", governance.Prepare, "neutral", "ballot"),
+    _define_kind(4, "commit", governance.Commit, "neutral", "ballot", "submitted"),
+    _define_kind(5, "node_certificate", governance.NodeCertificate, "favourable", "organization",
           "submitted followed revocable"),
-    _kind(6, "address", governance.Address, "neutral", "node", "followed"),
-    _kind(7, "taxonomy", governance.Taxonomy, "favourable", "organization", "submitted followed"),
-    _kind(8, "policy", governance.Policy, "favourable", "organization", "submitted followed has_rules"),
-    _kind(9, "owner_policy", governance.OwnerPolicy, "favourable", "organization",
+    _define_kind(6, "address", governance.Address, "neutral", "node", "followed"),
+    _define_kind(7, "taxonomy", governance.Taxonomy, "favourable", "organization", "submitted followed"),
+    _define_kind(8, "policy", governance.Policy, "favourable", "organization", "submitted followed has_rules"),
+    _define_kind(9, "owner_policy", governance.OwnerPolicy, "favourable", "organization",
           "submitted signed_again has_rules revocable logged"),
-    _kind(10, "credential", governance.Credential, "favourable", "any",
+    _define_kind(10, "credential", governance.Credential, "favourable", "any",
           "submitted signed_again shown read_later revocable lapses"),
-    _kind(11, "revocation", governance.Revocation, "adverse", "any",
+    _define_kind(11, "revocation", governance.Revocation, "adverse", "any",
           "submitted shown followed read_later revokes logged"),
-    _kind(12, "suspension", governance.Suspension, "adverse", "any",
+    _define_kind(12, "suspension", governance.Suspension, "adverse", "any",
           "submitted shown followed read_later revokes logged"),
-    _kind(13, "acknowledgement", governance.Acknowledgement, "neutral", "node", "read_later"),
-    _kind(14, "comment", governance.Comment, "neutral", "any", "shown"),
-    _kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
+    _define_kind(13, "acknowledgement", governance.Acknowledgement, "neutral", "node", "read_later"),
+    _define_kind(14, "comment", governance.Comment, "neutral", "any", "shown"),
+    _define_kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
           "submitted signed_again revocable"),
-    _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
-    _kind(17, "recognised_epoch", vouchers.RecognizedEpoch, "adverse", "node"),
-    _kind(18, "offer", Offer, "neutral", "node", "shown revocable"),
-    _kind(19, "question", PooledQuery, "neutral", "node", "shown read_later", depends_on="credential"),
+    _define_kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
+    _define_kind(17, "recognised_epoch", vouchers.RecognizedEpoch, "adverse", "node"),
+    _define_kind(18, "offer", Offer, "neutral", "node", "shown revocable"),
+    _define_kind(19, "question", PooledQuery, "neutral", "node", "shown read_later", depends_on="credential"),
     # Execution
-    _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
-    _kind(33, "observation", execution.Observation, "by_outcome", "any",
+    _define_kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
+    _define_kind(33, "observation", execution.Observation, "by_outcome", "any",
           "submitted shown read_later revocable lapses",
           outcomes="passed approved observed | failed disputed withdrawn"),
-    _kind(34, "launch_ticket", execution.LaunchTicket, "favourable", "subject",
+    _define_kind(34, "launch_ticket", execution.LaunchTicket, "favourable", "subject",
           "submitted never_pruned revocable lapses"),
-    _kind(35, "attestation", execution.Attestation, "favourable", "node",
+    _define_kind(35, "attestation", execution.Attestation, "favourable", "node",
           "revocable lapses", depends_on="endorsements"),
-    _kind(36, "appraisal", execution.Appraisal, "by_outcome", "node",
+    _define_kind(36, "appraisal", execution.Appraisal, "by_outcome", "node",
           outcomes="affirming none | warning contraindicated", depends_on="attestation endorsements"),
-    _kind(37, "challenge", execution.Challenge, "favourable", "node"),
-    _kind(38, "ask", execution.VoteRequest, "neutral", "node",
+    _define_kind(37, "challenge", execution.Challenge, "favourable", "node"),
+    _define_kind(38, "ask", execution.VoteRequest, "neutral", "node",
           depends_on="intent relied", bytes_max=ASK_BODY_BYTES_MAX),
-    _kind(39, "vote", execution.Vote, "neutral", "node",
+    _define_kind(39, "vote", execution.Vote, "neutral", "node",
           "shown", depends_on="intent ask adverse", bytes_max=VOTE_BYTES_MAX),
-    _kind(40, "permit", execution.Permit, "favourable", "node", "shown", depends_on="intent ask votes"),
-    _kind(41, "refusal", execution.Refusal, "neutral", "node", "shown", depends_on="intent ask votes"),
-    _kind(42, "start", execution.Start, "neutral", "node", depends_on="intent permit"),
-    _kind(43, "actuation", execution.MaterializationRecord, "by_outcome", "node",
+    _define_kind(40, "permit", execution.Permit, "favourable", "node", "shown", depends_on="intent ask votes"),
+    _define_kind(41, "refusal", execution.Refusal, "neutral", "node", "shown", depends_on="intent ask votes"),
+    _define_kind(42, "start", execution.Start, "neutral", "node", depends_on="intent permit"),
+    _define_kind(43, "actuation", execution.MaterializationRecord, "by_outcome", "node",
           "shown never_pruned", outcomes="staged promoted | rolled_back quarantined",
           depends_on="intent permit start inputs transitions attestation", bytes_max=ACTUATION_BYTES_MAX),
-    _kind(44, "verification", execution.Verification, "by_outcome", "any",
+    _define_kind(44, "verification", execution.Verification, "by_outcome", "any",
           "submitted read_later revocable lapses", outcomes="passed | failed"),
     # A transition changes the owners of data for every member that uses the data, so every member holds it.
-    _kind(45, "transition", execution.Transition, "favourable", "organization",
+    _define_kind(45, "transition", execution.Transition, "favourable", "organization",
           "submitted signed_again revocable", log="governance"),
-    _kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
-    _kind(47, "voucher", vouchers.Voucher, "favourable", "node", "revocable", depends_on="epochs"),
+    _define_kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
+    _define_kind(47, "voucher", vouchers.Voucher, "favourable", "node", "revocable", depends_on="epochs"),
     # Accountability
-    _kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
-    _kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),
-    _kind(66, "misbehaviour", accountability.MisbehaviorProof, "adverse", "node", "shown logged"),
-    _kind(67, "erased", accountability.ErasureRecord, "neutral", "organization"),
+    _define_kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
+    _define_kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),
+    _define_kind(66, "misbehaviour", accountability.MisbehaviorProof, "adverse", "node", "shown logged"),
+    _define_kind(67, "erased", accountability.ErasureRecord, "neutral", "organization"),
 )  # fmt: skip
 
 KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})
@@ -197,6 +197,6 @@ KIND_OF: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
 """The name of every kind, by the form of its body."""
 
 
-def kinds_with(trait: Trait) -> tuple[str, ...]:
+def list_kinds_with_trait(trait: Trait) -> tuple[str, ...]:
     """The names of the kinds that have a trait."""
     return tuple(kind.name for kind in KINDS.values() if trait in kind.traits)

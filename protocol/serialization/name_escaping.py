@@ -42,23 +42,23 @@ class AssetName(msgspec.Struct, frozen=True):
     path: str
 
     @classmethod
-    def of_id(cls, asset: str) -> AssetName:
+    def from_id(cls, asset: str) -> AssetName:
         """Parse an id or a pattern from a record. The first part is the member, also if no path follows."""
         member, _, path = asset.partition("/")
         return cls(member, path)
 
     @classmethod
-    def typed(cls, text: str, own: str = "", domains: Container[str] | None = None) -> AssetName:
+    def from_user_input(cls, text: str, own: str = "", domains: Container[str] | None = None) -> AssetName:
         """Parse a name as people write it. It belongs to `own`, unless it has a member (`has_member`)."""
-        spelled = asset_spelled(text)
-        return cls.of_id(spelled) if has_member(text, domains) else cls(own, spelled)
+        spelled = escape_asset_name(text)
+        return cls.from_id(spelled) if has_member_prefix(text, domains) else cls(own, spelled)
 
     @classmethod
-    def typed_pattern(cls, text: str, own: str, domains: Collection[str] = ()) -> AssetName:
+    def from_user_pattern(cls, text: str, own: str, domains: Collection[str] = ()) -> AssetName:
         """Parse a pattern as people write it. `*` and `own` count as members, beside the known `domains`."""
-        spelled = pattern_spelled(text)
-        if has_member(text, ("*", own, *domains)) or (not domains and has_member(text)):
-            return cls.of_id(spelled)
+        spelled = escape_asset_pattern(text)
+        if has_member_prefix(text, ("*", own, *domains)) or (not domains and has_member_prefix(text)):
+            return cls.from_id(spelled)
         return cls(own, spelled)
 
     @property
@@ -69,19 +69,19 @@ class AssetName(msgspec.Struct, frozen=True):
     @property
     def parts(self) -> tuple[str, ...]:
         """The parts of the path."""
-        return parts_of(self.path)
+        return split_asset_name(self.path)
 
     @property
-    def written_path(self) -> str:
+    def unescaped_path(self) -> str:
         """The path as people wrote it."""
-        return assets_as_written(self.path)
+        return unescape_asset_names(self.path)
 
     @property
-    def written_parts(self) -> tuple[str, ...]:
+    def unescaped_parts(self) -> tuple[str, ...]:
         """The parts of the path as people wrote them."""
-        return parts_of(self.written_path)
+        return split_asset_name(self.unescaped_path)
 
-    def without(self, own: str) -> str:
+    def to_relative_name(self, own: str) -> str:
         """The path of an asset of `own`, and the id of any other asset."""
         return self.path if self.member == own else self.id
 
@@ -92,45 +92,45 @@ class AssetPartitionKey(NamedTuple):
     asset: str
     partition: str
 
-    def without_member(self) -> AssetPartitionKey:
+    def strip_member(self) -> AssetPartitionKey:
         """The slot as its writer names it. `asset` must be an id."""
-        return AssetPartitionKey(AssetName.of_id(self.asset).path, self.partition)
+        return AssetPartitionKey(AssetName.from_id(self.asset).path, self.partition)
 
 
-def has_member(text: str, domains: Container[str] | None = None) -> bool:
+def has_member_prefix(text: str, domains: Container[str] | None = None) -> bool:
     """Whether a name begins with a member: one of `domains`, or any part with a dot if the domains are not known."""
     first, slash, _ = text.partition("/")
     return bool(slash) and ("." in first if domains is None else first in domains)
 
 
-def asset_and_partition(text: str) -> tuple[str, str | None]:
+def parse_asset_partition(text: str) -> tuple[str, str | None]:
     """The parts of `ASSET` or `ASSET@PARTITION`, as people type it. Without the sign, the partition is None."""
     asset, at_sign, partition = text.partition("@")
     return asset, partition if at_sign else None
 
 
-def parts_of(name: str) -> tuple[str, ...]:
+def split_asset_name(name: str) -> tuple[str, ...]:
     """The parts of a name or a pattern in any form, with the member if it has one. No part is escaped or restored."""
     return tuple(name.split("/"))
 
 
-def asset_spelled(name: str) -> str:
+def escape_asset_name(name: str) -> str:
     """An asset's name as records hold it: a part with other characters is written in base64url.
 
     A name that is already spelled this way does not change.
     """
-    return "/".join(_part_spelled(part) for part in parts_of(name))
+    return "/".join(_escape_segment(part) for part in split_asset_name(name))
 
 
-def pattern_spelled(pattern: str) -> str:
+def escape_asset_pattern(pattern: str) -> str:
     """A pattern of assets as records hold it.
 
     A star within a part, as in `monthly*`, stays as it is. So the result is not a valid pattern, and is refused.
     """
-    return "/".join(part if "*" in part else _part_spelled(part) for part in parts_of(pattern))
+    return "/".join(part if "*" in part else _escape_segment(part) for part in split_asset_name(pattern))
 
 
-def whole_pattern(
+def qualify_asset_pattern(
     pattern: str, *, member: str, domains: Collection[str] = (), of_everybody: bool = False
 ) -> str:
     """A pattern of assets as people write it, as records hold it: the own assets of `member` need no domain.
@@ -148,7 +148,7 @@ def whole_pattern(
         raise ConfigError(
             f"{pattern} is a member, not an asset pattern. To match all of its assets, use '{pattern}/**'."
         )
-    name = AssetName.typed_pattern(pattern, member, domains)
+    name = AssetName.from_user_pattern(pattern, member, domains)
     try:
         # Unlike `name.id`, this is refused if the member is empty.
         return msgspec.convert(f"{name.member}/{name.path}", AssetPattern)
@@ -159,28 +159,28 @@ def whole_pattern(
         ) from exc
 
 
-def _part_spelled(part: str) -> str:
+def _escape_segment(part: str) -> str:
     if part in ("", "*", "**") or _PART.fullmatch(part):
         return part
     encoded = urlsafe_b64encode(part.encode(errors="surrogatepass")).decode().rstrip("=")
     return f"{_MARK}{encoded}_"
 
 
-def assets_as_written(text: str) -> str:
+def unescape_asset_names(text: str) -> str:
     """The text with the names of assets as people wrote them."""
-    return _ESCAPED.sub(_part_as_written, text) if _MARK in text else text
+    return _ESCAPED.sub(_unescape_segment, text) if _MARK in text else text
 
 
-def asset_word(name: str) -> str:
+def quote_asset_for_shell(name: str) -> str:
     """A name as people wrote it, as one word of a command for a POSIX shell.
 
     No escape is left in it: restored later, within the command, it could end the word.
     """
-    written = assets_as_written(name)
-    return shlex.quote(name) if written == name else asset_word(written)
+    written = unescape_asset_names(name)
+    return shlex.quote(name) if written == name else quote_asset_for_shell(written)
 
 
-def _part_as_written(match: re.Match[str]) -> str:
+def _unescape_segment(match: re.Match[str]) -> str:
     encoded = match[1]
     try:
         part = urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
@@ -188,26 +188,26 @@ def _part_as_written(match: re.Match[str]) -> str:
         return match[0]
     # Only a part that this module has written is an escape; any other part is an ordinary name. A part has no slash, so
     # that no name looks like a longer one.
-    return part if "/" not in part and _part_spelled(part) == match[0] else match[0]
+    return part if "/" not in part and _escape_segment(part) == match[0] else match[0]
 
 
-def column_spelled(name: str) -> str:
+def escape_column_name(name: str) -> str:
     """A column's name as records hold it: a line break, say, is `_x000A_`, as spreadsheets write it."""
     return _UNSEEN.sub(lambda match: f"_x{ord(match[0]):04X}_", name)
 
 
-def column_in_term(name: str) -> str:
+def escape_column_for_rule(name: str) -> str:
     """A column's name as a rule names it: `Fälle` as in `min_count(column=F_x00E4_lle, least=5)`."""
     return _NOT_IN_TERMS.sub(
-        lambda match: "".join(f"_x{ord(character):04X}_" for character in match[0]), column_spelled(name)
+        lambda match: "".join(f"_x{ord(character):04X}_" for character in match[0]), escape_column_name(name)
     )
 
 
-def column_as_written(name: str) -> str:
+def unescape_column_name(name: str) -> str:
     """The name that a table has, of a column in a record."""
     return _ESCAPED_CHARACTER.sub(lambda match: chr(int(match[1], 16)), name)
 
 
-def with_article(noun: str) -> str:
+def add_indefinite_article(noun: str) -> str:
     """A name after its indefinite article: `an officer`, `a user`, `a DataFrame`."""
     return f"an {noun}" if _VOWEL_SOUND.match(noun) else f"a {noun}"

@@ -80,7 +80,7 @@ class TomlFormat:
     read: Callable[[Any], Any] | None = None
 
     @staticmethod
-    def of(form: Any) -> TomlFormat:
+    def from_annotation(form: Any) -> TomlFormat:
         """The way in which values of an annotated type are written."""
         return next((arg for arg in get_args(form) if isinstance(arg, TomlFormat)), TomlFormat(""))
 
@@ -110,24 +110,26 @@ class TomlDocument:
     text: str
     values: dict[str, Any]
 
-    def place(self, key: KeyPath) -> str:
+    def format_location(self, key: KeyPath) -> str:
         """The place of a key, as errors begin: `coalition.toml:12: members[1].keys`."""
-        line = self.line_of(key)
-        return f"{self.source}{'' if line is None else f':{line}'}: {self.written(key)}"
+        line = self.find_key_line(key)
+        return f"{self.source}{'' if line is None else f':{line}'}: {self.format_key(key)}"
 
-    def error(self, key: KeyPath, problem: str) -> ConfigError:
+    def build_error(self, key: KeyPath, problem: str) -> ConfigError:
         """An error that names file, line and key."""
-        return ConfigError(f"{self.place(key)}: {problem}")
+        return ConfigError(f"{self.format_location(key)}: {problem}")
 
-    def unknown(self, key: KeyPath, known: Sequence[str]) -> ConfigError:
+    def build_unknown_key_error(self, key: KeyPath, known: Sequence[str]) -> ConfigError:
         """The error for a key that has no meaning. It suggests the most similar key."""
-        return self.error(key, f"unknown key; {nearest(str(key[-1]), known)}")
+        return self.build_error(key, f"unknown key; {suggest_closest_name(str(key[-1]), known)}")
 
-    def unknown_value(self, key: KeyPath, what: str, name: str, known: Sequence[str]) -> ConfigError:
+    def build_unknown_value_error(
+        self, key: KeyPath, what: str, name: str, known: Sequence[str]
+    ) -> ConfigError:
         """The error for a value that names nothing. It suggests the most similar name."""
-        return self.error(key, f"unknown {what} {name}; {nearest(name, known)}")
+        return self.build_error(key, f"unknown {what} {name}; {suggest_closest_name(name, known)}")
 
-    def written(self, key: KeyPath) -> str:
+    def format_key(self, key: KeyPath) -> str:
         """A key as people read it: `members[1].nodes[0].key`."""
         parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_SHOWN_MAX}}" for part in key)
         return "".join(parts).removeprefix(".")
@@ -158,52 +160,54 @@ class TomlDocument:
         """
         value = value if key else self.values
         if isinstance(form, Mapping):
-            return self._table(cast("Mapping[str, Field]", form), key, value)
-        if fields := fields_of(form):
-            return form(**self._table(fields, key, value))
+            return self._read_table(cast("Mapping[str, Field]", form), key, value)
+        if fields := get_toml_fields(form):
+            return form(**self._read_table(fields, key, value))
         parts = get_args(form)
         if get_origin(form) is Mapping:
             return {
                 self.read(parts[0], (*key, name), name): self.read(parts[1], (*key, name), part)
-                for name, part in self._names(key, value).items()
+                for name, part in self._require_table(key, value).items()
             }
-        how = TomlFormat.of(form)
+        how = TomlFormat.from_annotation(form)
         plain = parts[0] if how.wanted and how.read is None else form
-        if get_origin(plain) is tuple and fields_of(element := get_args(plain)[0]):
+        if get_origin(plain) is tuple and get_toml_fields(element := get_args(plain)[0]):
             if not isinstance(value, list):
                 heading = ".".join(part for part in key if isinstance(part, str))
-                raise self.error(key, f"expected an array of tables, each starting with [[{heading}]]")
+                raise self.build_error(key, f"expected an array of tables, each starting with [[{heading}]]")
             tables = enumerate(cast("Sequence[Any]", value))
             return tuple(self.read(element, (*key, index), table) for index, table in tables)
         try:
             return msgspec.convert(value, form) if how.read is None else how.read(value)
         except (ValueError, DecodeError) as exc:
-            raise self.error(key, _value_problem(exc, value, how.wanted, get_args(parts[0]))) from exc
+            raise self.build_error(
+                key, _format_value_error(exc, value, how.wanted, get_args(parts[0]))
+            ) from exc
 
-    def _table(self, fields: Mapping[str, Field], key: KeyPath, value: Any) -> dict[str, Any]:
-        table = self._names(key, value)
+    def _read_table(self, fields: Mapping[str, Field], key: KeyPath, value: Any) -> dict[str, Any]:
+        table = self._require_table(key, value)
         known = {name: part for name, part in table.items() if name in fields}
         read = {name: self.read(fields[name].form, (*key, name), part) for name, part in known.items()}
-        self._require_known(fields, key, table, {})
+        self._validate_table_keys(fields, key, table, {})
         return read
 
-    def _names(self, key: KeyPath, value: Any) -> dict[str, Any]:
+    def _require_table(self, key: KeyPath, value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise self.error(key, "expected a table")
+            raise self.build_error(key, "expected a table")
         return cast("dict[str, Any]", value)
 
-    def _require_known(
+    def _validate_table_keys(
         self, fields: Mapping[str, Field], key: KeyPath, table: Mapping[str, Any], wanted: Mapping[str, str]
     ) -> None:
         """Check that a table has all required keys and no unknown one."""
         for name in table:
             if name not in fields:
-                raise self.unknown((*key, name), tuple(fields))
+                raise self.build_unknown_key_error((*key, name), tuple(fields))
         for name, field in fields.items():
             if field.required and name not in table:
-                description = TomlFormat.of(field.form).wanted or wanted.get(name)
+                description = TomlFormat.from_annotation(field.form).wanted or wanted.get(name)
                 expected = f"; expected {description}" if description else ""
-                raise self.error((*key, name), f"required key is missing{expected}")
+                raise self.build_error((*key, name), f"required key is missing{expected}")
 
     def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:
         """Read the whole file by a schema.
@@ -218,34 +222,34 @@ class TomlDocument:
         try:
             return msgspec.convert(self.values, form)
         except msgspec.ValidationError as exc:
-            raise self._misfit((), self.values, form, wanted, str(exc)) from exc
+            raise self._build_schema_error((), self.values, form, wanted, str(exc)) from exc
 
-    def _misfit(
+    def _build_schema_error(
         self, key: KeyPath, value: Any, form: Any, wanted: Mapping[str, str], problem: str
     ) -> ConfigError:
         """The error for the innermost part of a value that does not fit."""
         forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
-        tables = filter(None, map(fields_of, forms if isinstance(value, dict) else ()))
+        tables = filter(None, map(get_toml_fields, forms if isinstance(value, dict) else ()))
         fields: Mapping[str, Field] = next(tables, dict[str, Field]())
         if fields:
-            self._require_known(fields, key, cast("dict[str, Any]", value), wanted)
-        for name, part, part_form in _parts(value, form):
+            self._validate_table_keys(fields, key, cast("dict[str, Any]", value), wanted)
+        for name, part, part_form in _iter_child_values(value, form):
             try:
                 msgspec.convert(part, part_form)
             except msgspec.ValidationError as exc:
                 if name in fields:
                     # The user chooses the names inside of a field, so the description of the field applies to them.
                     problem = f"expected {wanted[str(name)]}" if name in wanted else str(exc)
-                return self._misfit((*key, name), part, part_form, wanted, problem)
-        return self.error(key, problem.partition(" - at `")[0])
+                return self._build_schema_error((*key, name), part, part_form, wanted, problem)
+        return self.build_error(key, problem.partition(" - at `")[0])
 
-    def header_lines(self) -> list[int]:
+    def list_header_lines(self) -> list[int]:
         """The lines of all table headers."""
-        return [line for line, statement in _statements(self.text) if statement.lstrip().startswith("[")]
+        return [line for line, statement in _iter_statements(self.text) if statement.lstrip().startswith("[")]
 
-    def line_of(self, key: KeyPath) -> int | None:
+    def find_key_line(self, key: KeyPath) -> int | None:
         """The line of a key, or of the table that it would be in. None if that is the top of the file."""
-        whole, begun = _lines(self.text)
+        whole, begun = _index_key_lines(self.text)
         if key in begun:
             return begun[key]
         return next((whole[key[:n]] for n in range(len(key) - 1, 0, -1) if key[:n] in whole), None)
@@ -267,16 +271,16 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
         return TomlDocument(source, decoded.replace("\r\n", "\n"), tomllib.loads(decoded))
     except (ValueError, OverflowError, RecursionError) as exc:
         # Besides TOMLDecodeError: numbers too long for Python, and arrays too deep for its stack.
-        raise ConfigError(_syntax_problem(str(exc), decoded, source)) from exc
+        raise ConfigError(_format_syntax_error(str(exc), decoded, source)) from exc
 
 
-def with_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
+def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
     """The text of a document in which a key has another value, given in TOML. All comments stay.
 
     A key below the top has to be there already, in a line of its own.
     """
     place = (key,) if isinstance(key, str) else key
-    line, lines, key = document.line_of(place), document.text.split("\n"), str(place[-1])
+    line, lines, key = document.find_key_line(place), document.text.split("\n"), str(place[-1])
     if line is None:
         return f"{key} = {value}\n{document.text}"
     above, rest, depth = lines[: line - 1], "\n".join(lines[line - 1 :]), 0
@@ -290,16 +294,18 @@ def with_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
     return "\n".join([*above, f"{key} = {value}{rest}"])
 
 
-def with_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> str:
+def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> str:
     """The text of a document in which an array or an inline table has further items, given in TOML.
 
     An array gets a line for each, so that a diff shows each. Raises: ConfigError: the value is a table with a header.
     """
     lines, depth = document.text.split("\n"), 0
-    first = (document.line_of(key) or 1) - 1
+    first = (document.find_key_line(key) or 1) - 1
     above, rest = lines[:first], "\n".join(lines[first:])
     if rest.lstrip().startswith("["):
-        raise document.error(key, "cannot add items to this table; rewrite it as an inline table on one line")
+        raise document.build_error(
+            key, "cannot add items to this table; rewrite it as an inline table on one line"
+        )
     code = rest
     for token in _TOKEN.finditer(rest + "\n"):
         depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
@@ -314,7 +320,7 @@ def with_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> st
                 else f" {', '.join(items)} "
             )
             return "\n".join([*above, head + added + rest[token.start() :]])
-    raise document.error(key, "cannot add items to this value; rewrite it as an array in brackets")
+    raise document.build_error(key, "cannot add items to this value; rewrite it as an array in brackets")
 
 
 def decode_text(data: bytes, source: str) -> str:
@@ -336,13 +342,13 @@ def decode_text(data: bytes, source: str) -> str:
         ) from exc
 
 
-def nearest(name: str, known: Sequence[str]) -> str:
+def suggest_closest_name(name: str, known: Sequence[str]) -> str:
     """The known name that was probably meant, or all known names."""
     near = difflib.get_close_matches(name, known, n=1)
     return f"did you mean {near[0]}?" if near else f"valid choices: {', '.join(known) or 'none'}"
 
 
-def _syntax_problem(problem: str, text: str, source: str) -> str:
+def _format_syntax_error(problem: str, text: str, source: str) -> str:
     """The error of `tomllib`, with the line, and the key at the beginning of that line."""
     at = _AT_LINE.search(problem)
     if at is None:
@@ -363,11 +369,11 @@ def _syntax_problem(problem: str, text: str, source: str) -> str:
 
 
 @lru_cache(maxsize=1)
-def _lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
+def _index_key_lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
     """The first line of each place, and the first line of each key that a place is or lies in."""
     whole: dict[KeyPath, int] = {}
     begun: dict[KeyPath, int] = {}
-    for line, place in _places(text):
+    for line, place in _iter_key_paths(text):
         whole.setdefault(place, line)
         for end in range(1, len(place) + 1):
             # `a.b = 1` is a place of `a`, too, and an inline table is a place of everything in it.
@@ -375,14 +381,14 @@ def _lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
     return whole, begun
 
 
-def _places(text: str) -> Iterator[tuple[int, KeyPath]]:
+def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
     """The lines of every table header, and of every key that is not inside of a value."""
     counts: dict[KeyPath, int] = {}
     table: KeyPath = ()
-    for line, statement in _statements(text):
-        names = _names(statement)
+    for line, statement in _iter_statements(text):
+        names = _parse_dotted_key(statement)
         if statement.lstrip().startswith("["):
-            table = _with_indices(names[:-1], counts) + names[-1:]
+            table = _insert_array_indices(names[:-1], counts) + names[-1:]
             if statement.lstrip().startswith("[["):
                 counts[table] = counts.get(table, -1) + 1
                 table = (*table, counts[table])
@@ -391,7 +397,7 @@ def _places(text: str) -> Iterator[tuple[int, KeyPath]]:
             yield line, table + names
 
 
-def _statements(text: str) -> Iterator[tuple[int, str]]:
+def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
     """The line and the text of every table header, and of every key up to its value."""
     line, begin, end, depth = 1, 0, 0, 0
     for token in _TOKEN.finditer(text + "\n"):
@@ -409,7 +415,7 @@ def _statements(text: str) -> Iterator[tuple[int, str]]:
 
 
 @lru_cache(maxsize=1_024)
-def _names(statement: str) -> KeyPath:
+def _parse_dotted_key(statement: str) -> KeyPath:
     """The parts of a dotted key, read by the TOML reader itself. A comment has none."""
     value: Any = tomllib.loads(statement)
     names: list[str] = []
@@ -422,7 +428,7 @@ def _names(statement: str) -> KeyPath:
     return tuple(names)
 
 
-def _with_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
+def _insert_array_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
     """Names with the index of the last element of each array of tables."""
     key: KeyPath = ()
     for name in names:
@@ -433,7 +439,7 @@ def _with_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
 
 
 @lru_cache
-def fields_of(form: Any) -> Mapping[str, Field]:
+def get_toml_fields(form: Any) -> Mapping[str, Field]:
     """The keys of the table that a dataclass or a struct is read from. Other types have none."""
     if not (isinstance(form, type) and (is_dataclass(form) or issubclass(form, msgspec.Struct))):
         return {}
@@ -442,7 +448,7 @@ def fields_of(form: Any) -> Mapping[str, Field]:
     return {field.name: Field(forms[field.name], field.default is Parameter.empty) for field in fields}
 
 
-def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
+def _format_value_error(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
     """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
     if isinstance(exc, DecodeError):
         return f"expected {wanted}: {exc}"
@@ -457,17 +463,17 @@ def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[An
     return f"expected {wanted}, got {value!r:.{_SHOWN_MAX}}" + (f"; did you mean {near[0]}?" if near else "")
 
 
-def _parts(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:
+def _iter_child_values(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:
     """The parts of a table or an array, each with its name or index and its form."""
     if get_origin(form) is Annotated:
         form = get_args(form)[0]
     if get_origin(form) in (Union, UnionType):
         for alternative in get_args(form):
-            yield from _parts(value, alternative)
+            yield from _iter_child_values(value, alternative)
     elif isinstance(value, dict):
         parts = cast("dict[str, Any]", value)
         yield from (
-            (name, parts[name], field.form) for name, field in fields_of(form).items() if name in parts
+            (name, parts[name], field.form) for name, field in get_toml_fields(form).items() if name in parts
         )
         if get_origin(form) is dict:
             name_form, part_form = get_args(form)

@@ -24,39 +24,40 @@ _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def quote(text: str) -> str:
+def quote_toml_string(text: str) -> str:
     """A basic string. JSON escapes everything that TOML wants escaped, except DEL."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def literal(value: Any) -> str:
+def format_toml_value(value: Any) -> str:
     """A text, path, number, digest or key, or a list or table of them. A path is written as text, and bytes in hex."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, int):
         return str(value)
     if isinstance(value, bytes):
-        return quote(value.hex())
+        return quote_toml_string(value.hex())
     if isinstance(value, PublicKey):
-        return f"{{ suite = {quote(value.suite)}, public = {literal(value.value)} }}"
+        return f"{{ suite = {quote_toml_string(value.suite)}, public = {format_toml_value(value.value)} }}"
     if is_dataclass(value) and not isinstance(value, type):
         return (
-            f"{{ {', '.join(f'{name} = {literal(part)}' for name, part in asdict(value).items() if part)} }}"
+            f"{{ {', '.join(f'{name} = {format_toml_value(part)}' for name, part in asdict(value).items() if part)}"
+            f" }}"
         )
     if isinstance(value, Mapping):
         table = cast("Mapping[str, Any]", value)
-        return f"{{{', '.join(f'{quote(name)} = {literal(part)}' for name, part in table.items())}}}"
+        return f"{{{', '.join(f'{quote_toml_string(name)} = {format_toml_value(part)}' for name, part in table.items())}}}"
     if isinstance(value, tuple):
-        return f"[{', '.join(map(literal, cast('Sequence[Any]', value)))}]"
-    return quote(str(value))
+        return f"[{', '.join(map(format_toml_value, cast('Sequence[Any]', value)))}]"
+    return quote_toml_string(str(value))
 
 
-def date_of(seconds: int) -> str:
+def format_utc_timestamp(seconds: int) -> str:
     """An offset date-time in UTC of whole seconds since 1970."""
     return (_START + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def seconds_of(value: object) -> int:
+def to_unix_seconds(value: object) -> int:
     """Whole seconds since 1970 of a date-time.
 
     Raises:
@@ -70,7 +71,7 @@ def seconds_of(value: object) -> int:
     return seconds
 
 
-def digest_of(value: object) -> bytes:
+def parse_hex_digest(value: object) -> bytes:
     """The digest that a string writes exactly as `bytes.hex` does. Raises `ValueError` for any other value."""
     if not isinstance(value, str) or not _DIGEST.fullmatch(value):
         raise ValueError(f"not {DIGEST}")
@@ -82,7 +83,7 @@ class _TomlPublicKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     public: Annotated[str, msgspec.Meta(pattern=r"^(?:\s*[0-9A-Fa-f]{2})+\s*\Z")]
 
 
-def key_of(value: object) -> PublicKey:
+def parse_public_key(value: object) -> PublicKey:
     """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
     written = msgspec.convert(value, _TomlPublicKey)
     return msgspec.convert({"suite": written.suite, "value": bytes.fromhex(written.public)}, PublicKey)

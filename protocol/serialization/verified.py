@@ -33,20 +33,20 @@ class VerifiedRecord(DecodedRecord[B_co]):
     valid_from: int = 0
     valid_until: int = INT_MAX
 
-    def in_force(self, t: int) -> bool:
+    def is_in_force(self, t: int) -> bool:
         """Whether the signing key was in force at `t`: from the first second to before the last."""
         return self.valid_from <= t < self.valid_until
 
     def is_adverse(self) -> bool:
         return self.record.kind.is_adverse(self.record.header.outcome)
 
-    def as_a(self, form: type[B]) -> VerifiedRecord[B]:
+    def as_type(self, form: type[B]) -> VerifiedRecord[B]:
         """The same record, for a caller that knows its kind from an earlier check.
 
         Raises:
             LocalProtocolError: it is of another kind.
         """
-        if not is_a(self, form):
+        if not has_body_type(self, form):
             raise LocalProtocolError(f"expected {form.__name__}, got a record of kind {self.header.kind}")
         return self
 
@@ -56,7 +56,7 @@ AnyRecord: TypeAlias = VerifiedRecord[CanonicalStruct]
 Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 
 
-def is_a(record: AnyRecord | None, form: type[B]) -> TypeGuard[VerifiedRecord[B]]:
+def has_body_type(record: AnyRecord | None, form: type[B]) -> TypeGuard[VerifiedRecord[B]]:
     """Whether there is a record, and its body has the form of a kind."""
     return record is not None and isinstance(record.body, form)
 
@@ -65,6 +65,6 @@ def is_decision(record: AnyRecord | None) -> TypeGuard[Decision]:
     return record is not None and isinstance(record.body, Permit | Refusal)
 
 
-def only(form: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
+def filter_by_body_type(form: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
     """The records of one kind among some records, in their order."""
-    return [record for record in records if is_a(record, form)]
+    return [record for record in records if has_body_type(record, form)]

@@ -23,7 +23,7 @@ import duckdb
 
 from benches.figures import figure, lines, machine
 from comity.node.client import MaterializationRequest, NodeClient, OutputSpec, StartRequest, StepRequest
-from comity.node.dev.processes import comity_words, end_processes, environment, start_process
+from comity.node.dev.processes import build_child_env, get_comity_command, start_process, stop_processes
 from comity.node.node_dir.config import read_config, write_config
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -72,16 +72,16 @@ def found_coalition(member: Organization) -> None:
 
 def make_table(member: Organization, rows: int) -> Path:
     """Make a version of `visits`, in a file as Comity's IO manager keeps it."""
-    client = NodeClient.of_home(member.home)
+    client = NodeClient.from_directory(member.home)
     step = StepRequest("dagster", "run", "step", "job", DIGEST, [OutputSpec("visits", "", COLUMNS)], [])
     intent = client.submit_step(replace(step, purpose="study", context=CONTEXT, wait_s=10.0)).intent
-    start = client.start(StartRequest(intent, "visits")).start
-    path = AssetFolder(member.home / "data", shared=False).path(["visits"], "", "parquet")
+    start = client.start_output(StartRequest(intent, "visits")).start
+    path = AssetFolder(member.home / "data", shared=False).resolve_path(["visits"], "", "parquet")
     path.parent.mkdir(parents=True, exist_ok=True)
     duckdb.sql(TABLE.format(rows=rows)).write_parquet(str(path))
     data = path.read_bytes()
     form = MaterializationRequest(intent, start, "visits", sha256(data).hex(), len(data), "parquet")
-    actuation = client.actuate(replace(form, rows=rows, columns=COLUMNS))
+    actuation = client.record_materialization(replace(form, rows=rows, columns=COLUMNS))
     path.with_name(f"{path.name}.comity").write_bytes(base64.b64decode(actuation.sidecar))
     return path
 
@@ -114,8 +114,8 @@ def peak_mb(member: Organization, program: str) -> float:
 def one_round(member: Organization, name: str, file: Path, taken: dict[str, list[float]]) -> None:
     """Measure the calls of one new agent. DuckDB alone runs the statement before each call."""
     key = new_agent(member, name)
-    words = [*comity_words(), "mcp", "--key", str(key)]
-    server = start_process("comity mcp", words, key.with_suffix(".log"), environment(), speaks=True)
+    words = [*get_comity_command(), "mcp", "--key", str(key)]
+    server = start_process("comity mcp", words, key.with_suffix(".log"), build_child_env(), speaks=True)
 
     def timed(what: str, work: Callable[[], Any]) -> Any:
         began = time.perf_counter()
@@ -143,7 +143,7 @@ def one_round(member: Organization, name: str, file: Path, taken: dict[str, list
                 raise SystemExit("the query after `make` has got no rows")
             taken["runner_mb"].append(peak_mb(member, "runner"))
     finally:
-        end_processes([server])
+        stop_processes([server])
 
 
 def main() -> None:

@@ -24,20 +24,25 @@ from benches.figures import figure, lines, machine
 from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_collateral
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 T, NONCE = 1_750_400_000, bytes(range(32))
 HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
 CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
-CACHES = (certificates.read_file, certificates._signed, byte_readers.dotted, tdx_collateral._read)  # noqa: SLF001
+CACHES = (
+    certificates.parse_x509_file,
+    certificates._parse_certificate_or_crl,
+    byte_readers.format_oid,
+    tdx_collateral._parse_endorsement,
+)  # noqa: SLF001
 
 
 def cases(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierContext]]:
     root = made_tpm.ROOT
     by_kind = {
         "tpm2": (
-            made_tpm.MadeTpm().quote(NONCE),
+            made_tpm.MadeTpm().generate_quote(NONCE),
             VerifierContext(T, NONCE, (root.certificate,), frozenset({root.digest})),
         )
     }
@@ -62,7 +67,7 @@ def cases(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierConte
             HardwareEvidence(read("tdx/dcap_quote.dat")),
             VerifierContext(T, None, (read("tdx/dcap_quote_collateral.json"),)),
         ),
-        "nitro": (HardwareEvidence(document), VerifierContext(nitro.timestamp(document))),
+        "nitro": (HardwareEvidence(document), VerifierContext(nitro.read_document_timestamp(document))),
     }
 
 
@@ -88,10 +93,10 @@ def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
 
         return verifies
 
-    originals = EcKey.verifies, RsaKey.verifies
-    EcKey.verifies, RsaKey.verifies = map(noting, originals, (bare_ec, bare_rsa))
+    originals = EcKey.is_valid_signature, RsaKey.is_valid_signature
+    EcKey.is_valid_signature, RsaKey.is_valid_signature = map(noting, originals, (bare_ec, bare_rsa))
     work()
-    EcKey.verifies, RsaKey.verifies = originals
+    EcKey.is_valid_signature, RsaKey.is_valid_signature = originals
     return list(checks.values())
 
 
@@ -119,8 +124,8 @@ def main() -> None:
     taken: dict[str, list[float]] = {}
     counts: dict[str, int] = {}
     for kind, case in cases(vectors).items():
-        work = partial(verify, kind, *case)
-        assert work().tier >= 2, work().deciding  # noqa: PLR2004
+        work = partial(verify_evidence, kind, *case)
+        assert work().tier >= 2, work().limiting_line  # noqa: PLR2004
         floor = signatures_of(work)
         counts[kind] = len(floor)
         for _ in range(options.rounds):

@@ -22,7 +22,7 @@ from benches.figures import figure, lines, machine
 from benches.grow import DECIDED_S, decide_and_make
 from benches.past import add_past, store_of
 from comity.node.client import NodeClient
-from comity.node.store.snapshot import snapshot
+from comity.node.store.snapshot import write_store_snapshot
 from houses import short_folder
 
 
@@ -60,13 +60,13 @@ def main() -> None:
             coalition.start()
             home = coalition.homes[0]
             coalition.equip(home)
-            decide_and_make(NodeClient.of_home(home.path, timeout_s=DECIDED_S), "plain/model", "model")
+            decide_and_make(NodeClient.from_directory(home.path, timeout_s=DECIDED_S), "plain/model", "model")
             coalition.stop(0)
             add_past(coalition.homes, 0, options.size - 1)
             coalition.restart(0)
             for _ in range(options.rounds):
                 began = time.perf_counter()
-                snapshot(store_of(home), place / "copy")
+                write_store_snapshot(store_of(home), place / "copy")
                 taken["copy"].append(time.perf_counter() - began)
                 (place / "copy").unlink()
                 seconds, mb = audit(home.path, place / "report", options.size)

@@ -122,13 +122,13 @@ class Coalition:
         """Publish the credential under which the node requests automated work."""
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
         record, _ = sign_credential(hand_of(home), wish)
-        NodeClient.of_home(home.path, "operator").submit_record(record.encoded())
+        NodeClient.from_directory(home.path, "operator").submit_record(record.to_bytes())
 
     def _until(self, holds: Callable[[Any], bool], home: NodeDirectory, what: str) -> None:
         deadline = time.monotonic() + READY_S
         while time.monotonic() < deadline:
             try:
-                if holds(NodeClient.of_home(home.path, "reader").status()):
+                if holds(NodeClient.from_directory(home.path, "reader").get_status()):
                     return
             except NodeError:
                 pass  # not up yet: asked again until the deadline

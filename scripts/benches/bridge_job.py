@@ -24,7 +24,7 @@ import dagster as dg
 import pyarrow as pa
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
 
 COLUMNS = ("time", "status", "sex", "ph_ecog", "age_decade")
 """The columns that the purpose needs. So a permit withholds nothing, and both kinds of runs write the same table."""
@@ -39,7 +39,7 @@ class PlainFiles(dg.ConfigurableIOManager):
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         path = self._path(context.asset_key)
-        data = table_bytes(arrow_table(obj), "parquet")
+        data = serialize_table(convert_to_arrow(obj), "parquet")
         path.parent.mkdir(parents=True, exist_ok=True)
         beside = path.with_name(f".{secrets.token_hex(8)}")
         with beside.open("wb") as file:
@@ -123,7 +123,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "step": at["STEP_SUCCESS"] - at["STEP_START"],
         "run": whole,
-        "digest": hashlib.sha256(table_bytes(written.replace_schema_metadata(), "parquet")).hexdigest(),
+        "digest": hashlib.sha256(serialize_table(written.replace_schema_metadata(), "parquet")).hexdigest(),
     }
 
 

@@ -123,4 +123,4 @@ def intent(world: World, member: str, leaf: bytes, number: int, label: str) -> S
         expires=now + 3600,
         attempts_max=1,
     )
-    return organization.node.write("intent", body, now)
+    return organization.node.create_record("intent", body, now)

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from benches.figures import figure, lines, machine
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
-from comity.steps.engines.contact_search import contacts_in
+from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.tables.contact_values import PiiScanner
 
 PROSE = "'The parcel ' || n || ' came late, and the customer asked for a refund on 2024-05-17. '"
@@ -36,7 +36,7 @@ HARMLESS = ["help@shop.example"]
 def in_memory(column: pa.ChunkedArray) -> object:
     search = PiiScanner(HARMLESS)
     search.add(column)
-    return search.findings()
+    return search.count_findings()
 
 
 def main() -> None:
@@ -53,7 +53,7 @@ def main() -> None:
             began = time.perf_counter()
             findings = in_memory(column)
             between = time.perf_counter()
-            if (contacts_in(engine, "t", ["c"], HARMLESS) or {}).get("c", {}) != findings:
+            if (scan_rows_for_pii(engine, "t", ["c"], HARMLESS) or {}).get("c", {}) != findings:
                 raise SystemExit(f"the findings in {name} differ")
             taken.setdefault(f"{name}.memory", []).append(between - began)
             taken.setdefault(f"{name}.duckdb", []).append(time.perf_counter() - between)

@@ -28,7 +28,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import WorkerThread
 from comity.node.store.queries import Store
 from comity.node.telemetry.instrumented_core import InstrumentedCore
-from comity.node.telemetry.instrumented_transport import InstrumentedTransport, watched_handler
+from comity.node.telemetry.instrumented_transport import InstrumentedTransport, instrument_handler
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
@@ -57,14 +57,14 @@ class BenchNode:
         self.core = InstrumentedCore(
             metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,), callbacks=DENY_ALL
         )
-        self.core.admit(self.world.common)
+        self.core.admit_records(self.world.common)
         leaves, records = chains(self.world, self.names[0], chain_count)
         self.leaves[self.names[0]] = leaves
-        self.core.admit(records)
-        self.core.drain()
+        self.core.admit_records(records)
+        self.core.drain_outbox()
         self.worker = WorkerThread("judgement", metrics.call_seconds.observe)
         self.service = CoalitionService(self.core, self.worker)
-        self.answer = watched_handler(self.service.handle_request, metrics)
+        self.answer = instrument_handler(self.service.handle_request, metrics)
         seed = sha256(f"seed {self.name}".encode())
         roads = Libp2pTransport(seed, ["/ip4/127.0.0.1/tcp/0"], self.handle, Random(index), security="noise")
         self.transport = InstrumentedTransport(roads, metrics)
@@ -105,32 +105,32 @@ class BenchNode:
         """File one intent. Returns the time until its permit is stored and known."""
         leaf = self.leaves[self.name][number]
         record = intent(self.world, self.name, leaf, number, label)
-        changed = self.service.changed(record.id)
+        changed = self.service.get_intent_change_event(record.id)
         began = time.perf_counter()
-        await self.service.call(partial(self.core.file, record, ()))
+        await self.service.call(partial(self.core.submit_intent, record, ()))
         await changed.wait()
         took = time.perf_counter() - began
-        tracked = self.core.requester.tracked(record.id)
+        tracked = self.core.requester.get_tracked_intent(record.id)
         if tracked is None or tracked.standing != "permitted":
             why = tracked.causes if tracked else "no such intent"
             raise SystemExit(
                 f"not permitted: {tracked.standing if tracked else ''} {why} {tracked and tracked.declined}"
             )
-        await self.service.idle()
+        await self.service.wait_until_idle()
         return took
 
     def sizes(self) -> tuple[int, int]:
         """The sizes in bytes of the ask frame and the vote frame that were sent last."""
         from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, encode_frame
 
-        tracked = self.core.requester.tracked_intents()[-1]
+        tracked = self.core.requester.list_tracked_intents()[-1]
         if tracked.ask is None:
             raise SystemExit("nothing was asked")
         ask = VoteRequestFrame(
-            ask=tracked.ask.record.encoded(), records=tuple(r.encoded() for r in tracked.attached)
+            ask=tracked.ask.record.to_bytes(), records=tuple(r.to_bytes() for r in tracked.attached)
         )
         vote = next(iter(tracked.votes.values()))
-        return len(encode_frame(ask)), len(encode_frame(VoteFrame(vote=vote.record.encoded())))
+        return len(encode_frame(ask)), len(encode_frame(VoteFrame(vote=vote.record.to_bytes())))
 
     async def latency(self, rounds: int, first: int, quorum: int) -> dict[str, Any]:
         """Measure decisions and echoes by turns."""
@@ -176,8 +176,8 @@ class BenchNode:
     async def decide_without_end(self, number: int) -> None:
         leaf = self.leaves[self.name][number]
         record = intent(self.world, self.name, leaf, number, "many")
-        changed = self.service.changed(record.id)
-        await self.service.call(partial(self.core.file, record, ()))
+        changed = self.service.get_intent_change_event(record.id)
+        await self.service.call(partial(self.core.submit_intent, record, ()))
         await changed.wait()
 
     async def echoes(self, count: int, quorum: int) -> None:
@@ -215,7 +215,7 @@ async def main() -> None:
                     )
                     await nursery.start(node.service.run, node.transport)
                     events = node.transport.subscribe()
-                    while len(node.transport.connected()) < members - 1:
+                    while len(node.transport.get_connected_peers()) < members - 1:
                         await events.receive()
                     say(connected=index)
                 case "latency":
@@ -226,7 +226,9 @@ async def main() -> None:
                     await node.echoes(**command)
                     say(done=True)
                 case "invite":
-                    await nursery.start(node.transport.receive, bytes.fromhex(command["key"]), _to_guest)
+                    await nursery.start(
+                        node.transport.serve_invitee, bytes.fromhex(command["key"]), _to_guest
+                    )
                     say(done=True)
                 case "cpu":
                     say(cpu=time.process_time())

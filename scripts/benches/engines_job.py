@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 import comity
-from comity.steps.engines.connections import connected
+from comity.steps.engines.connections import connect_engine
 from warehouses import Warehouse, stop_all, warehouse_of
 
 COLUMNS: Final = ("id", "email", "ward", "diagnosis", "note", "days", "cost", "admitted")
@@ -98,7 +98,7 @@ def query_of(columns: Mapping[str, str]) -> str:
 
 def alone(warehouse: Warehouse, statement: str) -> None:
     """Run a statement outside of a transaction."""
-    with connected(warehouse.connection, "the benchmark") as engine:
+    with connect_engine(warehouse.connection, "the benchmark") as engine:
         if warehouse.dialect == "postgresql":
             engine.connection.autocommit = True
         engine.run(statement.replace("{s}", warehouse.schema))

@@ -20,7 +20,7 @@ import trio
 
 from benches.decide import Cluster
 from benches.figures import figure, lines, machine
-from comity.gossip.invitees import guest_key
+from comity.gossip.invitees import derive_invitee_key
 from floods import KINDS, MANY, ONE, Flood
 
 SEED = bytes(32)
@@ -45,7 +45,7 @@ async def measure(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
         first += rounds + 10
         return list((await ask(do="latency", rounds=rounds, first=first - rounds - 10, quorum=3))["decide"])
 
-    await ask(do="invite", key=guest_key(SEED).hex())
+    await ask(do="invite", key=derive_invitee_key(SEED).hex())
     for kind, sources in ((kind, sources) for kind in KINDS for sources in (ONE, MANY)):
         quiet, flooded, shares, rates = list[float](), list[float](), list[float](), list[float]()
         for _ in range(TURNS):

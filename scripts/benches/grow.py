@@ -68,7 +68,7 @@ def decide_and_make(client: NodeClient, asset: str, run: str) -> None:
         raise SystemExit(f"not permitted: {answer.causes}")
     course = StepLifecycle(RetryingClient(client, DECIDED_S), form, answer)
     course.start(answer.outputs, has_read=False)
-    course.record_kept({AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
+    course.record_existing_data({AssetPartition((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
 
 
 def measure(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:
@@ -79,7 +79,7 @@ def measure(coalition: Coalition, size: int, rounds: int) -> dict[str, list[floa
         taken["start_cpu"].append(process_cpu_s(coalition.pids[0]))
         taken["start_mb"].append(process_mb(coalition.pids[0]))
     coalition.restart(0)
-    client, pid = NodeClient.of_home(coalition.homes[0].path, timeout_s=DECIDED_S), coalition.pids[0]
+    client, pid = NodeClient.from_directory(coalition.homes[0].path, timeout_s=DECIDED_S), coalition.pids[0]
     until_idle(coalition)
     for number in range(WARM):
         decide_and_make(client, f"plain/grown-{number}", f"warm-{size}-{number}")
@@ -120,7 +120,7 @@ def main() -> None:
         try:
             coalition.start()
             coalition.equip(coalition.homes[0])
-            client = NodeClient.of_home(coalition.homes[0].path, timeout_s=DECIDED_S)
+            client = NodeClient.from_directory(coalition.homes[0].path, timeout_s=DECIDED_S)
             decide_and_make(client, "plain/model", "model")
             written = 0
             for size in sorted(options.sizes):

@@ -26,13 +26,17 @@ from typing import Any, Final
 from benches.figures import figure, machine
 from benches.hierarchy_network import TRIES_MAX, Cost, Network, forget
 from benches.lineage import took
-from comity.attestation.bundles.exporting import export_bundle, records_behind
+from comity.attestation.bundles.exporting import collect_bundle_records, export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.vouchers import VoucherCandidate, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import (
+    VoucherCandidate,
+    compute_origin_digest,
+    is_placeholder_owner,
+)
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -97,7 +101,7 @@ class Hierarchy:
                 member.transition("*/shared/**", "cross", to=upper.world.genesis.id) for upper in higher
             )
             coalition.world.tell(member.owner_policy(any_=("standing", START + YEAR)), *agreed)
-            member.holdings.governance()
+            member.holdings.get_governance()
         for child in coalition.below:
             self._agree(child, [*higher, coalition])
 
@@ -120,7 +124,7 @@ class Hierarchy:
             self._begin("pool", coalition.first, coalition)
             for version in inputs:
                 writer = version.header.member
-                records = certificate_records(coalition.world[writer].holdings, version.id)
+                records = collect_verification_records(coalition.world[writer].holdings, version.id)
                 coalition.network.hand(writer, {coalition.first} - {writer}, records)
             asset = f"shared/result-{coalition.level}" if coalition.below else "plain/result"
             intent = coalition.world[coalition.first].intent(
@@ -159,9 +163,9 @@ class Hierarchy:
             self.top.network.begin(lower.first, Cost())
             border, now = Border(lower.world, self.top.world, lower.first), int(self.top.network.now)
             crossing, wanted = border.crossing(lower.pooled, asset="shared/forged")
-            (collection,) = border.carrier.plan(border.carrier.look([wanted], now), now)
+            (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([wanted], now), now)
             border.fill(collection, now).words.popitem()
-            self.top.world.tell(*border.carrier.voucher(collection, now))
+            self.top.world.tell(*border.carrier.assemble_voucher(collection, now))
             intent = border.intent(crossing, asset="shared/forged")
             if self.top.network.decide(intent, ("permitted", "deferred")).permit is not None:
                 raise SystemExit("the top has accepted a voucher with too few words")
@@ -173,9 +177,9 @@ class Hierarchy:
         for actuation in holdings.get_all(
             _body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
         ):
-            behind = records_behind([actuation.id], top.world[actuation.member].holdings)
+            behind = collect_bundle_records([actuation.id], top.world[actuation.member].holdings)
             holdings.admit(held.record for held in behind.values())
-        data = export_bundle([top.pooled.id], holdings).encoded()
+        data = export_bundle([top.pooled.id], holdings).to_bytes()
 
         def verify() -> None:
             report = verify_bundle(data, roots_of(top.world), {ENGINE: Edition.FOURTH})
@@ -193,7 +197,7 @@ def _made(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
     permit: Any = network.decide(intent).permit
     with network.work(writer.name):
         actuation = writer.actuate(permit.record)
-    network.keep(writer.name, (held.record for held in writer.holdings.under(permit.id)))
+    network.keep(writer.name, (held.record for held in writer.holdings.list_permit_records(permit.id)))
     return actuation
 
 
@@ -202,17 +206,17 @@ def _carry(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None
     network, carrier = lower.network, Border(lower.world, upper.world, lower.first).carrier
     for _ in range(TRIES_MAX):
         with network.work(lower.first):
-            looked = carrier.look([wanted], now := int(network.now))
-            taken_back = carrier.to_take_back(looked, now)
-            carrier.newer_epochs(now)
-            due = carrier.plan(looked, now)
+            looked = carrier.check_crossings([wanted], now := int(network.now))
+            taken_back = carrier.build_voucher_revocations(looked, now)
+            carrier.list_unpublished_epochs(now)
+            due = carrier.plan_vouchers(looked, now)
         if taken_back or any(look.objection for look in looked.values()):
             raise SystemExit(f"{lower.first} cannot vouch: {[look.objection for look in looked.values()]}")
         for collection in due:
             network.collect(collection)
             if collection.is_complete:
                 with network.work(lower.first):
-                    voucher = carrier.voucher(collection, int(network.now))
+                    voucher = carrier.assemble_voucher(collection, int(network.now))
                 upper.network.hand(lower.first, upper.network.names, voucher)
         if all(collection.is_complete for collection in due):
             return
@@ -235,10 +239,10 @@ def _owners(coalition: Coalition) -> Iterator[str]:
     )
     origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
     state: Any = coalition.pooled.header.governance
-    yield from (owner for owner in state.owners if not stands_for(owner))
+    yield from (owner for owner in state.owners if not is_placeholder_owner(owner))
     for lower in coalition.below:
-        is_owner = any(stands_for(owner, lower.world.genesis.id) for owner in state.owners)
-        if is_owner and origin_of(coalition.world.genesis.id, [lower.pooled.id]) in origins:
+        is_owner = any(is_placeholder_owner(owner, lower.world.genesis.id) for owner in state.owners)
+        if is_owner and compute_origin_digest(coalition.world.genesis.id, [lower.pooled.id]) in origins:
             yield from _owners(lower)
 
 

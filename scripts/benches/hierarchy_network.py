@@ -102,7 +102,7 @@ class Network(Simulation):
 
     def keep(self, name: str, records: Iterable[SignedRecord]) -> None:
         for record in records:
-            self.cost.stored[name] += 0 if (name, record.id) in self._kept else len(record.encoded())
+            self.cost.stored[name] += 0 if (name, record.id) in self._kept else len(record.to_bytes())
             self._kept.add((name, record.id))
 
     def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
@@ -128,9 +128,9 @@ class Network(Simulation):
         began = time.process_time()
         match message:
             case VoteRequestArrived(ask, attached):
-                message = VoteRequestFrame(ask.encoded(), tuple(record.encoded() for record in attached))
+                message = VoteRequestFrame(ask.to_bytes(), tuple(record.to_bytes() for record in attached))
             case VoteArrived(_, vote):
-                message = VoteFrame(vote.encoded())
+                message = VoteFrame(vote.to_bytes())
             case VoterAbstained():
                 message = DeclineFrame(message.code, missing=message.missing)
             case _:
@@ -143,7 +143,7 @@ class Network(Simulation):
         """Bring records to members, as a fetch or an offer does."""
         for name in targets:
             if name != source:
-                self._count(source, RecordsFrame(tuple(record.encoded() for record in records)))
+                self._count(source, RecordsFrame(tuple(record.to_bytes() for record in records)))
             with self.work(name):
                 admitted = self.world[name].holdings.admit(_anew(records)).admitted
             self.keep(name, (held.record for held in admitted))
@@ -154,10 +154,10 @@ class Network(Simulation):
         self.request(name, IntentFiled(intent))
         for _ in range(TRIES_MAX):
             self.run(self.now + WAIT_S)
-            tracked = self.world[name].requester.tracked(intent.id)
+            tracked = self.world[name].requester.get_tracked_intent(intent.id)
             if tracked is not None and tracked.standing in until:
                 return tracked
-            if tracked is None or not tracked.is_under_way():
+            if tracked is None or not tracked.is_active():
                 raise SystemExit(f"a step of {name} was not permitted: {tracked and tracked.causes}")
         raise SystemExit(f"a step of {name} is still {self.settled.get(intent.id)}")
 
@@ -174,7 +174,7 @@ class Network(Simulation):
 
         def take(member: str, reply: PeerResponse) -> None:
             with self.work(carrier):
-                again = None if collection.is_complete else collection.take(member, reply)
+                again = None if collection.is_complete else collection.handle_response(member, reply)
             if again is not None:
                 ask(member, again)
 
@@ -207,4 +207,4 @@ class Network(Simulation):
 
 def _anew(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
     """Records as a receiver decodes them, without the results that the sender's objects have cached."""
-    return tuple(decode_record(record.encoded()) for record in records)
+    return tuple(decode_record(record.to_bytes()) for record in records)

@@ -69,7 +69,7 @@ def main() -> None:
         own.make(own.step("inside/patients"))
         for partner in partners:
             partner.kill()
-        client, read = NodeClient.of_home(own.home), [InputSpec("inside/patients")]
+        client, read = NodeClient.from_directory(own.home), [InputSpec("inside/patients")]
         pairs = [
             (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))
             for n in range(WARMING + options.rounds)

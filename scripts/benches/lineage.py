@@ -30,7 +30,7 @@ from comity.protocol.bodies.governance import Credential, Epoch, NodeCertificate
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.envelope import PAYLOAD_TYPE, pre_authentication_encoding
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, encode_dsse_pae
 from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, share
 from world import ENGINES, START, World
@@ -55,7 +55,7 @@ def pipeline(layers: int) -> tuple[bytes, Roots, Bundle]:
     holdings = world[writers[(layers - 1) % 2]].holdings
     bundle = export_bundle(before, holdings)
     genesis = world.genesis.id
-    return bundle.encoded(), Roots(genesis, 0, genesis, "bench", START), bundle
+    return bundle.to_bytes(), Roots(genesis, 0, genesis, "bench", START), bundle
 
 
 def _made(world: World, name: str, layer: int, index: int, before: list[bytes]) -> bytes:
@@ -74,19 +74,19 @@ def _made(world: World, name: str, layer: int, index: int, before: list[bytes]) 
 
 def signed_bytes(bundle: Bundle) -> list[tuple[bytes, bytes]]:
     """For every signature, return the signature followed by the signed bytes, as libsodium expects it, and the key."""
-    from comity.attestation.authority.signing import key_id
+    from comity.attestation.authority.signing import compute_key_id
 
     keys: dict[bytes, bytes] = {}
     records = (*bundle.epochs, *bundle.records)
     for record in records:
         body = decode_body(record)
         if isinstance(body, Epoch):
-            keys |= {key_id(key): key.value for member in body.members for key in member.keys}
+            keys |= {compute_key_id(key): key.value for member in body.members for key in member.keys}
         if isinstance(body, NodeCertificate | Credential):
-            keys[key_id(body.key)] = body.key.value
+            keys[compute_key_id(body.key)] = body.key.value
     return [
         (
-            signature.value + pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes),
+            signature.value + encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes),
             keys[signature.key],
         )
         for record in records

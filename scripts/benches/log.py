@@ -23,13 +23,13 @@ from benches.grow import DECIDED_S, STARTS, decide_and_make, process_mb
 from benches.past import add_past, store_of
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Checkpoint, cosign, sign_note
-from comity.attestation.logs.origins import cosigner
+from comity.attestation.logs.origins import build_cosigner_verifier
 from comity.attestation.logs.tree import (
-    consistency_proof,
-    inclusion_proof,
+    build_consistency_proof,
+    build_inclusion_proof,
+    hash_leaf,
     is_consistent,
     is_included,
-    leaf_hash,
 )
 from comity.node.client import NodeClient
 from comity.node.clock import DAY_S, HOUR_S
@@ -40,7 +40,7 @@ from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import CheckpointRow
 from comity.node.store.tables import WITH_LOG
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from houses import short_folder
 from older_stores import make_older, sql
 
@@ -73,7 +73,7 @@ def fill(coalition: Coalition, size: int) -> None:
     (home,) = coalition.homes
     coalition.start()
     coalition.equip(home)
-    decide_and_make(NodeClient.of_home(home.path, timeout_s=DECIDED_S), "plain/model", "model")
+    decide_and_make(NodeClient.from_directory(home.path, timeout_s=DECIDED_S), "plain/model", "model")
     coalition.stop(0)
     decisions = -(-size // RECORDS)
     add_past([home], 0, decisions, YEAR_S, YEAR_S // decisions)
@@ -81,9 +81,9 @@ def fill(coalition: Coalition, size: int) -> None:
 
 def sign_hours(home: NodeDirectory) -> None:
     """Store the checkpoints that the node would have kept of its past."""
-    key = SigningKey.from_seed(load_seed(home.key(NODE_KEY)))
+    key = SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
     name, ((origin,),) = (
-        cosigner(read_config(home.config).node, key.public).name,
+        build_cosigner_verifier(read_config(home.config).node, key.public_key).name,
         sql(store_of(home), "SELECT origin FROM logs"),
     )
     hours = sql(
@@ -92,11 +92,15 @@ def sign_hours(home: NodeDirectory) -> None:
         int(time.time()) - HOUR_S,
         HOUR_S,
     )
-    with closing(Store(store_of(home))) as store, store.batch():
+    with closing(Store(store_of(home))) as store, store.open_batch():
         for size, at in hours:
-            note = sign_note(str(Checkpoint(origin, size, LogTree(store, 0).hash_of(0, size))), origin, key)
+            note = sign_note(
+                str(Checkpoint(origin, size, LogTree(store, 0).compute_root(0, size))), origin, key
+            )
             store.save(
-                CheckpointRow(origin, size, at, 0, note.with_lines(cosign(note, name, key, at)).encoded())
+                CheckpointRow(
+                    origin, size, at, 0, note.with_signatures(cosign(note, name, key, at)).to_bytes()
+                )
             )
 
 
@@ -104,15 +108,15 @@ def proofs(home: NodeDirectory) -> Taken:
     """Make and verify proofs at random places, under checkpoints near the end of the log."""
     taken, chance = Taken(inclusion=[], consistency=[]), Random(1)
     with closing(Store(store_of(home))) as store:
-        hash_of, count = LogTree(store, 0).hash_of, store.leaf_count()
+        hash_of, count = LogTree(store, 0).compute_root, store.count_leaves()
         for _ in range(PROOFS):
             size = count - chance.randrange(count // 100)
             at = chance.randrange(1, size)
-            root, old_root, (leaf,) = hash_of(0, size), hash_of(0, at), store.leaves(at, at + 1)
+            root, old_root, (leaf,) = hash_of(0, size), hash_of(0, at), store.read_leaves(at, at + 1)
             began = time.perf_counter()
-            has_leaf = is_included(leaf_hash(leaf), at, size, inclusion_proof(at, size, hash_of), root)
+            has_leaf = is_included(hash_leaf(leaf), at, size, build_inclusion_proof(at, size, hash_of), root)
             between = time.perf_counter()
-            has_grown = is_consistent(at, size, consistency_proof(at, size, hash_of), old_root, root)
+            has_grown = is_consistent(at, size, build_consistency_proof(at, size, hash_of), old_root, root)
             taken["consistency"].append(1000 * (time.perf_counter() - between))
             taken["inclusion"].append(1000 * (between - began))
             if not (has_leaf and has_grown):
@@ -124,14 +128,14 @@ def reports(coalition: Coalition, size: int, out: Path) -> Taken:
     """Let the node make the decisions of one more day, and time their report. Copied votes would not verify."""
     (home,) = coalition.homes
     coalition.restart(0)
-    client, taken = NodeClient.of_home(home.path, timeout_s=DECIDED_S), Taken()
+    client, taken = NodeClient.from_directory(home.path, timeout_s=DECIDED_S), Taken()
 
     def timed(name: str, *words: str | Path) -> None:
         began = time.perf_counter()
         subprocess.run([Path(sys.executable).with_name("comity"), *words], stdout=sys.stderr, check=True)
         taken.setdefault(name, []).append(time.perf_counter() - began)
 
-    audit = ("audit", "--home", home.path, "--since", date_of(int(time.time())))
+    audit = ("audit", "--home", home.path, "--since", format_utc_timestamp(int(time.time())))
     timed("earlier", *audit, "--out", out / "earlier")
     for number in range(size // RECORDS * DAY_S // YEAR_S):
         decide_and_make(client, f"plain/day-{number}", f"day-{number}")

@@ -18,11 +18,11 @@ from comity.node.node_dir.config import read_config
 from comity.node.node_dir.keystore import load_seed
 from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.store.queries import Store
-from comity.node.store.rows import Head, IntentRow, slot_subject
+from comity.node.store.rows import Head, IntentRow, compute_slot_subject
 from comity.protocol.bodies.execution import RunReference
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import SignedRecord, body_reference
+from comity.protocol.serialization.envelope import SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import sha256
 from older_stores import sql
 
@@ -49,7 +49,7 @@ class Decision:
 
 
 def store_of(home: NodeDirectory) -> Path:
-    return read_config(home.config).store_path(home.path)
+    return read_config(home.config).get_store_path(home.path)
 
 
 def add_past(
@@ -77,13 +77,13 @@ def add_past(
     store = Store(store_of(homes[0]))
     try:
         for begin in range(first, last, BATCH):
-            with store.batch():
+            with store.open_batch():
                 heads = [
                     _keep(store, pipes[(number - first) % SIGNING].get())
                     for number in range(begin, min(begin + BATCH, last))
                 ]
                 for head in heads[-ASSETS:]:
-                    store.raise_head(head)
+                    store.advance_head(head)
     finally:
         store.close()
 
@@ -95,7 +95,7 @@ class _Copying:
         self._span_s, self._every_s = span_s, every_s
         self._model = _decision(store)
         self._signers = {
-            read_config(home.config).member: SigningKey.from_seed(load_seed(home.key(NODE_KEY)))
+            read_config(home.config).member: SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
             for home in homes
         }
         self._newest: dict[str, bytes] = {}
@@ -132,7 +132,10 @@ class _Copying:
     def _again(self, record: SignedRecord, subject: tuple[bytes, ...], **changes: Any) -> SignedRecord:
         body = encode(msgspec.structs.replace(decode_body(record), **changes))
         header = msgspec.structs.replace(
-            record.header, at=record.header.at - self._earlier_s, subject=subject, body=body_reference(body)
+            record.header,
+            at=record.header.at - self._earlier_s,
+            subject=subject,
+            body=build_body_reference(body),
         )
         return sign_record(header, body, self._signers[header.member])
 
@@ -144,21 +147,21 @@ def _keep(store: Store, decision: Decision) -> Head:
     asked: Any = decode_body(intent)
     row = IntentRow(intent.id, asked.run.run, "step", sha256(intent.id), "permitted", b"", intent.header.at)
     store.save_intent(row)
-    store.ask_once(intent.id, ask.header.at, ask)
+    store.put_vote_request_once(intent.id, ask.header.at, ask)
     for vote in decision.votes:
         if vote.header.member == intent.header.member:
-            store.vote_once(intent.id, ask.header.at, vote)
+            store.put_vote_once(intent.id, ask.header.at, vote)
     store.put((intent, decision.permit, decision.start, actuation), own=True)
     store.put(decision.votes)
     coalition = actuation.header.coalition or b""
-    slot = slot_subject(coalition, actuation.header.member, body.asset, "", body.generation)
-    store.file_under(slot, actuation.id)
+    slot = compute_slot_subject(coalition, actuation.header.member, body.asset, "", body.generation)
+    store.index_under_subject(slot, actuation.id)
     return Head(coalition, body.asset, "", body.generation, actuation.id)
 
 
 def _decision(store: Store) -> Decision:
     """The newest decision in a store."""
-    (actuation,) = store.of_kind("actuation", limit=1)
+    (actuation,) = store.find_by_kind("actuation", limit=1)
     body: Any = decode_body(actuation)
     intent, permit, start = store.get([body.intent, body.permit, body.start])
     permitted: Any = decode_body(permit)

@@ -44,7 +44,7 @@ import duckdb
 import comity
 from benches.figures import figure, lines, machine, spread
 from comity.node.client import OutputSpec, StepRequest
-from comity.node.dev.processes import end_processes
+from comity.node.dev.processes import stop_processes
 from demo_pool.study import WARDS, Study
 from demo_short.terminal import RUNNING, each_runs, require
 from organizations import CONTEXT, DIGEST
@@ -102,10 +102,10 @@ def founded(sites: int, rows: int, file: str, options: str = "") -> Generator[St
             study.await_votes()
             yield study
         except Exception:
-            print(*(child.tail() for child in RUNNING if child.process.poll()), file=sys.stderr)
+            print(*(child.format_log_tail() for child in RUNNING if child.process.poll()), file=sys.stderr)
             raise
         finally:
-            end_processes(RUNNING)
+            stop_processes(RUNNING)
             RUNNING.clear()
 
 
@@ -204,7 +204,7 @@ def decide(study: Study, times: list[float]) -> None:
         context=CONTEXT,
         wait_s=10.0,
     )
-    client = study.institute.client().within("")
+    client = study.institute.client().with_coalition("")
     with timed(times):
         answer = client.submit_step(form)
     require(answer.votes.get(study.clinics[0].name) == "execute", f"the site votes: {answer}")

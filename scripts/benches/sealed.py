@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benches.figures import figure, lines, machine
 from benches.home import found_own
-from comity.node.client.key_transport import ciphers
+from comity.node.client.key_transport import import_crypto_module
 from organizations import founded_organizations
 from studies import policy
 
@@ -42,7 +42,7 @@ KINDS = ("sealed", "clear")
 
 def bare_s(file: Path) -> float:
     """Seconds to encrypt as many bytes as a file has, and to decrypt them, in parts that are thrown away."""
-    key, part, library = os.urandom(32), os.urandom(262_144), ciphers()
+    key, part, library = os.urandom(32), os.urandom(262_144), import_crypto_module()
     encryptor, decryptor = (
         library.Cobblestone256Encryptor(key, b""),
         library.Cobblestone256Decryptor(key, b""),

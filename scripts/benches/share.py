@@ -183,7 +183,7 @@ def partitions(pair: Pair, taken: Taken, count: int, megabytes: float, rounds: i
             taken[f"{work}_{asset} s"].append(time.perf_counter() - began)
             if name == "released":
                 began = time.perf_counter()
-                pair.reader.bridge.partner_assets()
+                pair.reader.bridge.list_partner_assets()
                 listed = time.perf_counter()
                 pair.writer.comity("share")
                 taken["partner_assets s"].append(listed - began)

@@ -22,7 +22,7 @@ from libp2p.abc import INetStream
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.custom_types import TProtocol
 
-from comity.gossip.libp2p_host import PIECE_BYTES, MembersSwarm, MuxedByteStream, PeerId, new_host, running
+from comity.gossip.libp2p_host import PIECE_BYTES, MembersSwarm, MuxedByteStream, PeerId, build_host, run_host
 from comity.gossip.libp2p_relay import open_stream
 
 PART_BYTES = 1_048_576
@@ -94,7 +94,7 @@ def over_tls(file: Path, port: int, *, receives: bool) -> None:
 async def over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: FBT001  # trio passes no keywords
     """One stream between two hosts as a node builds them, with Noise."""
     own, other = (RECEIVER, SENDER) if receives else (SENDER, RECEIVER)
-    host, peer = new_host(own, "noise"), PeerId.from_pubkey(create_new_key_pair(other).public_key)
+    host, peer = build_host(own, "noise"), PeerId.from_pubkey(create_new_key_pair(other).public_key)
     swarm, address, done = host.get_network(), f"/ip4/127.0.0.1/tcp/{port}", trio.Event()
     assert isinstance(swarm, MembersSwarm)
     swarm.members = frozenset([peer])
@@ -108,12 +108,12 @@ async def over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: F
         done.set()
 
     host.set_stream_handler(BARE, send)
-    async with running(host, swarm, [] if receives else [address]):
+    async with run_host(host, swarm, [] if receives else [address]):
         if receives:
             await swarm.dial(address, peer)
             began, count = ready(), (await trio.Path(file).stat()).st_size
             pipe = MuxedByteStream(await open_stream(swarm.connections[peer][0], [BARE]))
-            await pipe.widen()
+            await pipe.widen_receive_window()
             while count:
                 count -= len(await pipe.read()) or sys.exit("the sender has ended early")
             await pipe.write(b"end")

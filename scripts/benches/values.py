@@ -13,7 +13,7 @@ import pyarrow as pa
 from benches.figures import figure, lines, machine
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.steps.enforcement.restriction import restricted
+from comity.steps.enforcement.restriction import restrict_table
 
 
 def main() -> None:
@@ -30,7 +30,7 @@ def main() -> None:
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
     works = {
-        "pseudonym": lambda: restricted(table, permitted),
+        "pseudonym": lambda: restrict_table(table, permitted),
         "sha256": lambda: [hashlib.sha256(text).digest() for text in texts],
     }
     taken: dict[str, list[float]] = {name: [] for name in works}

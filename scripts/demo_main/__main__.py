@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts
+from comity.node.dev.interrupts import ignore_interrupts, install_interrupt_handlers
 from comity.protocol.errors import ComityError
 from demo_main import (
     phases_absence,
@@ -91,7 +91,7 @@ PHASES_AFTER: Final = (
 def main() -> int:
     """Run the demo and return its exit status: 0 only if every claim was observed."""
     arguments = read_arguments()
-    heed_interrupts()
+    install_interrupt_handlers()
     out = sys.stderr if arguments.json else sys.stdout
     story = Story(out)
     supervisor = Supervisor()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comity.node.messages.reason_text import obligation_sentence
+from comity.node.messages.reason_text import format_obligation
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.exchange.bundle import decode_bundle
@@ -110,7 +110,7 @@ def _members(relied: dict[bytes, Any], kind: str, outcome: str, subject: bytes) 
 def _spelled(term: Any) -> str:
     """An obligation in words. If there are no words for it, its code and parameters are used."""
     inside = ", ".join(f"{name}={value}" for name, value in sorted(term.parameters.items()))
-    return obligation_sentence(term.code, term.parameters) or (
+    return format_obligation(term.code, term.parameters) or (
         f"{term.code}({inside})" if inside else term.code
     )
 

@@ -19,16 +19,16 @@ class Session:
         client = {"name": "comity-scripts", "version": "1"}
         self._ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self._result()
-        server.tell(json.dumps({"jsonrpc": "2.0", "method": "notifications/initialized"}))
+        server.write_line(json.dumps({"jsonrpc": "2.0", "method": "notifications/initialized"}))
 
     def _ask(self, method: str, **params: Any) -> None:
         self._asked += 1
-        self._server.tell(
+        self._server.write_line(
             json.dumps({"jsonrpc": "2.0", "id": self._asked, "method": method, "params": params})
         )
 
     def _result(self) -> Any:
-        while (reply := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
+        while (reply := json.loads(self._server.read_line(ANSWER_S))).get("id") != self._asked:
             pass
         if "error" in reply:
             raise ChildProcessFailedError(f"{self._server.name} returned an error: {reply['error']}")

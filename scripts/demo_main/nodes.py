@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from comity.node.client import NodeClient, NodeError
-from comity.node.dev.processes import ChildProcess, require_ready
+from comity.node.dev.processes import ChildProcess, wait_until_node_ready
 from demo_main.organizations import STUDY, Organization
 from demo_main.processes import DemoError, Supervisor
 
@@ -68,7 +68,7 @@ class Node:
             ProcessEndedError: the node does not start.
         """
         assert self._running is not None
-        return require_ready(self._running)
+        return wait_until_node_ready(self._running)
 
     @property
     def pid(self) -> int:
@@ -87,7 +87,7 @@ class Node:
 
     def client(self, role: Literal["reader", "operator", "bridge"] = "reader") -> NodeClient:
         """A client of its local API."""
-        return NodeClient.of_home(self.organization.home, role).within(STUDY)
+        return NodeClient.from_directory(self.organization.home, role).with_coalition(STUDY)
 
     def wait_until_connected(self, *members: str) -> None:
         """Wait until this node is connected to these members.
@@ -97,7 +97,7 @@ class Node:
         """
 
         def connected() -> bool:
-            rows = self.client().status()["members"]
+            rows = self.client().get_status()["members"]
             return set(members) <= {row["member"] for row in rows if row["connected"]}
 
         until(connected, MEET_S, f"the node at {self.organization.title} to connect to {', '.join(members)}")
@@ -112,7 +112,7 @@ class Node:
         """
 
         def votes() -> bool:
-            return bool(self.client().status()["votes"])
+            return bool(self.client().get_status()["votes"])
 
         until(votes, MEET_S, f"the node at {self.organization.title} to start voting")
 

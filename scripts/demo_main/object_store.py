@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.lifeline import lifeline_command
+from comity.node.dev.lifeline import build_lifeline_command
 from demo_main.accounts import Account
 from demo_main.nodes import until
 from demo_main.processes import Supervisor
@@ -34,7 +34,7 @@ class ObjectStore:
 
     def start(self, supervisor: Supervisor, account: Account, place: Path) -> None:
         """Start the server. `make_bucket` waits until it answers."""
-        words = lifeline_command(
+        words = build_lifeline_command(
             sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)
         )
         log = place / "object-store.log"

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.lifeline import lifeline_command
+from comity.node.dev.lifeline import build_lifeline_command
 from comity.node.dev.processes import ChildProcess
 from comity.node.launching.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.protocol.errors import ConfigError
@@ -95,7 +95,7 @@ class Orchestrator:
     def _begin(self, name: str, module: str, *words: str) -> None:
         self._running[name] = self._supervisor.start(
             f"the {name} at {self.organization.title}",
-            lifeline_command(sys.executable, "-m", module, *words),
+            build_lifeline_command(sys.executable, "-m", module, *words),
             self.organization.account,
             self._env,
             self.organization.place,
@@ -136,7 +136,7 @@ class Orchestrator:
 
         def so() -> bool:
             self._require_up()
-            state = self.web.state(run)
+            state = self.web.get_run_state(run)
             last_state[:] = [state]
             return state.status in statuses and all(
                 state.tags.get(f"comity/{name}") == value for name, value in tags.items()
@@ -146,7 +146,7 @@ class Orchestrator:
             until(so, RUN_S, f"run {run} to be {' or '.join(statuses)}")
         except (DemoError, OrchestratorError) as exc:
             state = last_state[0] if last_state else None
-            raise DemoError(f"{exc}: {state}{self._running['daemon'].tail()}") from exc
+            raise DemoError(f"{exc}: {state}{self._running['daemon'].format_log_tail()}") from exc
         return last_state[0]
 
     def read(self, run: str) -> Run:
@@ -175,7 +175,7 @@ class Orchestrator:
     def _require_up(self) -> None:
         for running in self._running.values():
             if running.process.poll() is not None:
-                raise DemoError(f"A process exited unexpectedly: {running.name}{running.tail()}")
+                raise DemoError(f"A process exited unexpectedly: {running.name}{running.format_log_tail()}")
 
 
 def _values(entries: list[dict[str, Any]]) -> dict[str, Any]:

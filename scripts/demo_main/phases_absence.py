@@ -123,7 +123,9 @@ def revoke(stage: Stage) -> None:
 def _start_refused(stage: Stage, intent: str) -> str:
     """The code with which the institute's node refuses to begin work under an intent's permit."""
     try:
-        stage.node(stage.cast.institute).client("bridge").start(StartRequest(intent=intent, asset=DRAFT))
+        stage.node(stage.cast.institute).client("bridge").start_output(
+            StartRequest(intent=intent, asset=DRAFT)
+        )
     except NotPermittedError as exc:
         return exc.code
     return "started"
@@ -170,7 +172,7 @@ def _vote_of_board(stage: Stage, intent: str) -> dict[str, Any]:
     view: dict[str, Any] = {}
 
     def voted() -> bool:
-        view.update(stage.node(board).client().intent(intent))
+        view.update(stage.node(board).client().get_intent(intent))
         return board.member in view["votes"]
 
     until(voted, MEET_S, f"the {board.title} to vote")
@@ -256,7 +258,7 @@ def bring_both_back(stage: Stage) -> None:
         "both_back",
         "Both nodes are back online. The deferred intent and the held intent resume automatically",
     ):
-        waiting = [row["intent"] for row in stage.node(cast.institute).client().waiting()]
+        waiting = [row["intent"] for row in stage.node(cast.institute).client().list_waiting_intents()]
         deferred = next((intent for intent in waiting if intent != stage.held), "")
         if stage.held not in waiting or not deferred:
             raise DemoError(
@@ -268,7 +270,9 @@ def bring_both_back(stage: Stage) -> None:
             stage.node(organization).wait_until_ready()
         bridge = stage.node(cast.institute).client("bridge")
         # Before any run: this shows that no run asked again.
-        outcomes = {intent: str(bridge.step(intent, GOES_ON_S).outcome) for intent in (deferred, stage.held)}
+        outcomes = {
+            intent: str(bridge.get_step(intent, GOES_ON_S).outcome) for intent in (deferred, stage.held)
+        }
         _wait_for_the_next_second(stage, outcomes)
         for intent, job, asset, claim in (
             (deferred, "make_enrolment", "enrolment", "owner_back_executed"),
@@ -300,7 +304,7 @@ def _wait_for_the_next_second(stage: Stage, intents: Iterable[str], more_s: int 
     """A permit's time is a whole second. If a run begins in a later second, it has not asked for that permit."""
     client = stage.node(stage.cast.institute).client()
     newest = max(
-        (row["t"] for row in client.decisions() if row["intent"] in set(intents)),
+        (row["t"] for row in client.list_decisions() if row["intent"] in set(intents)),
         default=0,
     )
-    until(lambda: bool(client.status()["now"] > newest + more_s), MEET_S, "the next second")
+    until(lambda: bool(client.get_status()["now"] > newest + more_s), MEET_S, "the next second")

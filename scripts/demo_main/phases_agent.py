@@ -95,7 +95,7 @@ def _suspend(stage: Stage, session: Session) -> None:
     client = AgentClient(stage.node(cast.institute).client())
 
     def is_permitted() -> bool:
-        (call,) = client.agent(cast.agent.path, limit=1)["calls"]
+        (call,) = client.get_agent(cast.agent.path, limit=1)["calls"]
         # The first intent asks for the extract, and the second for the draft.
         return call["arguments"].get("sql") == SLOW and any(
             stage.intent(i)["permit"] for i in call["intents"][1:]

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
-from comity.node.dev.lifeline import lifeline_command
+from comity.node.dev.lifeline import build_lifeline_command
 from demo_main.commands import COMMAND_S, program
 from demo_main.founding import found_further
 from demo_main.nodes import MEET_S, program_environment, until
@@ -35,7 +35,9 @@ def attest(stage: Stage) -> None:
     story, institute, board = stage.story, stage.cast.institute, stage.cast.board
     folder, run = institute.place / REVIEWED, str(uuid.uuid4())
     here, there = (("--home", member.home, "--coalition", REVIEWED) for member in (institute, board))
-    client, publisher = (stage.node(member).client().within(REVIEWED) for member in (institute, board))
+    client, publisher = (
+        stage.node(member).client().with_coalition(REVIEWED) for member in (institute, board)
+    )
     answers: list[dict[str, Any]] = []
 
     def step(wait_s: int = 1, **variables: str) -> int:
@@ -49,8 +51,10 @@ def attest(stage: Stage) -> None:
         return done.status
 
     def tell(what: str, standing: str) -> None:
-        until(lambda: client.intents()[-1]["standing"] == standing, MEET_S, f"the report to be {standing}")
-        view: Any = client.intent(client.intents()[-1]["intent"])
+        until(
+            lambda: client.list_intents()[-1]["standing"] == standing, MEET_S, f"the report to be {standing}"
+        )
+        view: Any = client.get_intent(client.list_intents()[-1]["intent"])
         evidence: Any = (view["evidence"] or [{"tier": 0, "lines": []}])[0]
         answers.append(evidence | {name: view[name] for name in ("intent", "outcome", "ask")})
         deciding = next((line["text"] for line in evidence["lines"] if line["deciding"]), "No evidence.")
@@ -72,7 +76,11 @@ def attest(stage: Stage) -> None:
         tell("`comity exec` runs with a Python interpreter that it cannot measure", "deferred")
         intent = answers[0]["intent"]
         step()
-        until(lambda: bool(publisher.intent(intent)["evidence"]), MEET_S, "the board to receive the evidence")
+        until(
+            lambda: bool(publisher.get_intent(intent)["evidence"]),
+            MEET_S,
+            "the board to receive the evidence",
+        )
         values = stage.comity(board, "reference", "publish", "--from-intent", intent, *there)["record"]
         tell(
             "The step measures its environment, and the board publishes the measurements as reference values",
@@ -123,7 +131,7 @@ def _software_tpm(stage: Stage) -> Generator[str]:
         yield ""
         return
     folder, env = institute.place / REVIEWED, program_environment(institute)
-    command, log = lifeline_command(swtpm, *SWTPM.split()), institute.logs / "swtpm.log"
+    command, log = build_lifeline_command(swtpm, *SWTPM.split()), institute.logs / "swtpm.log"
     running = stage.supervisor.start("swtpm", command, institute.account, env, folder, log)
     until((folder / "tpm").exists, MEET_S, "swtpm to listen")
     yield "tpm2:tpm"

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from comity.steps.storage.disk.asset_folder import sidecar_of
+from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from demo_main.lineage import Lineage, read_lineage
 from demo_main.patients import corrected
 from demo_main.phases_work import RELEASED, require_made, spelled
@@ -140,7 +140,7 @@ def replay(stage: Stage) -> None:
         "Clinic South corrects a follow-up time and releases again. Its old file then replaces the new one",
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
-        older, beside = path.read_bytes(), sidecar_of(path).read_bytes()
+        older, beside = path.read_bytes(), get_sidecar_path(path).read_bytes()
         registry = cast.south.place / "registry" / "patients.csv"
         rows, said_of_it = corrected(registry)
         stage.registry_before = registry.read_bytes()
@@ -149,7 +149,7 @@ def replay(stage: Stage) -> None:
         ticket = stage.ticket(cast.stewards["south"], "release", *RELEASED, run=run_id)
         newer = stage.worker(cast.south).run("release", {"COMITY_TICKET": str(ticket)}, run_id)
         require_made(newer, "patients", "released")
-        with older_in_place(path, older, sidecar_of(path), beside) as change:
+        with older_in_place(path, older, get_sidecar_path(path), beside) as change:
             run = stage.make("make_enrolment")
         failure = run.failure()
         causes = failure.get("comity/causes", [])

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.maintenance.proposal_files import proposal_file
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.maintenance.proposal_files import get_proposal_path
 from comity.node.node_dir.node_directory import NodeDirectory
 from demo_main.nodes import MEET_S, until
 from demo_main.organizations import Organization
@@ -23,7 +23,7 @@ def introduce_ballots(stage: Stage) -> None:
     with story.phase("ballots", "All four members agree that a quorum can change the coalition from now on"):
         others = (cast.north, cast.south, cast.board)
         _change(stage, cast.institute, others, "one_may_be_away", "coalition", "upgrade", "--ballots")
-        status = stage.node(cast.institute).client().status()
+        status = stage.node(cast.institute).client().get_status()
         story.say(
             f"Configuration version (epoch) {status['epoch']} is active. The next change requires"
             f" {status['quorum']} of 4 members."
@@ -84,7 +84,7 @@ def dismiss(stage: Stage) -> None:
         words = ("coalition", "dismiss", cast.board.member)
         epoch = _change(stage, cast.south, others, "partner_silent", *words)
         stage.dismissed = stage.nodes.pop(cast.board.name)
-        status = stage.node(cast.institute).client().status()
+        status = stage.node(cast.institute).client().get_status()
         members = {row["member"] for row in status["members"]}
         run = stage.make("make_enrolment")
         require_made(run, "enrolment")
@@ -124,7 +124,7 @@ def _change(
     proposal = stage.comity(author, "coalition", "propose", file, "--reason", reason, "--home", author.home)
 
     def sign(other: Organization) -> None:
-        copy = proposal_file(NodeDirectory(other.home), bytes.fromhex(proposal["draft"]))
+        copy = get_proposal_path(NodeDirectory(other.home), bytes.fromhex(proposal["draft"]))
         until(copy.exists, MEET_S, f"the proposal to reach {other.title}")
         stage.comity(other, "coalition", "sign", copy, "--yes", "--home", other.home)
 
@@ -134,7 +134,7 @@ def _change(
         # A node writes this file when the epoch is in force for it.
         kept = NodeDirectory(organization.home).coalition
         until(
-            lambda kept=kept: len(read_coalition(kept).epochs) > proposal["epoch"],
+            lambda kept=kept: len(read_coalition_file(kept).epochs) > proposal["epoch"],
             MEET_S,
             f"{organization.title} to activate epoch {proposal['epoch']}",
         )

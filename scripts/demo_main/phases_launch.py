@@ -18,7 +18,7 @@ def ask(stage: Stage) -> None:
     ):
         service = stage.service(cast.north)
         place = service.web.find("release")
-        ticket = service.web.state(stage.launched).tags[TICKET_TAG]
+        ticket = service.web.get_run_state(stage.launched).tags[TICKET_TAG]
         clicked = service.web.launch(Launch(place, ("released",)))
         copied = service.web.launch(Launch(place, tags={TICKET_TAG: ticket}))
         first = service.wait_for(clicked, "FAILURE", outcome="refuse")

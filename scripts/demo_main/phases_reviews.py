@@ -143,7 +143,7 @@ def approve(stage: Stage) -> None:
             return copy.exists(), stage.store.holds(f"{institute.member}/{copy.name}", own.read_bytes())
 
         def waits_for() -> set[str]:
-            rows = stage.node(institute).client().releases()
+            rows = stage.node(institute).client().list_releases()
             return {who for row in rows if row.get("version") == stage.outcomes for who in row["who"]}
 
         until(

@@ -74,7 +74,7 @@ def seal(stage: Stage) -> None:
                 and (board.place / "counted.csv").read_text() == "events\n2\n",
                 "the key request was recorded": len(_keys_of_board(stage)) == 1,
             },
-            records={"version": stage.node(south).client().lineage(ASSET)["target"]},
+            records={"version": stage.node(south).client().get_lineage(ASSET)["target"]},
         )
 
 
@@ -90,7 +90,7 @@ def lock_out(stage: Stage) -> None:
         node.start()
         node.wait_until_ready()
         until(
-            lambda: node.client().status()["epoch"] == stage.node(south).client().status()["epoch"],
+            lambda: node.client().get_status()["epoch"] == stage.node(south).client().get_status()["epoch"],
             MEET_S,
             "the board to receive the new epoch",
         )
@@ -107,5 +107,5 @@ def lock_out(stage: Stage) -> None:
                 "the board did not receive a key": _keys_of_board(stage) == before,
                 "the board's copy is still encrypted": (board.place / FILE).read_bytes().startswith(MAGIC),
             },
-            records={"version": stage.node(south).client().lineage(ASSET)["target"]},
+            records={"version": stage.node(south).client().get_lineage(ASSET)["target"]},
         )

@@ -27,7 +27,9 @@ def second_coalition(stage: Stage) -> None:
         require_made(run, "summary")
         out = institute.place / "summary.bundle"
         stage.comity(institute, "lineage", "export", "summary", "--out", out, *here)
-        version = stage.node(institute).client().within(REGISTER).lineage("summary")["actuations"][0]
+        version = (
+            stage.node(institute).client().with_coalition(REGISTER).get_lineage("summary")["actuations"][0]
+        )
         story.say(
             "summary from pooled -> refuse: the clinics own `pooled` and have not agreed to its transfer to"
             " another coalition."

@@ -20,12 +20,12 @@ def withdraw(stage: Stage) -> None:
         south, institute = cast.south, cast.institute
         linked, file = f"{institute.member}/linked", institute.assets / "linked.parquet"
         at_south, at_institute = stage.node(south).client(), stage.node(institute).client()
-        pooled = at_institute.said_of_version(linked)["actuation"]
+        pooled = at_institute.list_version_reports(linked)["actuation"]
         listed = {"DEMO_WITHDRAWN": f"{WITHDRAWS} {ALSO_WITHDRAWS}"}
         require_made(stage.worker(south).run("withdraw", listed), "withdrawals")
 
         def is_refused() -> bool:
-            return "out_of_date" in at_institute.lineage(pooled)["actuations"][0].get("against", ())
+            return "out_of_date" in at_institute.get_lineage(pooled)["actuations"][0].get("against", ())
 
         until(is_refused, MEET_S, "the linked result to become out of date")
         story.say(
@@ -42,7 +42,7 @@ def withdraw(stage: Stage) -> None:
         )
 
         def counts() -> dict[str, Any]:
-            old = at_south.made_from("referrals")["out_of_date"]
+            old = at_south.list_derived_assets("referrals")["out_of_date"]
             return next((dict(row) for row in old if row["asset"] == linked), {"versions": 0, "deleted": -1})
 
         until(

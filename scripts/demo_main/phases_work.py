@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import pandas as pd
 
-from comity.attestation.authority.signing import key_id
-from comity.node.node_dir.keystore import companion, load_public
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.attestation.authority.signing import compute_key_id
+from comity.node.node_dir.keystore import get_public_key_path, load_public_key
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from demo_main.commands import program
 from demo_main.organizations import OWN, Organization
 from demo_main.patients import (
@@ -70,7 +70,12 @@ def _launched(stage: Stage) -> Run:
     stage.launched = answer["run"]
     state = service.wait_for(answer["run"], "SUCCESS", outcome="restrict", launch="handed")
     run = service.read(answer["run"])
-    permit = stage.node(stage.cast.north).client().within(OWN).decision(run.made["patients"]["comity/permit"])
+    permit = (
+        stage.node(stage.cast.north)
+        .client()
+        .with_coalition(OWN)
+        .get_decision(run.made["patients"]["comity/permit"])
+    )
     began = run.events.get("PIPELINE_START", 0.0)
     stage.story.say(
         f"Clinic North: the steward launches run {run.id[:8]} through GraphQL. The run waits for the"
@@ -124,9 +129,9 @@ def require_made(run: Run, *assets: str) -> None:
 def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: int) -> None:
     """Check the asset that is permitted whole, and stays at home."""
     metadata = run.made["patients"]
-    own = stage.node(organization).client().within(OWN)
-    permit: dict[str, Any] = dict(own.decision(metadata["comity/permit"]))
-    content = own.record(metadata["comity/record"])["body"]["content"]
+    own = stage.node(organization).client().with_coalition(OWN)
+    permit: dict[str, Any] = dict(own.get_decision(metadata["comity/permit"]))
+    content = own.get_record(metadata["comity/record"])["body"]["content"]
     name = f"{organization.member}/patients".encode()
     partners = [other for other in stage.cast.organizations if other is not organization]
     stores = [file for partner in partners for file in partner.home.glob("store*")]
@@ -219,7 +224,7 @@ def pool(stage: Stage) -> None:
         held = worker.wait("make_pooled", "QUEUED", hold="held")
         intent = held.tags["comity/intent"]
         story.say(f"Run {held.id[:8]} is held in the Dagster queue. Waiting for: {held.tags['comity/needs']}")
-        waiting = {row["intent"] for row in stage.node(cast.institute).client().waiting()}
+        waiting = {row["intent"] for row in stage.node(cast.institute).client().list_waiting_intents()}
         before = stage.intent(intent)
         way = give_approval(stage, intent)
         run = worker.wait("make_pooled", "SUCCESS", "FAILURE", "CANCELED")
@@ -290,8 +295,8 @@ def give_approval(stage: Stage, intent: str) -> str:
 
 def key_ids(place: Path) -> set[str]:
     """The ids of the private keys that lie anywhere below a folder. Keys of certificates for TLS sign no records."""
-    public = (companion(path) for path in place.rglob("*.pem"))
-    return {key_id(load_public(path)).hex() for path in public if path.exists()}
+    public = (get_public_key_path(path) for path in place.rglob("*.pem"))
+    return {compute_key_id(load_public_key(path)).hex() for path in public if path.exists()}
 
 
 def spelled(terms: list[dict[str, Any]]) -> str:
@@ -368,7 +373,7 @@ def delegate(stage: Stage) -> None:
         asked = stage.record(cast.institute, metadata["comity/intent"])["body"]
         link = stage.record(cast.institute, asked["credential"])
         delegator = stage.record(cast.institute, link["header"]["authority"])["body"]["subject"]
-        makes = [pattern for pattern in link["body"]["assets"] if not source_of(pattern)]
+        makes = [pattern for pattern in link["body"]["assets"] if not get_extract_source(pattern)]
         story.say(
             f"{asked['requester']} requests drafts/events_by_ecog, a count of deaths ->"
             f" {metadata['comity/outcome']}. {delegator} delegated {', '.join(makes)} to this agent."
@@ -378,7 +383,7 @@ def delegate(stage: Stage) -> None:
             {
                 "the agent is the requester": asked["requester"] == cast.agent.spiffe,
                 "the agent used its own key": link["body"]["key"]["value"]
-                == load_public(cast.agent.public).value.hex(),
+                == load_public_key(cast.agent.public).value.hex(),
                 "the operator delegated the credential": delegator == cast.operator.spiffe,
             },
             records={

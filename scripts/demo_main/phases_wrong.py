@@ -30,7 +30,7 @@ def discard(stage: Stage) -> None:
         failure = run.failure()
         story.say(f"released -> {failure.get('comity/outcome')}: {spelled(failure.get('comity/causes', []))}")
         intent = str(failure.get("comity/intent", ""))
-        standing: dict[str, Any] = stage.node(cast.south).client().intent(intent)
+        standing: dict[str, Any] = stage.node(cast.south).client().get_intent(intent)
         story.say("The staged file is deleted, and partners continue to read the previous version.")
         story.claim(
             "staged_write_discarded",
@@ -56,7 +56,7 @@ def find_wrong(stage: Stage) -> None:
         path = cast.exchange / cast.south.member / "released.parquet"
         wrong = hashlib.sha256(path.read_bytes()).hexdigest()
         south, institute = stage.node(cast.south).client(), stage.node(cast.institute).client()
-        used = _newest(institute.lineage(f"{cast.institute.member}/{LAST}"))
+        used = _newest(institute.get_lineage(f"{cast.institute.member}/{LAST}"))
         report = stage.comity(
             cast.south,
             *("verification", "publish", "released", "--failed", "--check", "follow_up_wrong"),
@@ -67,11 +67,11 @@ def find_wrong(stage: Stage) -> None:
         derived = _made_from(stage, used["actuation"], report["actuation"])
 
         def marked() -> bool:
-            rows = [_newest(institute.lineage(version)) for version in derived]
+            rows = [_newest(institute.get_lineage(version)) for version in derived]
             return all(any(mark["kind"] == "observation" for mark in row["marks"]) for row in rows)
 
         until(marked, MEET_S, "the institute to mark the derived versions as tainted")
-        row = _newest(south.lineage(report["actuation"]))
+        row = _newest(south.get_lineage(report["actuation"]))
         run = stage.worker(cast.south).run("follow")
         require_made(run, "follow_up")
         read = [source["actuation"] for source in run.made["follow_up"]["comity/inputs"]]

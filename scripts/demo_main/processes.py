@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.interrupts import uninterrupted
-from comity.node.dev.lifeline import signal_group
-from comity.node.dev.processes import ChildProcess, end_processes, start_process
+from comity.node.dev.interrupts import defer_interrupts
+from comity.node.dev.lifeline import signal_process_group
+from comity.node.dev.processes import ChildProcess, start_process, stop_processes
 from comity.protocol.errors import ComityError
 from comity_process import ComityProcess
 from demo_main.accounts import Account
@@ -60,7 +60,7 @@ class Supervisor:
         except subprocess.TimeoutExpired:
             raise DemoError(f"{' '.join(argv)} timed out after {timeout_s:g} s.") from None
         finally:
-            signal_group(process.pid, signal.SIGKILL)
+            signal_process_group(process.pid, signal.SIGKILL)
             # Again, to read the rest of the output and to close the pipes.
             process.communicate()
             with self._lock:
@@ -93,12 +93,12 @@ class Supervisor:
 
     def kill(self, child: ChildProcess) -> None:
         """End a process at once, as a loss of power would."""
-        child.end(deadline=0)
+        child.wait_or_kill(deadline=0)
         self._children.remove(child)
 
     def end(self, children: Sequence[ChildProcess]) -> None:
         """End processes in order."""
-        end_processes(children)
+        stop_processes(children)
         # Not before: Ctrl-C may have interrupted this, and then `end_all` does it again.
         self._children = [child for child in self._children if child not in children]
 
@@ -108,14 +108,14 @@ class Supervisor:
             self._ended = True
             programs = list(self._programs)
         for process in programs:
-            signal_group(process.pid, signal.SIGKILL)
+            signal_process_group(process.pid, signal.SIGKILL)
         for process in programs:
             process.wait()
         self.end(self._children)
 
     @contextmanager
     def _starting(self) -> Generator[None, None, None]:
-        with uninterrupted(), self._lock:
+        with defer_interrupts(), self._lock:
             if self._ended:
                 raise DemoError("The demo is shutting down.")
             yield

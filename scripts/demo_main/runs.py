@@ -135,7 +135,7 @@ class Worker:
         Raises:
             DemoError: it does not come up.
         """
-        return float(json.loads(self._running.line(READY_S))["import_dagster_cpu_s"])
+        return float(json.loads(self._running.read_line(READY_S))["import_dagster_cpu_s"])
 
     def run(self, job: str, env: Mapping[str, str] | None = None, run: str | None = None) -> Run:
         """Make a run, and read its event log.
@@ -163,10 +163,10 @@ class Worker:
         return _run_of(self._ask({"do": "wait", "job": job, "statuses": statuses, "hold": hold}))
 
     def _ask(self, request: Mapping[str, Any]) -> Any:
-        self._running.tell(json.dumps(request))
-        answer = json.loads(self._running.line(RUN_S))
+        self._running.write_line(json.dumps(request))
+        answer = json.loads(self._running.read_line(RUN_S))
         if isinstance(answer, dict) and "error" in answer:
-            raise DemoError(f"{self._running.name}: {answer['error']}{self._running.tail()}")
+            raise DemoError(f"{self._running.name}: {answer['error']}{self._running.format_log_tail()}")
         return answer
 
 

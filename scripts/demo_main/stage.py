@@ -122,23 +122,23 @@ class Stage:
     def requester(self, organization: Organization, run: Run) -> str:
         """The id of the subject that requested a run's results, from the intents that the run names."""
         named = {metadata["comity/intent"] for metadata in run.made.values()}
-        in_any = self.node(organization).client().within("")
-        (who,) = {in_any.record(intent)["body"]["requester"] for intent in named}
+        in_any = self.node(organization).client().with_coalition("")
+        (who,) = {in_any.get_record(intent)["body"]["requester"] for intent in named}
         return str(who)
 
     def record(self, organization: Organization, record: str) -> dict[str, Any]:
         """A record, decoded, as an organization's node holds it."""
-        view: dict[str, Any] = self.node(organization).client().record(record)
+        view: dict[str, Any] = self.node(organization).client().get_record(record)
         return view
 
     def intent(self, intent: str) -> dict[str, Any]:
         """The standing of an intent of the institute, as its node reports it."""
-        view: dict[str, Any] = self.node(self.cast.institute).client().intent(intent)
+        view: dict[str, Any] = self.node(self.cast.institute).client().get_intent(intent)
         return view
 
     def decision(self, organization: Organization, decision: str) -> dict[str, Any]:
         """A permit or refusal with its votes, as an organization's node holds it."""
-        view: dict[str, Any] = self.node(organization).client().decision(decision)
+        view: dict[str, Any] = self.node(organization).client().get_decision(decision)
         return view
 
     def look_at_decisions(self) -> None:
@@ -146,7 +146,7 @@ class Stage:
         for node in self.nodes.values():
             if node.up:
                 try:
-                    rows = node.client().decisions()
+                    rows = node.client().list_decisions()
                 except NodeUnreachableError:
                     continue
                 self.decisions.update({row["decision"]: row for row in rows})

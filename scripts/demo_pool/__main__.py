@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from comity.node.cli.terminal.errors import DEFERRED
 from comity.node.client import pool_client
-from comity.protocol.pooling.files import read_proof
+from comity.protocol.pooling.files import decode_pooled_proof
 from demo_pool.study import WARDS, Study
 from demo_short.terminal import Folder, each_runs, perform, require, say
 
@@ -70,7 +70,7 @@ def ask(study: Study) -> None:
         "The institute runs a query. One response is awaiting approval, so there is no result yet:",
         shown(institute, POOL, south.name, west.name, status=DEFERRED),
     )
-    (question,) = pool_client.questions(west.client("operator"), 1)
+    (question,) = pool_client.list_queries(west.client("operator"), 1)
     require(question.state == "waits", "West's response is awaiting approval")
     answer = f"{question.answer_asset} --key officer.pem --credential officer --coalition study"
     say("West's officer reviews the response:", shown(west, f"comity release show {answer}", "burns"))
@@ -84,7 +84,7 @@ def ask(study: Study) -> None:
     )
     require_right(study)
     left = shown(south, f"comity offer --show {question.question[:16]}", "burns")
-    (entry,) = pool_client.questions(south.client("operator"), 1, question.question)
+    (entry,) = pool_client.list_queries(south.client("operator"), 1, question.question)
     require(entry.state == "left", "South's response was sent")
     require(any("burns" in group for group, _, _ in entry.withheld), "South withholds the small group")
     say(
@@ -128,12 +128,12 @@ def verify(study: Study, reviewer: Folder) -> None:
         " result:",
         shown(reviewer, "comity verify wards.proof --roots roots.toml", "42", "46"),
     )
-    proof, north = read_proof((reviewer.path / "wards.proof").read_bytes()), study.clinics[0].name
+    proof, north = decode_pooled_proof((reviewer.path / "wards.proof").read_bytes()), study.clinics[0].name
     answer = proof.answers[north]
     changed = replace(answer, content=answer.content.replace(b'"30"', b'"40"'))
     require(changed != answer, "North's response contains the count 30")
     (reviewer.path / "changed.proof").write_bytes(
-        replace(proof, answers=proof.answers | {north: changed}).written()
+        replace(proof, answers=proof.answers | {north: changed}).to_bytes()
     )
     say(
         "Someone changes North's patient count from 30 to 40. The modified proof fails verification:",

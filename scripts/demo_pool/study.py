@@ -12,9 +12,9 @@ import duckdb
 
 from comity.node.client import NodeClient, pool_client
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.invitation_fingerprint import founders_fingerprint
-from comity.node.dev.coalition_setup import free_ports
-from comity.node.dev.processes import POLL_S, READY_S, ChildProcess, end_processes, require_ready
+from comity.node.coalition.invitation_fingerprint import compute_founders_fingerprint
+from comity.node.dev.coalition_setup import find_free_ports
+from comity.node.dev.processes import POLL_S, READY_S, ChildProcess, stop_processes, wait_until_node_ready
 from comity.node.node_dir.node_directory import NodeDirectory
 from demo_short.terminal import RUNNING, Folder, each_runs, require
 
@@ -46,7 +46,7 @@ class Member(Folder):
         return super().start(command, speaks=speaks)
 
     def client(self, role: str = "bridge") -> NodeClient:
-        return NodeClient.of_home(self.home.path, role).within("study")
+        return NodeClient.from_directory(self.home.path, role).with_coalition("study")
 
     def write_visits(
         self, file: str, rows: int, burns: int, sexes: Sequence[str] = ("female", "male")
@@ -69,10 +69,12 @@ class Study:
 
     @property
     def roots(self) -> Path:
-        return self.institute.home.coalitions()[-1].roots
+        return self.institute.home.list_coalitions()[-1].roots
 
     def init(self) -> None:
-        addresses = {self.institute: f"127.0.0.1:{free_ports(1)[0]}"} | dict.fromkeys(self.clinics, "none")
+        addresses = {self.institute: f"127.0.0.1:{find_free_ports(1)[0]}"} | dict.fromkeys(
+            self.clinics, "none"
+        )
         each_runs(
             {
                 member: f"comity init {member.name} --closed --address {address}"
@@ -85,7 +87,7 @@ class Study:
         command = "comity node start --json --until-eof --log-file node.log"
         self.nodes = [member.start(command, speaks=True) for member in self.members]
         for node in self.nodes:
-            require_ready(node)
+            wait_until_node_ready(node)
 
     def stop(self) -> None:
         _end(self.nodes)
@@ -94,14 +96,14 @@ class Study:
         """Found the coalition by one invitation. Returns the command, without the options that answer its prompts."""
         self.institute.write_visits("visits.csv", 1_000, 50)
         # People compare the fingerprint in a phone call.
-        fingerprint = founders_fingerprint(
-            read_card(member.home.card).entry().member() for member in self.members
+        fingerprint = compute_founders_fingerprint(
+            read_card(member.home.card).to_member_entry().to_member() for member in self.members
         )
         answers = f"--fingerprint {fingerprint.hex()} --automation data-steward --json"
         members = " ".join(f"--member {clinic.name}" for clinic in self.clinics)
         command = f"comity coalition invite --name study --table visits.csv {members}"
         inviting = self.institute.start(f"{command} {options} {answers}", speaks=True)
-        invited = json.loads(inviting.line(READY_S))
+        invited = json.loads(inviting.read_line(READY_S))
         require("codes" in invited, f"the invitation contains codes: {invited}")
         each_runs(
             {
@@ -116,7 +118,7 @@ class Study:
 
     def await_votes(self) -> None:
         def all_vote() -> bool:
-            states = (member.client("reader").status() for member in self.members)
+            states = (member.client("reader").get_status() for member in self.members)
             return all(state["votes"] and state["reachable"] == len(self.members) for state in states)
 
         _await(all_vote, "all nodes are connected and voting")
@@ -125,14 +127,16 @@ class Study:
         client = self.institute.client()
 
         def has_all() -> bool:
-            offers = {offered.terms.name: offered.offers for offered in pool_client.offered_tables(client)}
+            offers = {
+                offered.terms.name: offered.offers for offered in pool_client.list_offered_tables(client)
+            }
             return len(offers[table]) == len(self.clinics)
 
         _await(has_all, "the institute has received all offers")
 
 
 def _end(children: Sequence[ChildProcess]) -> None:
-    end_processes(children)
+    stop_processes(children)
     for child in children:
         RUNNING.remove(child)
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from pyarrow.parquet import read_table
 
-from comity.node.dev.coalition_setup import free_ports
-from comity.node.dev.processes import end_processes, require_ready
+from comity.node.dev.coalition_setup import find_free_ports
+from comity.node.dev.processes import stop_processes, wait_until_node_ready
 from comity.protocol.exchange.sealing import MAGIC
 from demo_short.terminal import RUNNING, Folder, each_runs, perform, require, say
 
@@ -45,7 +45,7 @@ class Organization(Folder):
 def found_coalition(clinic: Organization, institute: Organization) -> None:
     """Make a home for each node, a coalition whose policy both organizations sign, and one of the clinic alone."""
     init = "comity node init --purpose survival_study"
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     each_runs(
         {
             clinic: f"{init} --member clinic.example --listen 127.0.0.1:{ports[0]}",
@@ -69,7 +69,7 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
     ]
     clinic.run("comity key new officer.pem")
     for node in nodes:
-        require_ready(node)
+        wait_until_node_ready(node)
     clinic.run("comity node status --until all")
     automation = "automation/dagster --kind automation --node-key --class data-steward"
     each_runs(dict.fromkeys((clinic, institute), f"{ISSUE} {automation}"))
@@ -203,7 +203,7 @@ def tell(place: Path) -> None:
     shutil.copy(institute.path / "node/roots.toml", stranger.path)
     report = clinic.excerpt("comity audit --class released --out ../results/audit", "../results/audit")
     say("An auditor asks the clinic for a report of all decisions about its released data:", report)
-    end_processes(RUNNING)
+    stop_processes(RUNNING)
     verify_offline(stranger)
 
 

@@ -16,8 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
-from comity.node.dev.processes import ChildProcess, end_processes, environment, start_process
+from comity.node.dev.interrupts import defer_interrupts, ignore_interrupts, install_interrupt_handlers
+from comity.node.dev.processes import ChildProcess, build_child_env, start_process, stop_processes
 from comity.protocol.errors import ComityError
 
 PROGRAMS: Final = Path(sys.executable).parent
@@ -40,14 +40,14 @@ class Folder:
         path.mkdir()
         homes = {"HOME": f"{path}", "COMITY_HOME": f"{path}/node", "DAGSTER_HOME": f"{path}/dagster"}
         plain = {"NO_COLOR": "1", "DAGSTER_DISABLE_TELEMETRY": "yes"}
-        self._variables = environment(**homes, **plain, **variables)
+        self._variables = build_child_env(**homes, **plain, **variables)
 
     def start(self, command: str, *, speaks: bool = False) -> ChildProcess:
         """Start a command that goes on beside this program. Its log is in the folder."""
         program, *words = shlex.split(command)
         log = self.path / f"{program}.log"
         argv = [str(PROGRAMS / program), *words]
-        with uninterrupted():
+        with defer_interrupts():
             child = start_process(command, argv, log, self._variables, cwd=self.path, speaks=speaks)
             RUNNING.append(child)
         return child
@@ -60,7 +60,7 @@ class Folder:
         answer = child.output.read().decode()
         require(child.process.wait() == status, f"`{command}` exits with status {status}:\n{answer}")
         RUNNING.remove(child)
-        child.end(0)
+        child.wait_or_kill(0)
         return answer + (log.read_bytes()[logged:].decode() if status else "")
 
     def run_json(self, command: str) -> Any:
@@ -119,7 +119,7 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
     """Run the demo, and return its exit status: 0 only if every claim holds."""
     keep = _wanted_place(parser)
     place = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
-    heed_interrupts()
+    install_interrupt_handlers()
     try:
         tell(place)
     except KeyboardInterrupt:
@@ -127,13 +127,13 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
     except (ComityError, OSError, subprocess.SubprocessError) as exc:
         print(
             f"\nThe demo failed: {exc}",
-            *(program.tail() for program in RUNNING if program.process.poll()),
+            *(program.format_log_tail() for program in RUNNING if program.process.poll()),
             file=sys.stderr,
         )
         return 1
     finally:
         ignore_interrupts()
-        end_processes(RUNNING)
+        stop_processes(RUNNING)
         if keep is None:
             shutil.rmtree(place, ignore_errors=True)
     say("Next steps:", next_steps)

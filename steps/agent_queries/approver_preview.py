@@ -16,13 +16,13 @@ import numpy as np
 
 from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection, VersionContent
 from comity.node.client.runner_pipe import JobResult, RunnerSettings
-from comity.steps.agent_queries.sources import file_of
-from comity.steps.enforcement.masking import with_persons
+from comity.steps.agent_queries.sources import open_version_file
+from comity.steps.enforcement.masking import add_person_id_columns
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation
 from comity.steps.tables import csv_cells
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
-from comity.steps.tables.pandas_types import decoded, pa, pd
+from comity.steps.tables.pandas_types import decode_dictionary, pa, pd
 from comity.steps.tables.parquet_batches import ParquetTable
 
 ROWS_SHOWN: Final = 20
@@ -46,25 +46,28 @@ class _TableFile:
         self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
         self.schema: Any
         if self._is_csv:
-            names = csv_cells.column_names(self._view().read(PART_BYTES))
+            names = csv_cells.read_csv_header(self._open_stream().read(PART_BYTES))
             self.schema = pa.schema((name, pa.string()) for name in names)
         else:
             self.schema = ParquetTable(file).schema
 
-    def _view(self) -> Any:
-        return io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.view()
+    def _open_stream(self) -> Any:
+        return io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.open_view()
 
-    def batches(self, names: Sequence[str]) -> Iterator[Any]:
+    def iter_batches(self, names: Sequence[str]) -> Iterator[Any]:
         if self._is_csv:
-            return csv_cells.in_batches(self._view(), self.schema)
-        return ParquetTable(self._file).rows_of(names)
+            return csv_cells.iter_csv_batches(self._open_stream(), self.schema)
+        return ParquetTable(self._file).iter_column_batches(names)
 
-    def cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
+    def read_cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
         """Some columns of the rows at some places, as texts."""
-        rows, first, batches = dict[int, list[str | None]](), 0, self.batches(names[:COLUMNS_SHOWN])
+        rows, first, batches = dict[int, list[str | None]](), 0, self.iter_batches(names[:COLUMNS_SHOWN])
         while len(rows) < len(places) and (batch := next(batches, None)) is not None:
             for place in (at for at in places if first <= at < first + len(batch)):
-                rows[place] = [_cut(_text(batch[name][place - first])) for name in names[:COLUMNS_SHOWN]]
+                rows[place] = [
+                    _truncate_cell(_format_value(batch[name][place - first]))
+                    for name in names[:COLUMNS_SHOWN]
+                ]
             first += len(batch)
         return [rows[place] for place in places if place in rows]
 
@@ -72,7 +75,7 @@ class _TableFile:
 def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult:
     """Show a version whose file has the recorded digest. No error repeats a value, because errors may be logged."""
     try:
-        file = file_of(settings, job, job.version)
+        file = open_version_file(settings, job, job.version)
         if file is None:
             return JobResult(
                 "data_unreadable", "The node found no readable file that matches this version's content hash."
@@ -84,7 +87,7 @@ def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult
                 " the recorded hash."
             )
             return JobResult(parts=[ResultPreviewSection("file", "File", [note])])
-        return JobResult(parts=_PreviewBuilder(job, settings, _TableFile(file, job.version)).parts())
+        return JobResult(parts=_PreviewBuilder(job, settings, _TableFile(file, job.version)).build_sections())
     except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
         return JobResult("data_unreadable", f"Cannot read the file for this version ({type(exc).__name__}).")
 
@@ -100,22 +103,23 @@ class _PreviewBuilder:
         self._keys = {name: secrets.token_hex(8) for name in self._names}
         self._ends = time.monotonic() + settings.seconds
 
-    def parts(self) -> list[ResultPreviewSection]:
+    def build_sections(self) -> list[ResultPreviewSection]:
         job, table = self._job, self._table
         columns = ResultPreviewSection("columns", "Columns", [], ["column", "type", "classes"])
         columns.rows = [
-            [f.name, _cut(str(f.type)), ", ".join(job.classes.get(f.name, ()))] for f in table.schema
+            [f.name, _truncate_cell(str(f.type)), ", ".join(job.classes.get(f.name, ()))]
+            for f in table.schema
         ]
         first = ResultPreviewSection(
             "rows", "First rows", [], self._names[:COLUMNS_SHOWN], counts={"rows": table.rows}
         )
-        first.rows = table.cells(range(ROWS_SHOWN), self._names)
+        first.rows = table.read_cells(range(ROWS_SHOWN), self._names)
         first.notes = [f"Showing {len(first.rows)} of {table.rows:,} rows."]
         if len(self._names) > COLUMNS_SHOWN:
             first.notes.append(f"Showing the first {COLUMNS_SHOWN} of {len(self._names)} columns.")
         groups = ResultPreviewSection("groups", "Smallest groups")
         changes = ResultPreviewSection("changes", "Changes since the last released version")
-        for part, fill in ((groups, self._groups), (changes, self._changes)):
+        for part, fill in ((groups, self._fill_smallest_groups), (changes, self._fill_changes)):
             try:
                 fill(part)
             except _LimitExceededError as exc:
@@ -130,7 +134,7 @@ class _PreviewBuilder:
                 )
         return [columns, first, groups, changes]
 
-    def _groups(self, part: ResultPreviewSection) -> None:
+    def _fill_smallest_groups(self, part: ResultPreviewSection) -> None:
         by, person = self._job.grouped_by, self._job.person
         if not by:
             part.notes.append(
@@ -138,15 +142,15 @@ class _PreviewBuilder:
                 " quasi-identifier for this result."
             )
             return
-        hashes = self._hashes(self._table, by)
+        hashes = self._hash_rows(self._table, by)
         first, group, rows = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)[1:]
         sizes = {"rows": rows}
         if person:
-            persons = self._hashes(self._table, [person], of_persons=True)
+            persons = self._hash_rows(self._table, [person], of_persons=True)
             once = np.unique(hashes + persons, return_index=True)[1]
             sizes = {"persons": np.bincount(group[once[persons[once] != 0]], minlength=len(rows)), **sizes}
         smallest = np.lexsort([first, *reversed(sizes.values())])[: ROWS_SHOWN // 2].tolist()
-        labels = self._table.cells(first[smallest].tolist(), by)
+        labels = self._table.read_cells(first[smallest].tolist(), by)
         part.columns, part.counts = [*sizes, *by[:COLUMNS_SHOWN]], {"groups": len(rows)}
         part.rows = [
             [*(str(s[n]) for s in sizes.values()), *row] for n, row in zip(smallest, labels, strict=True)
@@ -159,7 +163,7 @@ class _PreviewBuilder:
             " several rows.",
         ]
 
-    def _changes(self, part: ResultPreviewSection) -> None:
+    def _fill_changes(self, part: ResultPreviewSection) -> None:
         """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
         before, new = self._job.before, self._table
         if before is None:
@@ -168,7 +172,7 @@ class _PreviewBuilder:
         part.notes.append(
             f"Row count: {before.rows:,} in version {before.generation}, {new.rows:,} in this version."
         )
-        file = file_of(self._settings, self._job, before) if _is_table(before) else None
+        file = open_version_file(self._settings, self._job, before) if _is_table(before) else None
         old = _TableFile(file, before) if file is not None else None
         names = before.columns if old is None else old.schema.names
         shared = [name for name in self._names if name in names]
@@ -189,46 +193,48 @@ class _PreviewBuilder:
             why = gone if old is None else "the two versions have no columns in common"
             part.notes.append(f"The rows cannot be compared, because {why}.")
             return
-        values, first, more = np.unique(self._hashes(new, shared), return_index=True, return_counts=True)
-        rows, earlier = int(more.sum()), np.sort(self._hashes(old, shared))
+        values, first, more = np.unique(self._hash_rows(new, shared), return_index=True, return_counts=True)
+        rows, earlier = int(more.sum()), np.sort(self._hash_rows(old, shared))
         more -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
         added = int(more[more > 0].sum())
         removed = len(earlier) - rows + added
         part.counts = {"added": added, "removed": removed}
         part.columns = self._names[:COLUMNS_SHOWN]
-        part.rows = new.cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
+        part.rows = new.read_cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
         if any(changed.values()):
             part.notes.append("Rows are compared using only the columns that exist in both versions.")
         part.notes.append(f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.")
         if added:
             part.notes.append("Examples of added rows:")
 
-    def _hashes(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
+    def _hash_rows(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
         parts, rows = [np.zeros(0, np.uint64)], 0
-        for batch in table.batches(names):
+        for batch in table.iter_batches(names):
             if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
                 raise _LimitExceededError("`memory_mb`")
             if time.monotonic() > self._ends:
                 raise _LimitExceededError("`seconds`")
             if of_persons:
-                batch = with_persons(batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
+                batch = add_person_id_columns(
+                    batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])]
+                )  # noqa: PLW2901
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
-            hashes = map(_hashed, columns, map(self._keys.__getitem__, names))
+            hashes = map(_hash_column, columns, map(self._keys.__getitem__, names))
             parts.append(sum(hashes, np.zeros(len(batch), np.uint64)))
         return np.concatenate(parts)
 
 
-def _hashed(chunks: Any, key: str) -> Any:
+def _hash_column(chunks: Any, key: str) -> Any:
     """The hash of each value of a column under a key of 16 hex digits; 0 for a missing value."""
-    column = decoded(chunks).combine_chunks()
+    column = decode_dictionary(chunks).combine_chunks()
     kind, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
     if pa.types.is_primitive(kind) and not pa.types.is_null(kind) and kind.bit_width in (8, 16, 32, 64):
         bits = column.view(f"int{kind.bit_width}").fill_null(0).to_numpy().astype(np.uint64)
         mixed = pd.util.hash_array(bits ^ np.uint64(int(key, 16)))
         return pd.util.hash_array(mixed + np.uint64(int(key[::-1], 16))) * has_value
     if pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType):
-        texts = pa.array(map(_text, column), pa.large_string())
+        texts = pa.array(map(_format_value, column), pa.large_string())
     else:
         texts = column.cast(pa.large_binary() if "binary" in str(kind) else pa.large_string())
     coded = texts.fill_null("").dictionary_encode()
@@ -238,19 +244,21 @@ def _hashed(chunks: Any, key: str) -> Any:
     return hashes[coded.indices.to_numpy()] * has_value
 
 
-def _text(value: Any, *, is_inner: bool = False) -> str | None:
+def _format_value(value: Any, *, is_inner: bool = False) -> str | None:
     """The exact text of a value of Arrow: bytes in hex, and texts inside a list or a struct in quotes."""
     kind = value.type
     if not value.is_valid:
         return "NULL" if is_inner else None
     if isinstance(value, pa.DictionaryScalar | pa.ExtensionScalar):
-        return _text(value.value, is_inner=is_inner)
+        return _format_value(value.value, is_inner=is_inner)
     if pa.types.is_struct(kind):
         return (
-            "{" + ", ".join(f"{f.name}: {_text(value[n], is_inner=True)}" for n, f in enumerate(kind)) + "}"
+            "{"
+            + ", ".join(f"{f.name}: {_format_value(value[n], is_inner=True)}" for n, f in enumerate(kind))
+            + "}"
         )
     if pa.types.is_nested(kind):
-        return "[" + ", ".join(str(_text(inner, is_inner=True)) for inner in value.values) + "]"
+        return "[" + ", ".join(str(_format_value(inner, is_inner=True)) for inner in value.values) + "]"
     if "binary" in str(kind):
         return f"0x{value.as_py().hex()}"
     if "string" in str(kind):
@@ -258,7 +266,7 @@ def _text(value: Any, *, is_inner: bool = False) -> str | None:
     return str(value.cast(pa.string()).as_py())
 
 
-def _cut(text: str | None) -> str | None:
+def _truncate_cell(text: str | None) -> str | None:
     if text is None or len(text) <= CELL_CHARS:
         return text
     return f"{text[:CELL_CHARS]}... ({len(text) - CELL_CHARS:,} more characters)"

@@ -17,10 +17,10 @@ from itertools import count, pairwise
 from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.steps.agent_queries.sandbox_types import RESULT_TYPES, nested_type, selection_file
-from comity.steps.tables.arrow import Table, arrow_table, inner_fields, pa, pc, pd, shows_no_value
+from comity.steps.agent_queries.sandbox_types import RESULT_TYPES, format_nested_type, get_select_list_path
+from comity.steps.tables.arrow import Table, convert_to_arrow, get_child_fields, pa, pc, pd, redact_errors
 from comity.steps.tables.batches import BatchedTable
-from comity.steps.tables.data_frames import PANDAS, of_pandas
+from comity.steps.tables.data_frames import PANDAS, with_default_pandas_kind
 from comity.steps.tables.duckdb_types import (
     AS_TEXT,
     ENUM,
@@ -28,15 +28,15 @@ from comity.steps.tables.duckdb_types import (
     OPAQUE,
     WHOLE,
     TypeMarkers,
-    literal,
-    marks_in,
-    quoted,
-    with_marks,
+    quote_identifier,
+    quote_literal,
+    read_type_markers,
+    with_type_markers,
 )
-from comity.steps.tables.formats import unwritable
-from comity.steps.tables.leaves import leaf_types, mapped, nesting_of
-from comity.steps.tables.pandas_types import ARROW_ERRORS, KIND, schema_metadata
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.leaves import get_nesting_kind, list_leaf_types, map_leaves
+from comity.steps.tables.pandas_types import ARROW_ERRORS, KIND, get_schema_metadata
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 
 CATEGORIES_MAX: Final = 100_000
 """Most categories of an ENUM. The definition of a view lists them."""
@@ -65,28 +65,32 @@ class ExtractTypeConverter:
         """By column: its types in Arrow, each under the types that its leaves are cast to."""
         self._refused: dict[str, str] = {}
 
-    @shows_no_value
-    def taken(self, value: Any) -> Any:
+    @redact_errors
+    def normalize_input(self, value: Any) -> Any:
         """A table in Arrow's plain types, which a permit can be applied to.
 
         Raises:
             UnwritableError: the value is no table, or Arrow cannot hold a column.
         """
         if isinstance(value, pd.DataFrame):
-            value = of_pandas(arrow_table(self._with_index(value)))
-        table = value if isinstance(value, ParquetTable) else arrow_table(value)
-        metadata = schema_metadata(table.schema)
+            value = with_default_pandas_kind(convert_to_arrow(self._move_index_to_columns(value)))
+        table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
+        metadata = get_schema_metadata(table.schema)
         # DuckDB shows 26 hours from pandas as a day and two hours.
         self._has_days = metadata.get(KIND, _PANDAS if isinstance(table, ParquetTable) else b"") == _PANDAS
-        for name, marks in marks_in(metadata).items():
+        for name, marks in read_type_markers(metadata).items():
             self._marks |= {(name.casefold(), leaf): mark for leaf, mark in enumerate(marks) if mark}
-        names = [field.name for field in table.schema if any(map(_is_wrapped, leaf_types(field.type)))]
+        names = [
+            field.name
+            for field in table.schema
+            if any(map(_is_encoded_or_extension, list_leaf_types(field.type)))
+        ]
         if not names:
             return table
         plain = functools.partial(_map_columns, names=names, change=self._unwrap_leaf)
-        return _mapped_reader(table, plain) if isinstance(table, ParquetTable) else plain(table)
+        return _build_transforming_reader(table, plain) if isinstance(table, ParquetTable) else plain(table)
 
-    def _with_index(self, frame: Any) -> Any:
+    def _move_index_to_columns(self, frame: Any) -> Any:
         """A data frame whose index levels with names are columns. They are served only if the permit lists them."""
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
         return (frame.reset_index(levels) if levels and self._is_listed else frame).reset_index(drop=True)
@@ -98,9 +102,9 @@ class ExtractTypeConverter:
         if pa.types.is_dictionary(kind):
             values = array.dictionary
             if isinstance(values.type, pa.BaseExtensionType):
-                values = _labels(values)
+                values = _format_extension_values(values)
                 array = pa.DictionaryArray.from_arrays(array.indices, values, ordered=kind.ordered)
-            if _is_text(values.type) and (kind.ordered or self._marks.get(leaf) == ENUM):
+            if _is_string_type(values.type) and (kind.ordered or self._marks.get(leaf) == ENUM):
                 self._orders[leaf].add(tuple(dict.fromkeys(values.drop_null().to_pylist())))
                 self._ordered |= {leaf} if kind.ordered else set()
             return array
@@ -109,60 +113,64 @@ class ExtractTypeConverter:
         if kind.extension_name in ("arrow.uuid", "arrow.json"):
             self._marks[leaf] = kind.extension_name.removeprefix("arrow.").upper()
         if kind.extension_name in ("arrow.uuid", "pandas.period"):
-            return _labels(array)
+            return _format_extension_values(array)
         return array.storage.cast(pa.bool_()) if kind.extension_name == "arrow.bool8" else array.storage
 
-    def written(self, kept: Any) -> BatchedTable:
+    def convert_for_parquet(self, kept: Any) -> BatchedTable:
         """The permitted part of a table, in types that Parquet keeps."""
         batches = kept if isinstance(kept, BatchedTable) else BatchedTable(kept.schema, iter([kept]))
         self._names.update(batches.schema.names)
         names: list[str] = []
         for field in batches.schema:
-            leaves = leaf_types(field.type)
+            leaves = list_leaf_types(field.type)
             marks = [self._marks.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))]
-            if lost := max(map(_lost_type, leaves, marks)):
+            if lost := max(map(_get_unsupported_type_name, leaves, marks)):
                 self._refused[field.name] = (
                     f"Its type, {lost}, is not supported. Cast it to another type in the asset"
                 )
-            if lost or any(marks) or nesting_of(field.type) or not _is_kept(field.type):
+            if lost or any(marks) or get_nesting_kind(field.type) or not _is_preserved_by_parquet(field.type):
                 names.append(field.name)
             elif not pa.types.is_null(field.type):
                 self._seen[field.name].setdefault(("",), field.type)
         if not names:
             return batches
-        tables = (self._table_for_parquet(table, names) for table in batches.tables)
-        return BatchedTable(self._table_for_parquet(_empty(batches.schema), names).schema, tables)
+        tables = (self._convert_table_for_parquet(table, names) for table in batches.tables)
+        return BatchedTable(
+            self._convert_table_for_parquet(_create_empty_table(batches.schema), names).schema, tables
+        )
 
-    @shows_no_value
-    def _table_for_parquet(self, table: Table, names: Sequence[str]) -> Table:
+    @redact_errors
+    def _convert_table_for_parquet(self, table: Table, names: Sequence[str]) -> Table:
         for name in names:
             column = table.column(name)
-            casts = [""] * len(leaf_types(column.type))
+            casts = [""] * len(list_leaf_types(column.type))
             if name in self._refused:
                 values = pa.nulls(len(column))
             else:
-                values = _map_leaves(name, column, functools.partial(self._leaf_for_parquet, name, casts))
+                values = _map_leaves(
+                    name, column, functools.partial(self._convert_leaf_for_parquet, name, casts)
+                )
                 if column.null_count < len(column):
                     self._seen[name].setdefault(tuple(casts), column.type)
             table = table.set_column(table.column_names.index(name), name, values)
         return table
 
-    def _leaf_for_parquet(self, name: str, casts: list[str], array: Any, number: int) -> Any:
+    def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, number: int) -> Any:
         """A leaf as Parquet keeps it. `casts` gets the type that the view has to cast it to."""
         kind, leaf = array.type, (name.casefold(), number)
         mark = self._marks.get(leaf, "")
         if pa.types.is_dictionary(kind):
             array = array.dictionary_decode()
             kind = array.type
-            if leaf in self._orders and _is_text(kind):
+            if leaf in self._orders and _is_string_type(kind):
                 casts[number] = ENUM
                 if len(self._served[leaf]) <= CATEGORIES_MAX:
                     self._served[leaf].update(pc.unique(array).drop_null().to_pylist())
                 return array
         if pa.types.is_duration(kind) or pa.types.is_interval(kind):
             casts[number] = _INTERVAL
-            return _duration_texts(array, has_days=self._has_days)
-        if _fits_mark(array, mark):
+            return _format_durations(array, has_days=self._has_days)
+        if _fits_type_hint(array, mark):
             casts[number] = mark
         elif mark == "UHUGEINT" and pa.types.is_decimal(kind):
             self._refused[name] = "Its type, UHUGEINT, is not supported. Cast it to another type in the asset"
@@ -175,7 +183,7 @@ class ExtractTypeConverter:
             return array.cast(pa.decimal128(kind.precision, kind.scale))
         return array.cast(pa.float32()) if pa.types.is_float16(kind) else array
 
-    def finish(self, files: Sequence[str]) -> None:
+    def write_view_casts(self, files: Sequence[str]) -> None:
         """Write the casts of the view beside the files of the table, if it needs any.
 
         Raises:
@@ -183,23 +191,23 @@ class ExtractTypeConverter:
         """
         replaced: list[str] = []
         for name in sorted(self._names):
-            cast = "" if name in self._refused else self._cast(name)
+            cast = "" if name in self._refused else self._build_cast_expression(name)
             if name in self._refused:
                 problem = (
                     f"Cannot query column {name!r}. {self._refused[name]}, or omit the column from the query."
                 )
-                cast = f"error({literal(problem)})::VARCHAR"
+                cast = f"error({quote_literal(problem)})::VARCHAR"
             if cast and sum(name.lower() == other.lower() for other in self._names) > 1:
                 message = (
                     f"The name of column {name!r} differs from another column's name only by case. Rename"
                     " one of them."
                 )
-                raise unwritable("columns_not_named", message)
-            replaced += [f"{cast} AS {quoted(name)}"] if cast else []
+                raise build_unwritable_error("columns_not_named", message)
+            replaced += [f"{cast} AS {quote_identifier(name)}"] if cast else []
         if replaced:
-            selection_file(files).write_bytes(f"* REPLACE ({', '.join(replaced)})".encode())
+            get_select_list_path(files).write_bytes(f"* REPLACE ({', '.join(replaced)})".encode())
 
-    def _cast(self, name: str) -> str:
+    def _build_cast_expression(self, name: str) -> str:
         """The expression that gives a column its type; empty if it has its type, or is refused."""
         seen = self._seen[name]
         if len(seen) > 1 and any(
@@ -211,11 +219,13 @@ class ExtractTypeConverter:
         if len(seen) != 1:
             return ""
         ((casts, kind),) = seen.items()
-        wanted = [self._enum(name, number) if cast == ENUM else cast for number, cast in enumerate(casts)]
-        is_needed = any(wanted) or nesting_of(kind) == "array"
-        return f"{quoted(name)}::{_sql_type(kind, wanted, count())}" if is_needed else ""
+        wanted = [
+            self._build_enum_type(name, number) if cast == ENUM else cast for number, cast in enumerate(casts)
+        ]
+        is_needed = any(wanted) or get_nesting_kind(kind) == "array"
+        return f"{quote_identifier(name)}::{_to_sql_type(kind, wanted, count())}" if is_needed else ""
 
-    def _enum(self, name: str, number: int) -> str:
+    def _build_enum_type(self, name: str, number: int) -> str:
         """The type of a leaf with categories. It names only those that served rows have."""
         leaf = name.casefold(), number
         served = self._served[leaf]
@@ -224,40 +234,40 @@ class ExtractTypeConverter:
                 f"It has more than {CATEGORIES_MAX} ordered categories, or a category that contains a null"
                 " byte. Convert it to a string column"
             )
-        elif (order := _one_order(self._orders[leaf], served)) is None:
+        elif (order := _merge_category_orders(self._orders[leaf], served)) is None:
             why = (
                 "Its partitions do not determine a single order for its categories. Use the same categories"
                 " in every partition"
             )
         else:
-            return f"ENUM({', '.join(map(literal, order))})" if order else "VARCHAR"
+            return f"ENUM({', '.join(map(quote_literal, order))})" if order else "VARCHAR"
         if leaf in self._ordered:
             self._refused[name] = why
         return "VARCHAR"
 
 
-@shows_no_value
-def result_in(result: ParquetTable) -> Any:
+@redact_errors
+def read_query_result(result: ParquetTable) -> Any:
     """The result that `sandbox_types.result_copy` has written, as a reader with the types that a version gets.
 
     Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
     """
     stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES.encode()].decode()))
-    marks: TypeMarkers = marks_in({MARKS: json.dumps(stored).encode()})
+    marks: TypeMarkers = read_type_markers({MARKS: json.dumps(stored).encode()})
     wide: set[_LeafKey] = set()
     used: dict[_LeafKey, set[str]] = defaultdict(set)
 
-    def look(name: str, array: Any, number: int) -> Any:
+    def scan_leaf(name: str, array: Any, number: int) -> Any:
         mark = marks[name][number]
         if mark == ENUM:
             used[name, number].update(pc.unique(array).drop_null().to_pylist())
-        elif (mark in WHOLE and not _fit_int64(array)) or (
+        elif (mark in WHOLE and not _fits_int64(array)) or (
             mark == _INTERVAL and pc.any(pc.match_substring_regex(array, "year|mon")).as_py()
         ):
             wide.add((name, number))
         return array
 
-    def typed(name: str, array: Any, number: int) -> Any:
+    def restore_leaf_type(name: str, array: Any, number: int) -> Any:
         mark = "" if (name, number) in wide else marks[name][number]
         if mark == ENUM:
             # A category that no row has would carry a value of another row into the version.
@@ -266,25 +276,28 @@ def result_in(result: ParquetTable) -> Any:
             )
             return pa.DictionaryArray.from_arrays(pc.index_in(array, value_set=values), values, ordered=True)
         if mark == _INTERVAL:
-            return _evaluated("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
+            return _evaluate_sql_expression("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
         return array.cast(pa.int64()) if mark in WHOLE else array
 
     names = list(marks)
     if names:
-        for table in result.rows_of(names):
-            _map_columns(table, names, look)
-    return _mapped_reader(
-        result, lambda table: with_marks(_map_columns(table, names, typed).replace_schema_metadata(), marks)
+        for table in result.iter_column_batches(names):
+            _map_columns(table, names, scan_leaf)
+    return _build_transforming_reader(
+        result,
+        lambda table: with_type_markers(
+            _map_columns(table, names, restore_leaf_type).replace_schema_metadata(), marks
+        ),
     )
 
 
-def _mapped_reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
+def _build_transforming_reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
     """The rows of a file as a reader, changed batch by batch."""
-    batches = (part for batch in reader_of(table) for part in change(pa.table(batch)).to_batches())
-    return pa.RecordBatchReader.from_batches(change(_empty(table.schema)).schema, batches)
+    batches = (part for batch in to_batch_reader(table) for part in change(pa.table(batch)).to_batches())
+    return pa.RecordBatchReader.from_batches(change(_create_empty_table(table.schema)).schema, batches)
 
 
-def _empty(schema: Any) -> Table:
+def _create_empty_table(schema: Any) -> Table:
     return pa.Table.from_batches([], schema)
 
 
@@ -297,27 +310,27 @@ def _map_columns(table: Table, names: Iterable[str], change: Callable[[str, Any,
 
 def _map_leaves(name: str, column: Any, change: Callable[[Any, int], Any]) -> Any:
     try:
-        return mapped(column, change)
+        return map_leaves(column, change)
     except (*ARROW_ERRORS, importlib.import_module("duckdb").Error):
         message = (
             f"The values in column {name!r} cannot be stored without changing them. Cast the column to a"
             " primitive type."
         )
-        raise unwritable("column_not_writable", message, column=name) from None
+        raise build_unwritable_error("column_not_writable", message, column=name) from None
 
 
-def _is_wrapped(kind: Any) -> bool:
+def _is_encoded_or_extension(kind: Any) -> bool:
     types = pa.types
     return bool(
         isinstance(kind, pa.BaseExtensionType) or types.is_dictionary(kind) or types.is_run_end_encoded(kind)
     )
 
 
-def _is_text(kind: Any) -> bool:
+def _is_string_type(kind: Any) -> bool:
     return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))
 
 
-def _is_kept(kind: Any) -> bool:
+def _is_preserved_by_parquet(kind: Any) -> bool:
     """Whether DuckDB reads a type from Parquet as it reads it from Arrow."""
     types = pa.types
     if types.is_timestamp(kind):
@@ -328,7 +341,7 @@ def _is_kept(kind: Any) -> bool:
     return not any(is_one(kind) for is_one in others)
 
 
-def _lost_type(kind: Any, mark: str) -> str:
+def _get_unsupported_type_name(kind: Any, mark: str) -> str:
     """The name of the type of a leaf whose values cannot arrive; empty if they can."""
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if mark in OPAQUE or (mark in AS_TEXT and (pa.types.is_binary(kind) or pa.types.is_time(kind))):
@@ -339,7 +352,7 @@ def _lost_type(kind: Any, mark: str) -> str:
     return mark or str(kind).partition("<")[0] if is_lost else ""
 
 
-def _labels(array: Any) -> Any:
+def _format_extension_values(array: Any) -> Any:
     """Values of an extension type as the texts that Python shows, such as `2026-01` or `(0, 18]`."""
     encoded = pc.dictionary_encode(array.storage) if pa.types.is_primitive(array.type.storage_type) else None
     distinct = array if encoded is None else array.type.wrap_array(encoded.dictionary)
@@ -348,10 +361,10 @@ def _labels(array: Any) -> Any:
     return texts if encoded is None else texts.take(encoded.indices)
 
 
-def _duration_texts(array: Any, *, has_days: bool) -> Any:
+def _format_durations(array: Any, *, has_days: bool) -> Any:
     """Durations or intervals as DuckDB reads them. Like DuckDB, this leaves out nanoseconds."""
     if pa.types.is_interval(array.type):
-        return _evaluated("x::VARCHAR", array).cast(pa.string())
+        return _evaluate_sql_expression("x::VARCHAR", array).cast(pa.string())
     micros = array.cast(pa.duration("us"), safe=array.type.unit != "ns").cast(pa.int64())
     days = pc.divide(micros, _DAY_US) if has_days else pc.multiply(micros, 0)
     rest = pc.subtract(micros, pc.multiply(days, _DAY_US))
@@ -360,19 +373,19 @@ def _duration_texts(array: Any, *, has_days: bool) -> Any:
     )
 
 
-def _fits_mark(array: Any, mark: str) -> bool:
+def _fits_type_hint(array: Any, mark: str) -> bool:
     """Whether values are the same in the type of a mark. A step or a permit may have replaced them since."""
     kind = array.type
     if mark in WHOLE:
         is_whole = pa.types.is_integer(kind) or (pa.types.is_decimal(kind) and not kind.scale)
         return bool(is_whole and (mark == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
-    if mark not in AS_TEXT or not _is_text(kind):
+    if mark not in AS_TEXT or not _is_string_type(kind):
         return False
-    same = _evaluated(f"TRY_CAST(x AS {mark})::VARCHAR IS NOT DISTINCT FROM x", array)
+    same = _evaluate_sql_expression(f"TRY_CAST(x AS {mark})::VARCHAR IS NOT DISTINCT FROM x", array)
     return bool(pc.all(same, min_count=0).as_py())
 
 
-def _fit_int64(array: Any) -> bool:
+def _fits_int64(array: Any) -> bool:
     try:
         array.cast(pa.int64())
     except pa.ArrowInvalid:
@@ -380,7 +393,7 @@ def _fit_int64(array: Any) -> bool:
     return True
 
 
-def _one_order(orders: Iterable[Sequence[str]], served: set[str]) -> list[str] | None:
+def _merge_category_orders(orders: Iterable[Sequence[str]], served: set[str]) -> list[str] | None:
     """The one order of some categories that fits all of these orders; None if there is none, or several."""
     sorter = graphlib.TopologicalSorter[str](dict.fromkeys(served, ()))
     for order in orders:
@@ -397,29 +410,31 @@ def _one_order(orders: Iterable[Sequence[str]], served: set[str]) -> list[str] |
     return None if ready else merged
 
 
-def _sql_type(kind: Any, casts: Sequence[str], numbers: Iterator[int]) -> str:
+def _to_sql_type(kind: Any, casts: Sequence[str], numbers: Iterator[int]) -> str:
     """A type of Arrow in SQL, with these types for its leaves. A leaf without one has the type that DuckDB gives it."""
-    if nesting := nesting_of(kind):
-        inner = [(field.name, _sql_type(field.type, casts, numbers)) for field in inner_fields(kind)]
-        return nested_type(nesting, inner, kind.list_size if nesting == "array" else None)
+    if nesting := get_nesting_kind(kind):
+        inner = [(field.name, _to_sql_type(field.type, casts, numbers)) for field in get_child_fields(kind)]
+        return format_nested_type(nesting, inner, kind.list_size if nesting == "array" else None)
     if cast := casts[next(numbers)]:
         return cast
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if pa.types.is_decimal(kind):
         return f"DECIMAL({kind.precision}, {kind.scale})"
     kind = pa.int32() if pa.types.is_null(kind) else pa.float32() if pa.types.is_float16(kind) else kind
-    return str(_database().from_arrow(pa.table({"x": pa.nulls(0, kind)})).types[0])
+    return str(_get_conversion_database().from_arrow(pa.table({"x": pa.nulls(0, kind)})).types[0])
 
 
-def _evaluated(expression: str, array: Any) -> Any:
+def _evaluate_sql_expression(expression: str, array: Any) -> Any:
     """The values of an expression of SQL about the column `x`."""
     return (
-        pa.table(_database().from_arrow(pa.table({"x": array})).select(expression)).column(0).combine_chunks()
+        pa.table(_get_conversion_database().from_arrow(pa.table({"x": array})).select(expression))
+        .column(0)
+        .combine_chunks()
     )
 
 
 @functools.cache
-def _database() -> Any:
+def _get_conversion_database() -> Any:
     """A database for conversions. It gets no SQL of an agent."""
     settings = {"threads": 1, "autoinstall_known_extensions": False}
     return importlib.import_module("duckdb").connect(config=settings)

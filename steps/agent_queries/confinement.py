@@ -60,7 +60,7 @@ def has_one_thread() -> bool:
     return sys.platform != "linux" or len(list(Path("/proc/self/task").iterdir())) == 1
 
 
-def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> list[str]:
+def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> list[str]:
     """Confine this process to two folders, and return the protections in force: `limits`, `landlock`, `seccomp`.
 
     Raises:
@@ -90,22 +90,22 @@ def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> li
     if sys.platform != "linux" or platform.machine() not in _MACHINES:
         return ["limits"]
     libc: Any = ctypes.CDLL(None)
-    _call(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    _call(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
-    stand = {"landlock": _landlock(libc, readable, writable), "seccomp": _seccomp(libc)}
+    _call_libc(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    _call_libc(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
+    stand = {"landlock": _apply_landlock(libc, readable, writable), "seccomp": _apply_seccomp(libc)}
     return ["limits", *(name for name, stands in stand.items() if stands)]
 
 
-def _call(function: Any, *values: int | bytes) -> int:
+def _call_libc(function: Any, *values: int | bytes) -> int:
     return int(function(*(value if isinstance(value, bytes) else ctypes.c_long(value) for value in values)))
 
 
-def _landlock(libc: Any, readable: Path, writable: Path) -> bool:
-    version = _call(libc.syscall, _CREATE_RULESET, 0, 0, 1)
+def _apply_landlock(libc: Any, readable: Path, writable: Path) -> bool:
+    version = _call_libc(libc.syscall, _CREATE_RULESET, 0, 0, 1)
     if version < 1:
         return False
     handled = (1 << _RIGHTS.get(version, 16)) - 1
-    rules = _call(libc.syscall, _CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
+    rules = _call_libc(libc.syscall, _CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
     failed = rules < 0
     about = [
         (path, _READ if path.is_dir() else _READ_FILE) for path in map(Path, _ABOUT_MACHINE) if path.exists()
@@ -113,16 +113,17 @@ def _landlock(libc: Any, readable: Path, writable: Path) -> bool:
     for path, rights in ((readable, _READ), (writable, _READ | _WRITE), *about):
         folder = os.open(path, os.O_PATH)
         failed |= (
-            _call(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", rights & handled, folder), 0) != 0
+            _call_libc(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", rights & handled, folder), 0)
+            != 0
         )
         os.close(folder)
-    failed = failed or _call(libc.syscall, _RESTRICT_SELF, rules, 0) != 0
+    failed = failed or _call_libc(libc.syscall, _RESTRICT_SELF, rules, 0) != 0
     with contextlib.suppress(OSError):
         os.close(rules)
     return not failed
 
 
-def _seccomp(libc: Any) -> bool:
+def _apply_seccomp(libc: Any) -> bool:
     column, machine, clone, fcntl = _MACHINES[platform.machine()]
     numbers = [int(word) for word in _SYSTEM_CALLS.split()[column::3] if word != "-"]
     load, if_equal, if_bits, answer = 0x20, 0x15, 0x45, 0x06
@@ -138,4 +139,7 @@ def _seccomp(libc: Any) -> bool:
     # Only the commands 0 to 7 of `fcntl`, for flags and locks. Later ones can have signals sent to other processes.
     program += [(if_equal, 0, 3, fcntl), second, (if_bits, 1, 0, 0xFFFFFFF8), allow, absent]
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *line) for line in program))
-    return _call(libc.prctl, _SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0) == 0
+    return (
+        _call_libc(libc.prctl, _SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0)
+        == 0
+    )

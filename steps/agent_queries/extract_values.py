@@ -15,16 +15,16 @@ from itertools import combinations
 from typing import Any
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import FilterListValues, PermitValues, key_id
+from comity.node.client.permit_values import FilterListValues, PermitValues, compute_pseudonym_key_id
 from comity.protocol.decision_inputs.masked_columns import (
     KEYS_DIFFER,
     MaskedColumn,
     UpstreamMasking,
-    after,
-    keys_compared,
-    list_term,
-    lists_met,
-    pseudonyms_in,
+    add_masked_column,
+    find_column_pseudonyms,
+    find_common_list_filters,
+    find_pseudonym_key_mismatch,
+    format_list_filter,
 )
 from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
@@ -32,21 +32,21 @@ from comity.protocol.decision_inputs.value_obligations import (
     PSEUDONYM,
     WITHOUT_LISTED,
     ColumnObligation,
-    columns_of,
-    for_columns,
+    expand_class_to_columns,
+    resolve_obligation_columns,
 )
-from comity.steps.enforcement.column_names import any_case, named, replaced_names
+from comity.steps.enforcement.column_names import any_case, find_matching_columns, find_replaced_columns
 from comity.steps.enforcement.masking import (
-    chosen_by_agent,
+    build_agent_values_error,
+    can_reuse_pseudonyms,
+    collect_canonical_ids,
     has_pseudonyms,
     is_pseudonym,
-    meets,
-    pseudonyms_stay,
-    texts_in,
+    satisfies_obligation,
 )
-from comity.steps.enforcement.obligations import changes_in
+from comity.steps.enforcement.obligations import parse_column_obligations
 from comity.steps.tables.arrow import BATCH_ROWS, Table, pa
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.parquet_reader import ParquetReader
 
 
@@ -68,73 +68,80 @@ class ExtractTable:
     keys: frozenset[str] = frozenset()
     lists: frozenset[tuple[str, str]] = frozenset()
 
-    def batches(self, column: str) -> Iterator[Table]:
+    def iter_column_batches(self, column: str) -> Iterator[Table]:
         for name in self.files:
             file = ParquetReader(name)
             if column in file.names:
-                yield from map(pa.table, file.batches(BATCH_ROWS, [column]))
+                yield from map(pa.table, file.iter_batches(BATCH_ROWS, [column]))
 
 
-def _values(permitted: PermittedOutput) -> PermitValues:
-    return (permitted.values or PermitValues()).of(permitted.asset)
+def _get_permit_values(permitted: PermittedOutput) -> PermitValues:
+    return (permitted.values or PermitValues()).for_output(permitted.asset)
 
 
-def _list_of(term: CodedReason, values: PermitValues) -> str:
+def _get_list_version_id(term: CodedReason, values: PermitValues) -> str:
     """A list in one version. Each version has its own key."""
     name = str(term.parameters.get("list"))
-    return f"{list_term(term.code, name)} {key_id(values.lists[name].key).hex()}"
+    return f"{format_list_filter(term.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
 
 
-def still_to_meet(permitted: PermittedOutput) -> list[CodedReason]:
+def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
     """The obligations of an extract, without the conditions that its table has met and that cannot be tested again."""
-    met, left = _values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met, list[CodedReason]()
+    met, left = (
+        _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
+        list[CodedReason](),
+    )
     for term in permitted.obligations:
-        name = list_term(term.code, term.parameters.get("list")) if term.code in LISTS else term.code
-        done, columns = met.get(name, []), columns_of(term.parameters)
+        name = format_list_filter(term.code, term.parameters.get("list")) if term.code in LISTS else term.code
+        done, columns = met.get(name, []), resolve_obligation_columns(term.parameters)
         if not done:
             left.append(term)
         elif f"class={term.parameters.get('class')}" not in done:
             others = (column for column in columns if any_case(column) not in done)
-            parameters = for_columns(term.parameters, others) if columns else [term.parameters]
+            parameters = expand_class_to_columns(term.parameters, others) if columns else [term.parameters]
             left += (replace(term, parameters=part) for part in parameters)
     return left
 
 
-def extract_table(files: Sequence[str], permitted: PermittedOutput, step: MaskedColumn) -> ExtractTable:
+def inspect_extract_table(
+    files: Sequence[str], permitted: PermittedOutput, step: MaskedColumn
+) -> ExtractTable:
     """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
-    values = _values(permitted)
+    values = _get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
     lists = {
-        (_list_of(term, values), any_case(name))
+        (_get_list_version_id(term, values), any_case(name))
         for term in permitted.obligations
         if term.code in LISTS
-        for name in columns_of(term.parameters, columns)
+        for name in resolve_obligation_columns(term.parameters, columns)
     }
-    table = ExtractTable(files, columns, bool(values.by_agent()), lists=frozenset(lists))
-    changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
+    table = ExtractTable(files, columns, bool(values.find_agent_written_input()), lists=frozenset(lists))
+    changes = parse_column_obligations(
+        (term for term in permitted.obligations if term.code not in CONDITIONS), columns
+    )
     kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
-    earlier = [replace(note, lists=()) for note in values.replaced() if note.code == PSEUDONYM]
+    earlier = [replace(note, lists=()) for note in values.list_replaced_columns() if note.code == PSEUDONYM]
     pseudonyms, keys = set[MaskedColumn](), set[str]()
     if kinds or earlier:
-        for column in _with_pseudonyms(files):
-            before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
+        for column in _find_pseudonym_columns(files):
+            before, kind = find_column_pseudonyms(earlier, column), kinds.get(column, "")
             own = [note for note in before if note.column == column]
             is_kept = bool(own) and all(note.stays and note.kind == kind for note in own)
             if kind in values.keys and not is_kept and not table.by_agent:
-                key = key_id(values.keys[kind]).hex()
-                pseudonyms |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
+                key = compute_pseudonym_key_id(values.keys[kind]).hex()
+                pseudonyms |= add_masked_column(own, replace(step, column=column, kind=kind, keys=(key,)))
                 keys.add(f"{kind}:{key}")
             else:
-                is_one = all(one.joins(other) for one, other in combinations(before, 2))
+                is_one = all(one.can_join(other) for one, other in combinations(before, 2))
                 pseudonyms.update(replace(note, column=column if own or is_one else "") for note in before)
     return replace(table, pseudonyms=frozenset(pseudonyms), keys=frozenset(keys))
 
 
-def _with_pseudonyms(files: Iterable[str]) -> set[str]:
+def _find_pseudonym_columns(files: Iterable[str]) -> set[str]:
     """The columns of some files that have pseudonyms, in lower case."""
     columns: set[str] = set()
     for name in files:
-        for batch in ParquetReader(name).batches(BATCH_ROWS):
+        for batch in ParquetReader(name).iter_batches(BATCH_ROWS):
             new = (column for column in batch.schema.names if any_case(column) not in columns)
             columns.update([any_case(column) for column in new if has_pseudonyms(batch.column(column))])
     return columns
@@ -146,9 +153,9 @@ def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
     Raises:
         UnwritableError: `pseudonyms_differ`: they should have one key.
     """
-    refusal, warning = keys_compared([note for table in tables for note in table.pseudonyms])
+    refusal, warning = find_pseudonym_key_mismatch([note for table in tables for note in table.pseudonyms])
     if refusal:
-        raise unwritable(KEYS_DIFFER, refusal)
+        raise build_unwritable_error(KEYS_DIFFER, refusal)
     return warning and f"{warning}."
 
 
@@ -164,40 +171,46 @@ class QueryResultLineage:
     tables: Sequence[ExtractTable]
     sources: Mapping[str, Sequence[str]]
 
-    def require_no_copies(self, permitted: PermittedOutput) -> None:
+    def require_no_unmasked_copies(self, permitted: PermittedOutput) -> None:
         """Check that no column keeps values that the permit replaces in another.
 
         Raises:
             UnwritableError: `obligation_column_invalid`.
         """
-        changes = changes_in(
+        changes = parse_column_obligations(
             (term for term in permitted.obligations if term.code not in CONDITIONS),
             sorted(set(self.sources).union(*self.sources.values())),
         )
-        replaced = replaced_names(self.sources, permitted)
-        others = [name for name in permitted.allowed(self.sources) if name not in replaced]
+        replaced = find_replaced_columns(self.sources, permitted)
+        others = [name for name in permitted.filter_allowed_columns(self.sources) if name not in replaced]
         for change in changes:
             name = any_case(change.column)
-            read = {any_case(source) for source in self._sources_of(name)}
+            read = {any_case(source) for source in self._get_source_columns(name)}
             hidden = {name} if name in read else {name, *read}
             for other in others:
                 for source in self.sources[other]:
-                    if any_case(source) in hidden and not self._is_replaced(replace(change, column=source)):
+                    if any_case(source) in hidden and not self._is_already_masked(
+                        replace(change, column=source)
+                    ):
                         problem = (
                             f"The permit requires {change.code} on column {change.column!r}, but column"
                             f" {other!r} is derived from {source!r} and would expose the original values."
                             f" Remove {other!r} from the query."
                         )
-                        raise unwritable("obligation_column_invalid", problem, column=other)
+                        raise build_unwritable_error("obligation_column_invalid", problem, column=other)
 
-    def _sources_of(self, column: str) -> list[str]:
-        return [source for name in named(self.sources, column) for source in self.sources[name]]
+    def _get_source_columns(self, column: str) -> list[str]:
+        return [
+            source for name in find_matching_columns(self.sources, column) for source in self.sources[name]
+        ]
 
-    def _is_replaced(self, change: ColumnObligation) -> bool:
-        batches = (batch for table in self.tables for batch in table.batches(change.column))
-        return all(meets(batch.column(0), change, PermitValues()) for batch in batches)
+    def _is_already_masked(self, change: ColumnObligation) -> bool:
+        batches = (batch for table in self.tables for batch in table.iter_column_batches(change.column))
+        return all(satisfies_obligation(batch.column(0), change, PermitValues()) for batch in batches)
 
-    def held(self, file: str, permitted: PermittedOutput) -> tuple[PermittedOutput, list[str], bool]:
+    def prepare_permit(
+        self, file: str, permitted: PermittedOutput
+    ) -> tuple[PermittedOutput, list[str], bool]:
         """The permit for the result in a file, the keys for its record, and whether a list is applied to it.
 
         Raises:
@@ -205,52 +218,64 @@ class QueryResultLineage:
         """
         earlier = UpstreamMasking(sorted(note for table in self.tables for note in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
-        met = lists_met([({any_case(name) for name in table.columns}, table.lists) for table in self.tables])
+        met = find_common_list_filters(
+            [({any_case(name) for name in table.columns}, table.lists) for table in self.tables]
+        )
         result = ExtractTable([file], list(self.sources), by_agent=True)
         terms, lists, computed = list[CodedReason](), dict(values.lists), set[str]()
         for term in permitted.obligations:
-            is_met = term.code in LISTS and _list_of(term, values) in met
+            is_met = term.code in LISTS and _get_list_version_id(term, values) in met
             if term.code in LISTS:
-                for change in changes_in([term], self.sources):
-                    self._require_read(change, _texts(result, change), of_agents=is_met)
+                for change in parse_column_obligations([term], self.sources):
+                    self._require_values_from_sources(
+                        change, _collect_distinct_values(result, change), of_agents=is_met
+                    )
             if is_met:
                 # Rows without a value are still left out.
                 lists[""] = FilterListValues(b"", b"")
             terms.append(CodedReason(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
-        for change in changes_in(permitted.obligations, self.sources):
-            if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
-                texts = _texts(result, change)
-                if any(map(is_pseudonym, texts)) and pseudonyms_stay(change, values):
+        for change in parse_column_obligations(permitted.obligations, self.sources):
+            if change.code == PSEUDONYM and find_matching_columns(
+                permitted.filter_allowed_columns(self.sources), change.column
+            ):
+                texts = _collect_distinct_values(result, change)
+                if any(map(is_pseudonym, texts)) and can_reuse_pseudonyms(change, values):
                     texts = {text for text in texts if not is_pseudonym(text)}
-                computed.update([key_id(values.keys[str(change.amount)]).hex()] if texts else ())
-                self._require_read(change, texts, of_agents=False)
+                computed.update(
+                    [compute_pseudonym_key_id(values.keys[str(change.amount)]).hex()] if texts else ()
+                )
+                self._require_values_from_sources(change, texts, of_agents=False)
         carried = (
-            {key for table in self.tables for key in table.keys} if _with_pseudonyms([file]) else set[str]()
+            {key for table in self.tables for key in table.keys}
+            if _find_pseudonym_columns([file])
+            else set[str]()
         )
         is_tested = any(term.code in LISTS and term.parameters["list"] for term in terms)
         permitted = replace(permitted, obligations=terms, values=replace(values, lists=lists))
         return permitted, sorted(computed or carried), is_tested
 
-    def _require_read(self, change: ColumnObligation, texts: set[bytes], *, of_agents: bool) -> None:
+    def _require_values_from_sources(
+        self, change: ColumnObligation, texts: set[bytes], *, of_agents: bool
+    ) -> None:
         """Raise unless each of `texts` is a value of one of the column's sources. It empties `texts`.
 
         Tables whose values an agent has chosen count only with `of_agents`.
         """
         tables = [table for table in self.tables if of_agents or not table.by_agent]
-        for source in self._sources_of(change.column):
+        for source in self._get_source_columns(change.column):
             if texts:
-                for batch in (rows for table in tables for rows in table.batches(source)):
+                for batch in (rows for table in tables for rows in table.iter_column_batches(source)):
                     with suppress(UnwritableError):
-                        texts -= texts_in(batch.column(0), change)
+                        texts -= collect_canonical_ids(batch.column(0), change)
         if texts:
             why = (
                 "the query generated some of the column's values instead of selecting them unchanged from a"
                 " pipeline's table"
             )
-            raise chosen_by_agent(change, why)
+            raise build_agent_values_error(change, why)
 
 
-def _texts(table: ExtractTable, change: ColumnObligation) -> set[bytes]:
-    names = named(table.columns, change.column)
-    columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.batches(name))
-    return set[bytes]().union(*(texts_in(column, change) for column in columns))
+def _collect_distinct_values(table: ExtractTable, change: ColumnObligation) -> set[bytes]:
+    names = find_matching_columns(table.columns, change.column)
+    columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.iter_column_batches(name))
+    return set[bytes]().union(*(collect_canonical_ids(column, change) for column in columns))

@@ -11,42 +11,42 @@ from typing import Any, cast
 
 from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep
-from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn
 from comity.protocol.decision_inputs.value_obligations import (
     LISTS,
     PSEUDONYM,
     REPLACEMENTS,
     VALUE_OBLIGATIONS,
-    columns_of,
-    for_columns,
+    expand_class_to_columns,
+    resolve_obligation_columns,
 )
 from comity.protocol.errors import ComityError
 from comity.protocol.exchange.sealing import SealedFileHeader
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
-from comity.steps.agent_queries.column_types import ExtractTypeConverter, result_in
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
+from comity.steps.agent_queries.column_types import ExtractTypeConverter, read_query_result
 from comity.steps.agent_queries.extract_values import (
     ExtractTable,
     QueryResultLineage,
-    extract_table,
-    still_to_meet,
+    inspect_extract_table,
+    list_remaining_obligations,
 )
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
-from comity.steps.enforcement.column_names import any_case, as_permitted, named
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.lifecycle.permit_requests import listed
+from comity.steps.enforcement.column_names import any_case, find_matching_columns, match_known_names
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.storage.disk.asset_folder import read_own
+from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
-from comity.steps.storage.samples_and_previews import kept_in
-from comity.steps.tables.arrow import arrow_table, pa
-from comity.steps.tables.data_frames import PANDAS, concatenated
-from comity.steps.tables.formats import MEDIA_TYPES, unwritable
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.storage.samples_and_previews import get_output_folder
+from comity.steps.tables.arrow import convert_to_arrow, pa
+from comity.steps.tables.data_frames import PANDAS, concat_partition_tables
+from comity.steps.tables.formats import MEDIA_TYPES, build_unwritable_error
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
 from comity.steps.tables.parquet_reader import ParquetReader
 
 
@@ -83,7 +83,7 @@ class PendingResultWrite:
     result: QueryResultLineage
 
 
-def fill(
+def write_extract(
     extract: Extract,
     client: RetryingClient,
     permit: PermittedStep,
@@ -97,32 +97,36 @@ def fill(
     """
     course = StepLifecycle(client, permit.form, permit.answer)
     course.start(permit.answer.outputs, has_read=True)
-    outputs = {source_of(output.asset): course.begun(output) for output in permit.answer.outputs}
+    outputs = {
+        get_extract_source(output.asset): course.get_started_output(output)
+        for output in permit.answer.outputs
+    }
     for table in tables:
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
         types = ExtractTypeConverter(output.permitted)
         values: Iterator[object] = (
-            types.taken(read_partition(extract, course, table, key, sources)) for key in table.partitions
+            types.normalize_input(read_partition(extract, course, table, key, sources))
+            for key in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
             # Groups of rows reach across partitions.
-            values = iter([joined_partitions(values)])
+            values = iter([concatenate_partitions(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
-            kept = permitted_part(value, output.permitted, [*table.met, *table.met_groups])
+            kept = apply_permit_to_table(value, output.permitted, [*table.met, *table.met_groups])
             with Path(files[-1]).open("xb") as file:
-                write_parquet(types.written(kept), file)
-        types.finish(files)
+                write_large_parquet(types.convert_for_parquet(kept), file)
+        types.write_view_casts(files)
     for table in tables:
         permitted = outputs[table.asset].permitted
-        name = assets_as_written(table.path if table.is_own else table.asset)
-        member = AssetName.of_id(permitted.asset).member
+        name = unescape_asset_names(table.path if table.is_own else table.asset)
+        member = AssetName.from_id(permitted.asset).member
         step = MaskedColumn(
             PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True
         )
-        extract.served[table.asset] = extract_table(extract.files[table.asset], permitted, step)
+        extract.served[table.asset] = inspect_extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
-        outputs[asset].discard(_measured(files), CodedReason("extract_served"), passed=True)
+        outputs[asset].record_discard(_measure_files(files), CodedReason("extract_served"), passed=True)
 
 
 def read_partition(
@@ -136,22 +140,26 @@ def read_partition(
     asked: list[ReadRequest] = []
     problems: list[str] = []
 
-    def check(digest: str, size: int) -> ReadResponse:
+    def verify_content(digest: str, size: int) -> ReadResponse:
         asked.append(ReadRequest(course.answer.intent, table.asset, digest, size, partition))
-        answer = course.client.read(asked[-1])
+        answer = course.client.verify_input(asked[-1])
         # Without a size, a source only asks how the version was hashed.
-        only_asks = not size and is_in_engine(answer.media_type)
-        problems.extend([] if answer.admitted or only_asks else [listed(answer.causes)])
+        only_asks = not size and is_engine_table(answer.media_type)
+        problems.extend([] if answer.admitted or only_asks else [format_reasons(answer.causes)])
         return replace(answer, admitted=answer.admitted and answer.bound)
 
-    def key_of(heading: SealedFileHeader) -> bytes | None:
+    def get_decryption_key(heading: SealedFileHeader) -> bytes | None:
         if not extract.in_memory:
             raise SealedDataOnDiskError
-        return course.key_of(heading)
+        return course.get_decryption_key(heading)
 
     for source in sources:
         try:
-            value = source.read(PartitionLookup(table, partition, kept_in(course.answer), check, key_of))
+            value = source.read(
+                PartitionLookup(
+                    table, partition, get_output_folder(course.answer), verify_content, get_decryption_key
+                )
+            )
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
@@ -162,36 +170,38 @@ def read_partition(
         "; ".join(dict.fromkeys(problems))
         or "it was not found in any `data` path under [agents] in node.toml"
     )
-    raise DataUnreadableError(assets_as_written(table.asset), detail)
+    raise DataUnreadableError(unescape_asset_names(table.asset), detail)
 
 
-def joined_partitions(values: Iterator[object]) -> object:
-    tables = [part.whole() if isinstance(part, ParquetTable) else arrow_table(part) for part in values]
+def concatenate_partitions(values: Iterator[object]) -> object:
+    tables = [
+        part.read_all() if isinstance(part, ParquetTable) else convert_to_arrow(part) for part in values
+    ]
     try:
-        return concatenated(tables)
+        return concat_partition_tables(tables)
     except pa.ArrowException:
-        raise unwritable(
+        raise build_unwritable_error(
             "column_not_writable", "A column has different types in different partitions."
         ) from None
 
 
-def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
+def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
     """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column.
 
     The persons of a version are counted again only if the extract could lose rows. Their ids may be gone.
     """
-    value = reader_of(value) if isinstance(value, ParquetTable) else value
+    value = to_batch_reader(value) if isinstance(value, ParquetTable) else value
     if not isinstance(value, pa.RecordBatchReader):
-        value = arrow_table(value)
+        value = convert_to_arrow(value)
         # Many databases return names in capitals.
-        names = as_permitted(value.column_names, permitted.columns, any_case)
+        names = match_known_names(value.column_names, permitted.columns, any_case)
         value = value if names == value.column_names else value.rename_columns(names)
     counted = [(term.code, term.parameters) for term in met if term.code not in VALUE_OBLIGATIONS]
     left = [
         part
-        for term in still_to_meet(permitted)
+        for term in list_remaining_obligations(permitted)
         for part in (
-            _for_present_columns(term, value.schema.names)
+            _narrow_to_present_columns(term, value.schema.names)
             if (term.code, term.parameters) in counted
             else [term]
         )
@@ -199,22 +209,26 @@ def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[CodedRe
     same = [(term.code, term.parameters) for term in met if term.code not in LISTS]
     for term in met:
         if term.code not in VALUE_OBLIGATIONS:
-            same += [(part.code, part.parameters) for part in _for_present_columns(term, value.schema.names)]
+            same += [
+                (part.code, part.parameters) for part in _narrow_to_present_columns(term, value.schema.names)
+            ]
     if all(term.code in REPLACEMENTS or (term.code, term.parameters) in same for term in left):
         left = [term for term in left if "distinct" not in term.parameters]
-    return restricted(value, replace(permitted, obligations=left)).table
+    return restrict_table(value, replace(permitted, obligations=left)).table
 
 
-def _for_present_columns(term: CodedReason, names: Sequence[str]) -> list[CodedReason]:
+def _narrow_to_present_columns(term: CodedReason, names: Sequence[str]) -> list[CodedReason]:
     """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
-    columns = columns_of(term.parameters)
-    shown = [column for column in columns if named(names, column)]
+    columns = resolve_obligation_columns(term.parameters)
+    shown = [column for column in columns if find_matching_columns(names, column)]
     if shown == columns:
         return [term]
-    return [replace(term, parameters=parameters) for parameters in for_columns(term.parameters, shown)]
+    return [
+        replace(term, parameters=parameters) for parameters in expand_class_to_columns(term.parameters, shown)
+    ]
 
 
-def _measured(files: Sequence[str]) -> MeasuredVersion:
+def _measure_files(files: Sequence[str]) -> MeasuredVersion:
     digest, size, rows = hashlib.sha256(), 0, 0
     for name in files:
         with Path(name).open("rb") as file:
@@ -224,7 +238,7 @@ def _measured(files: Sequence[str]) -> MeasuredVersion:
     return MeasuredVersion(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
 
 
-def begin_version(
+def begin_result_write(
     extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path
 ) -> PendingResultWrite:
     """Begin the work on a version that is made from an extract, and is kept below the folder `results`.
@@ -238,24 +252,24 @@ def begin_version(
     result = QueryResultLineage(
         [table for asset, table in extract.served.items() if asset in wanted], sources
     )
-    result.require_no_copies(permit.answer.outputs[0])
+    result.require_no_unmasked_copies(permit.answer.outputs[0])
     for read in (read for read in extract.reads if read.asset in wanted):
-        answer = client.read(replace(read, intent=permit.answer.intent))
+        answer = client.verify_input(replace(read, intent=permit.answer.intent))
         if not answer.admitted:
-            raise DataUnreadableError(assets_as_written(read.asset), listed(answer.causes))
+            raise DataUnreadableError(unescape_asset_names(read.asset), format_reasons(answer.causes))
     (output,) = permit.answer.outputs
     # The extract has the data already, so this step needs no key of an input.
     course, store = (
         StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[])),
         Files(results),
     )
-    slot = AssetPartition(AssetName.of_id(output.asset).written_parts)
+    slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     course.sealable.add(output.asset)
     course.start([output], has_read=True)
     return PendingResultWrite(course, store, slot, result)
 
 
-def keep(making: PendingResultWrite, result: Path) -> JobResult:
+def commit_result(making: PendingResultWrite, result: Path) -> JobResult:
     """Hold the result of a query to its permit, have it recorded, and put it in place.
 
     Raises:
@@ -263,13 +277,15 @@ def keep(making: PendingResultWrite, result: Path) -> JobResult:
     """
     course, store, slot = making.course, making.store, making.slot
     # First, because it refuses a link that the sandbox has put in the file's place.
-    file: Any = read_own(result)
-    permitted = course.begun(course.permitted(slot.name, slot.partition)).permitted
-    to_apply, keys, is_listed = making.result.held(str(result), permitted)
-    table = result_in(ParquetTable(getattr(file, "opened", None) or file.data))
+    file: Any = read_own_version(result)
+    permitted = course.get_started_output(
+        course.require_permitted_output(slot.name, slot.partition)
+    ).permitted
+    to_apply, keys, is_listed = making.result.prepare_permit(str(result), permitted)
+    table = read_query_result(ParquetTable(getattr(file, "opened", None) or file.data))
     with closing(StagedOutput(course, store, {slot: table})) as output:
         output.to_apply, output.kind = to_apply, PANDAS
-        output.hand_over()
+        output.prepare_result()
         (version,) = output.versions
         version.output = replace(version.output, keys=keys)
         output.check()

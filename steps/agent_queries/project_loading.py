@@ -42,7 +42,7 @@ class LazyProject:
         return bool(self._files)
 
     def has_changed(self) -> bool:
-        return self._files != _states(self._files)
+        return self._files != _stat_files(self._files)
 
     def read(self, wanted: PartitionLookup) -> object | None:
         if self._loaded is None:
@@ -51,7 +51,7 @@ class LazyProject:
             try:
                 self._loaded = cast("ProjectSource", source(self._file, self._root))
             finally:
-                self._files |= _states(self._source_files(sys.modules.keys() - before))
+                self._files |= _stat_files(self._iter_source_files(sys.modules.keys() - before))
         return self._loaded.read(wanted)
 
     def release(self) -> None:
@@ -59,7 +59,7 @@ class LazyProject:
         if self._loaded is not None:
             self._loaded.release()
 
-    def _source_files(self, modules: Iterable[str]) -> Iterator[Path]:
+    def _iter_source_files(self, modules: Iterable[str]) -> Iterator[Path]:
         """The files of the modules that are not installed packages, and the settings beside them."""
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
         # Lazy modules load something when they are asked for an attribute.
@@ -70,11 +70,11 @@ class LazyProject:
             yield from (path for pattern in _SETTINGS for path in folder.glob(pattern))
 
 
-def _states(files: Iterable[Path]) -> dict[Path, tuple[int, int] | None]:
-    return {path: _state(path) for path in files}
+def _stat_files(files: Iterable[Path]) -> dict[Path, tuple[int, int] | None]:
+    return {path: _stat_file(path) for path in files}
 
 
-def _state(path: Path) -> tuple[int, int] | None:
+def _stat_file(path: Path) -> tuple[int, int] | None:
     try:
         status = path.stat()
     except OSError:

@@ -43,16 +43,16 @@ from comity.node.client.runner_pipe import (
     ParseJob,
     QueryJob,
     RunnerSettings,
-    sealed_extracts_folder,
+    get_sealed_extracts_folder,
 )
-from comity.node.data_subjects.subject_client import permit_values
+from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result
 from comity.steps.agent_queries.extracts import DataUnreadableError, Extract, SealedDataOnDiskError
 from comity.steps.agent_queries.project_loading import LazyProject
-from comity.steps.agent_queries.sources import DataSource, PartitionLookup, sources_at
-from comity.steps.agent_queries.table_schema import types_of
+from comity.steps.agent_queries.sources import DataSource, PartitionLookup, create_sources
+from comity.steps.agent_queries.table_schema import infer_column_types
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.lifecycle.errors import StepError
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -81,16 +81,16 @@ class _CancelableClient(RetryingClient):
         super().__init__(client, 0.0)
         self._is_cancelled = is_cancelled
 
-    def read(self, form: ReadRequest) -> ReadResponse:
+    def verify_input(self, form: ReadRequest) -> ReadResponse:
         if self._is_cancelled():
             raise _JobCanceledError
-        return super().read(form)
+        return super().verify_input(form)
 
-    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
+    def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         if self._is_cancelled():
             # After a denial, the staged version is discarded.
             raise NotPermittedError("The call was canceled.", code="cancelled")
-        return super().actuate(form)
+        return super().record_materialization(form)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -112,15 +112,15 @@ class Runner:
 
     def __init__(self, settings: RunnerSettings) -> None:
         self._settings = settings
-        self._is_cancelled = settings.cancelled.exists
-        self._client = _CancelableClient(NodeClient.of_home(settings.home), self._is_cancelled)
+        self._is_cancelled = settings.cancel_marker_path.exists
+        self._client = _CancelableClient(NodeClient.from_directory(settings.home), self._is_cancelled)
         self._projects = [LazyProject(Path(path)) for path in settings.data if path.endswith(".py")]
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
-        self._work_in(Path(settings.folder))
+        self._init_workspace(Path(settings.folder))
 
-    def _work_in(self, folder: Path) -> None:
+    def _init_workspace(self, folder: Path) -> None:
         """Begin with an empty folder, and a sandbox that is confined to it."""
         shutil.rmtree(folder, ignore_errors=True)
         for path in (folder.parent, folder, folder / "tables", folder / "work"):
@@ -142,11 +142,11 @@ class Runner:
     def _move_to_memory(self) -> None:
         """From the first sealed table on, extracts, results and what the sandbox spills are in memory."""
         if not self._in_memory:
-            folder = sealed_extracts_folder(self._folder.parent) / self._folder.name
+            folder = get_sealed_extracts_folder(self._folder.parent) / self._folder.name
             self.close()
-            self._work_in(folder)
+            self._init_workspace(folder)
 
-    def do(self, job: Job) -> JobResult:
+    def handle_job(self, job: Job) -> JobResult:
         """Do a job. An error is an answer."""
         if isinstance(job, ResultPreviewJob):
             return preview_result(job, self._settings)
@@ -154,20 +154,20 @@ class Runner:
             return JobResult(worn=True)
         was_loaded = any(project.is_loaded for project in self._projects)
         try:
-            return self._work(job)
+            return self._dispatch_job(job)
         except _JobCanceledError:
             return JobResult("runner_failed", "The call was canceled.")
         except DataUnreadableError as exc:
             # Definitions can also come from elsewhere than from the project's files.
             return JobResult("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
         except UnwritableError as exc:
-            return JobResult(exc.cause.code, exc.cause.in_words())
+            return JobResult(exc.cause.code, exc.cause.describe())
         except StepError as exc:
             error = exc.node_error
             return (
                 JobResult(error.code, error.message)
                 if error
-                else JobResult(exc.codes[0], exc.causes[0].in_words())
+                else JobResult(exc.codes[0], exc.causes[0].describe())
             )
         except NodeError as exc:
             return JobResult(exc.code, exc.message)
@@ -176,20 +176,22 @@ class Runner:
                 "runner_failed", "Cannot write the query's input data or its result.", private=str(exc)
             )
 
-    def _work(self, job: Job) -> JobResult:
+    def _dispatch_job(self, job: Job) -> JobResult:
         match job:
             case ParseJob():
-                return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
+                return msgspec.structs.replace(
+                    self._call_sandbox(START_S, sql=job.sql), context=self._context
+                )
             case DescribeJob():
                 return self._describe_tables(job)
             case QueryJob():
-                return self._run(job)
+                return self._run_query(job)
             case _:
                 raise LocalProtocolError(f"this runner does not support {type(job).__name__} jobs")
 
     def _describe_tables(self, job: DescribeJob) -> JobResult:
         ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
-        with self._sources() as sources:
+        with self._open_sources() as sources:
             for description in job.tables:
                 asset = description.table.asset
                 known, types = self._types.get(asset, (None, dict[str, str]()))
@@ -201,14 +203,14 @@ class Runner:
                         tempfile.TemporaryDirectory(dir=self._folder) as folder,
                     ):
                         if time.monotonic() < ends:
-                            types = types_of(description, self._client, sources, Path(folder))
+                            types = infer_column_types(description, self._client, sources, Path(folder))
                 self._types[asset], by_asset[asset] = (description, types), types
         return JobResult(types=by_asset)
 
-    def _ask(self, more_s: float = 0.0, **job: Any) -> JobResult:
+    def _call_sandbox(self, more_s: float = 0.0, **job: Any) -> JobResult:
         seconds = self._settings.seconds
         try:
-            done = self.sandbox.ask(job, seconds + more_s, self._is_cancelled)
+            done = self.sandbox.run_job(job, seconds + more_s, self._is_cancelled)
         except JobProcessError as exc:
             self._clear_work_folder()
             if self._is_cancelled():
@@ -233,75 +235,79 @@ class Runner:
         for path in (self._folder / "work").iterdir():
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 
-    def _run(self, job: QueryJob) -> JobResult:
+    def _run_query(self, job: QueryJob) -> JobResult:
         if job.extract.answer.sealed_inputs or (job.make is not None and job.make.answer.sealed):
             self._move_to_memory()
         try:
-            extract = self._extract(job)
+            extract = self._get_or_build_extract(job)
         except SealedDataOnDiskError:
             # No record tells of a version that was sealed in place, by the rules of another coalition.
             self._move_to_memory()
-            extract = self._extract(job)
+            extract = self._get_or_build_extract(job)
         warning = extract_values.check_pseudonym_keys(
             extract.served[asset] for asset in {asset for _, asset in job.names}
         )
-        done = self._run_over(extract, job)
+        done = self._run_query_on_extract(extract, job)
         return done if done.code else msgspec.structs.replace(done, message=warning)
 
-    def _run_over(self, extract: Extract, job: QueryJob) -> JobResult:
+    def _run_query_on_extract(self, extract: Extract, job: QueryJob) -> JobResult:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
-            return self._ask(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
-        making = extracts.begin_version(extract, self._client, job.make, Path(self._settings.results))
+            return self._call_sandbox(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
+        making = extracts.begin_result_write(extract, self._client, job.make, Path(self._settings.results))
         try:
-            done = self._ask(sql=job.sql, views=views, keep=True)
+            done = self._call_sandbox(sql=job.sql, views=views, keep=True)
             # Nothing changes the file while it is read.
             self.sandbox.close()
-            return done if done.code else extracts.keep(making, self._folder / "work" / "result.parquet")
+            return (
+                done
+                if done.code
+                else extracts.commit_result(making, self._folder / "work" / "result.parquet")
+            )
         finally:
             self._clear_work_folder()
 
-    def _extract(self, job: QueryJob) -> Extract:
+    def _get_or_build_extract(self, job: QueryJob) -> Extract:
         """The extract under a permit. A kept one serves only if it would be made in the same way now."""
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
-            self._forget(old_intent)
-        made_from, extract = self._extract_cache_key(job), None
+            self._evict_extract(old_intent)
+        made_from, extract = self._compute_extract_cache_key(job), None
         if intent in self._extracts and self._extracts[intent][0] == made_from:
             extract = self._extracts.pop(intent)[1]
-        self._forget(intent)
-        self._extracts[intent] = made_from, (extract := extract or self._make_extract(job))
+        self._evict_extract(intent)
+        self._extracts[intent] = made_from, (extract := extract or self._build_extract(job))
         for old in list(self._extracts)[:-EXTRACTS_MAX]:
-            self._forget(old)
+            self._evict_extract(old)
         return extract
 
-    def _extract_cache_key(self, job: QueryJob) -> bytes:
+    def _compute_extract_cache_key(self, job: QueryJob) -> bytes:
         """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
         answer = job.extract.answer
-        values = permit_values(self._client, answer.intent) if answer.intent else None
+        values = fetch_permit_values(self._client, answer.intent) if answer.intent else None
         tables = sorted(job.tables, key=lambda table: table.asset)
         return hashlib.sha256(msgspec.json.encode([answer.outputs, tables, values], order="sorted")).digest()
 
-    def _forget(self, intent: str) -> None:
+    def _evict_extract(self, intent: str) -> None:
         if intent in self._extracts:
             shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
 
-    def _make_extract(self, job: QueryJob) -> Extract:
+    def _build_extract(self, job: QueryJob) -> Extract:
         extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")), self._in_memory)
         try:
             if job.tables:
-                with self._sources() as sources:
-                    extracts.fill(extract, self._client, job.extract, job.tables, sources)
+                with self._open_sources() as sources:
+                    extracts.write_extract(extract, self._client, job.extract, job.tables, sources)
         except BaseException:
             shutil.rmtree(extract.folder, ignore_errors=True)
             raise
         return extract
 
     @contextmanager
-    def _sources(self, first: str = "") -> Generator[list[DataSource]]:
+    def _open_sources(self, first: str = "") -> Generator[list[DataSource]]:
         """The places with data, as they are now. Projects come last, because they take seconds to load."""
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
-        sources = [*sources_at([path for path in paths if not path.endswith(".py")]), *self._projects]
+        sources = [*create_sources([path for path in paths if not path.endswith(".py")]), *self._projects]
         places: list[DataSource] = []
         places += [_MoveToFrontSource(source, places) for source in sources]
         try:
@@ -319,7 +325,7 @@ def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
     runner = kind(settings)
     try:
         while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
-            answers.write(msgspec.json.encode(runner.do(msgspec.json.decode(line, type=Job))) + b"\n")
+            answers.write(msgspec.json.encode(runner.handle_job(msgspec.json.decode(line, type=Job))) + b"\n")
             answers.flush()
     finally:
         runner.close()

@@ -20,10 +20,18 @@ from typing import Any, Final
 
 import duckdb
 
-from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine, has_one_thread
-from comity.steps.agent_queries.sandbox_types import result_copy, selection, type_shown
-from comity.steps.agent_queries.statement import StatementError, sources, table_names
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine_process, has_one_thread
+from comity.steps.agent_queries.sandbox_types import (
+    build_result_copy_sql,
+    read_select_list,
+    strip_enum_categories,
+)
+from comity.steps.agent_queries.statement import (
+    StatementError,
+    list_referenced_tables,
+    trace_statement_sources,
+)
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 CELL_CHARS_MAX: Final = 10_000
 """Some pages of text. A query gets the rest by `substr`."""
@@ -58,32 +66,35 @@ class Sandbox:
             "python_enable_replacements": False,
         }
         self._views: list[Any] = []
-        self._database = self._connected([])
+        self._database = self._create_database([])
 
-    def _connected(self, views: list[Any]) -> Any:
+    def _create_database(self, views: list[Any]) -> Any:
         """A new database. Each view has the parts of its name, and its files."""
         database = duckdb.connect(config=self._settings)
         database.execute("SET TimeZone = 'UTC'")
         for parts, files in views:
-            *above, _ = names = [quoted(part) for part in parts]
+            *above, _ = names = [quote_identifier(part) for part in parts]
             if len(above) > 1 and parts[0].lower() != "memory":
                 database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {above[0]}")
             if above:
                 database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(above)}")
-            read = f"read_parquet([{', '.join(map(literal, files))}], union_by_name = true, hive_partitioning = false)"
+            read = (
+                f"read_parquet([{', '.join(map(quote_literal, files))}], union_by_name = true,"
+                " hive_partitioning = false)"
+            )
             database.execute(
-                f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {selection(files)} FROM {read}"
+                f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {read_select_list(files)} FROM {read}"
             )
         paths = [*(file for _, files in views for file in files), self._work / RESULT]
-        database.execute(f"SET allowed_paths = [{', '.join(map(literal, paths))}]")
+        database.execute(f"SET allowed_paths = [{', '.join(map(quote_literal, paths))}]")
         database.execute("SET enable_external_access = false")
         database.execute("SET lock_configuration = true")
         return database
 
-    def _tree(self, sql: str) -> Any:
+    def _parse_query(self, sql: str) -> Any:
         """The tree of a text that is one query."""
         # Before `extract_statements`, which runs pragmas in some versions.
-        (text,) = self._database.execute(f"SELECT json_serialize_sql({literal(sql)})").fetchone()
+        (text,) = self._database.execute(f"SELECT json_serialize_sql({quote_literal(sql)})").fetchone()
         parsed = json.loads(text)
         if parsed.get("error_type") == "parser":
             raise StatementError("sql_wrong", "Cannot parse the SQL.", parsed["error_message"])
@@ -100,7 +111,7 @@ class Sandbox:
             )
         return parsed["statements"][0]["node"]
 
-    def answer(
+    def run_job(
         self,
         sql: str,
         views: list[Any] | None = None,
@@ -112,54 +123,56 @@ class Sandbox:
         """Do one job: without views, name the tables; else write the result, or give rows, or only the columns."""
         if "\0" in sql:
             raise StatementError("sql_wrong", "The SQL contains a null byte.")
-        tree = self._tree(sql)
-        names = table_names(tree)
+        tree = self._parse_query(sql)
+        names = list_referenced_tables(tree)
         if views is None:
             return {"names": names}
         if views != self._views:
-            self._database, self._views = self._connected(views), views
-        columns = self._columns(f"query({literal(sql)})")
+            self._database, self._views = self._create_database(views), views
+        columns = self._describe_columns(f"query({quote_literal(sql)})")
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"The result exceeds the limit of {COLUMNS_MAX} columns.")
         answer: dict[str, Any] = {"columns": columns}
         if keep:
-            self._write(sql, columns)
+            self._write_result(sql, columns)
         else:
-            answer |= self._rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
+            answer |= self._fetch_rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
             known = {
-                tuple(parts): [name for name, _ in self._columns(".".join(map(quoted, parts)))]
+                tuple(parts): [
+                    name for name, _ in self._describe_columns(".".join(map(quote_identifier, parts)))
+                ]
                 for parts, _ in views
             }
             result = [name for name, _ in columns]
-            traced = zip(result, sources(sql, result, known), strict=True)
+            traced = zip(result, trace_statement_sources(sql, result, known), strict=True)
             answer["notes"] = [{"name": name, "sources": read} for name, read in traced]
         return answer
 
-    def _columns(self, table: str) -> list[tuple[str, str]]:
+    def _describe_columns(self, table: str) -> list[tuple[str, str]]:
         """The name and the type of each column. The database makes the names differ."""
         return [
-            (row[0], type_shown(row[1]))
+            (row[0], strip_enum_categories(row[1]))
             for row in self._database.execute(f"DESCRIBE FROM {table}").fetchall()
         ]
 
-    def _write(self, sql: str, columns: list[tuple[str, str]]) -> None:
-        query, names = f"query({literal(sql)})", [name for name, _ in columns]
+    def _write_result(self, sql: str, columns: list[tuple[str, str]]) -> None:
+        query, names = f"query({quote_literal(sql)})", [name for name, _ in columns]
         kinds = self._database.sql(f"FROM {query}").types
-        self._database.execute(result_copy(query, names, kinds, self._work / RESULT))
+        self._database.execute(build_result_copy_sql(query, names, kinds, self._work / RESULT))
 
-    def _rows(self, sql: str, kinds: list[str], most: int, bytes_max: int) -> dict[str, Any]:
+    def _fetch_rows(self, sql: str, kinds: list[str], most: int, bytes_max: int) -> dict[str, Any]:
         """The first rows of a result as JSON can hold them, and why others are left out."""
         shown = ", ".join(
             f"#{place}" if kind in _NUMBERS else f"left(#{place}::VARCHAR, {CELL_CHARS_MAX + 1})"
             for place, kind in enumerate(kinds, 1)
         )
-        fetched = self._database.execute(f"SELECT {shown} FROM query({literal(sql)}) LIMIT {most + 1}")
+        fetched = self._database.execute(f"SELECT {shown} FROM query({quote_literal(sql)}) LIMIT {most + 1}")
         rows: list[list[Any]] = []
         size, cut = 0, ""
         while (row := fetched.fetchone()) is not None:
             if len(rows) == most:
                 return {"rows": rows, "cut": f"the result has more than {most} rows"}
-            values = [_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
+            values = [_to_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
             size += len(json.dumps(values))
             if size > bytes_max and rows:
                 return {
@@ -179,7 +192,7 @@ class Sandbox:
         return {"rows": rows, "cut": cut}
 
 
-def _json_cell(value: Any, kind: str) -> Any:
+def _to_json_cell(value: Any, kind: str) -> Any:
     if isinstance(value, str):
         return value if kind.startswith(_PLAIN) else {"cell": value[:CELL_CHARS_MAX]}
     is_inexact = (
@@ -188,9 +201,9 @@ def _json_cell(value: Any, kind: str) -> Any:
     return str(value) if is_inexact else value
 
 
-def _answer_or_error(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict[str, Any]:
+def _run_job_catching_errors(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict[str, Any]:
     try:
-        return sandbox.answer(**job)
+        return sandbox.run_job(**job)
     except StatementError as exc:
         code, message, detail = exc.code, str(exc), exc.detail
     except (duckdb.OutOfMemoryException, MemoryError):
@@ -210,14 +223,14 @@ def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
         # Some releases of DuckDB open a connection with threads when they are imported.
         duckdb.default_connection().close()
     nowhere = os.open(os.devnull, os.O_WRONLY)
-    walls = confine(
+    walls = confine_process(
         folder / "tables", folder / "work", (2 * memory_mb + _BESIDE_MB) * 1_048_576, 3 * cpu_s + 5
     )
     sandbox = Sandbox(folder / "work", memory_mb, threads)
     # The error output is the node's log. It is only for the reason why this process does not start.
     os.dup2(nowhere, 2)
     for line in sys.stdin.buffer:
-        answer = _answer_or_error(sandbox, json.loads(line), str(folder))
+        answer = _run_job_catching_errors(sandbox, json.loads(line), str(folder))
         is_worn = time.process_time() > 2 * cpu_s or answer.get("code") == "query_memory"
         sys.stdout.write(json.dumps(answer | {"walls": walls, "worn": is_worn}) + "\n")
         sys.stdout.flush()

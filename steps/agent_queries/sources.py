@@ -16,40 +16,40 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 from comity.node.client import ReadResponse
 from comity.node.client.result_preview_schemas import ResultPreviewJob, VersionContent
 from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import salted
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written, parts_of
+from comity.protocol.exchange.sealing import compute_salted_digest
+from comity.protocol.serialization.name_escaping import AssetName, split_asset_name, unescape_asset_names
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.connections import ConnectedTable
-from comity.steps.engines.reading import loaded_as
+from comity.steps.engines.reading import load_and_measure_partition
 from comity.steps.lifecycle.reading import KeyLookup
-from comity.steps.storage.content_digest import content_digest
+from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.disk.asset_folder import (
     APART_FOLDER,
     SIDECAR_ENDING,
     AssetFolder,
-    actuation_beside,
-    kept_versions,
-    read_own,
-    read_whole,
-    results_folder,
-    salt_beside,
+    get_results_folder,
+    list_earlier_versions,
+    read_materialization_record,
+    read_own_version,
+    read_salt,
+    read_version_into_memory,
 )
 from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
-from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_in
-from comity.steps.storage.duckdb.connection import opened
+from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, parse_sealed_file
+from comity.steps.storage.duckdb.connection import open_duckdb
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.duckdb.versions import rows_of
-from comity.steps.storage.exchange.location import name_of
+from comity.steps.storage.duckdb.versions import read_all_rows
+from comity.steps.storage.exchange.location import build_copy_name
 from comity.steps.storage.interfaces import NO_KEY, UNBOUND, AssetPartition, FileError, MeasuredVersion
-from comity.steps.storage.samples_and_previews import is_kept_apart
-from comity.steps.tables.arrow import ReadLimits, Table, pa, parse_table, written_table
-from comity.steps.tables.csv_cells import as_moments, quoted_in
-from comity.steps.tables.data_frames import of_pandas
+from comity.steps.storage.samples_and_previews import is_isolated_folder
+from comity.steps.tables.arrow import ReadLimits, Table, pa, parse_table, parse_written_table
+from comity.steps.tables.csv_cells import get_quoted_columns, parse_iso_datetimes
+from comity.steps.tables.data_frames import with_default_pandas_kind
 from comity.steps.tables.digest import TableDigest
-from comity.steps.tables.duckdb_types import marked_as, quoted
+from comity.steps.tables.duckdb_types import quote_identifier, with_relation_type_markers
 from comity.steps.tables.formats import FORMATS, UnhashableError
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import ARROW_ERRORS
@@ -81,20 +81,20 @@ class PartitionLookup:
 
     @property
     def path(self) -> tuple[str, ...]:
-        return parts_of(assets_as_written(self.table.path))
+        return split_asset_name(unescape_asset_names(self.table.path))
 
-    def admits(self, content: MeasuredVersion | TableDigest | VersionFile) -> bool:
+    def matches_record(self, content: MeasuredVersion | TableDigest | VersionFile) -> bool:
         return self.check(content.digest, content.size).admitted
 
-    def opened(self, file: VersionFile) -> InMemoryFile | LargeFile:
+    def decrypt_if_sealed(self, file: VersionFile) -> InMemoryFile | LargeFile:
         """The plaintext of an admitted file. Raises: FileError: it is sealed, and changed or without a key."""
         if not isinstance(file, SealedFile):
             return file
         if self.key_of is None or (key := self.key_of(file.heading)) is None:
             raise FileError(f"{file.path} {NO_KEY}")
-        return file.opened(key)
+        return file.decrypt(key)
 
-    def recorded_as(self) -> str:
+    def fetch_recorded_media_type(self) -> str:
         """The media type of the version, which says how to hash it; empty if it has no digest."""
         return self.check(UNBOUND.digest, 0).media_type
 
@@ -105,44 +105,52 @@ class DataSource(Protocol):
         ...
 
 
-def sources_at(paths: Sequence[str]) -> list[DataSource]:
+def create_sources(paths: Sequence[str]) -> list[DataSource]:
     """The folders and the files of DuckDB with these paths."""
     return [_DuckDBSource(path) if path.is_file() else _FolderSource(path) for path in map(Path, paths)]
 
 
-def file_of(
+def open_version_file(
     settings: RunnerSettings, job: ResultPreviewJob, version: VersionContent
 ) -> OpenFile | bytes | None:
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
-    path = AssetName.of_id(job.asset).written_parts
+    path = AssetName.from_id(job.asset).unescaped_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
-        for place in _FolderSource(root).places(job.asset, path, job.partition):
-            for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
+        for place in _FolderSource(root).iter_candidate_paths(job.asset, path, job.partition):
+            for candidate in (
+                get_results_folder(place) / version.digest,
+                place,
+                *list_earlier_versions(place),
+            ):
                 with contextlib.suppress(OSError, FileError):
-                    sealed = sealed_in(candidate, file := OpenFile(candidate))
+                    sealed = parse_sealed_file(candidate, file := OpenFile(candidate))
                     is_candidate = sealed is None and file.size == version.size
-                    if is_candidate and salted(file.digest(), salt_beside(candidate)) == version.digest:
+                    if (
+                        is_candidate
+                        and compute_salted_digest(file.compute_digest(), read_salt(candidate))
+                        == version.digest
+                    ):
                         return file
                     if sealed is None or sealed.digest != version.digest:
                         continue
                     if sealed.heading in dict(job.keys):
-                        return sealed.opened(dict(job.keys)[sealed.heading]).data
+                        return sealed.decrypt(dict(job.keys)[sealed.heading]).data
     with contextlib.suppress(OSError, FileError):
-        return _shared_file(job, version)
+        return _read_shared_file(job, version)
     return None
 
 
-def _shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
+def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
     """The plaintext of the file that the node keeps for a share. A store keeps waiting results only if it publishes."""
     path = Path(version.shared_file)
     file, keys = OpenFile(path), dict(job.keys)
-    if (sealed := sealed_in(path, file)) is not None:
+    if (sealed := parse_sealed_file(path, file)) is not None:
         if sealed.digest != version.digest:
             return None
-        return sealed.opened(keys[sealed.heading]).data if sealed.heading in keys else None
-    view = file.view()
+        return sealed.decrypt(keys[sealed.heading]).data if sealed.heading in keys else None
+    view = file.open_view()
     data, salt = view.read(version.size), view.read()
-    return data if salted(hashlib.sha256(data).hexdigest(), salt) == version.digest else None
+    return data if compute_salted_digest(hashlib.sha256(data).hexdigest(), salt) == version.digest else None
 
 
 class _FolderSource:
@@ -153,60 +161,69 @@ class _FolderSource:
         self._files: dict[tuple[str, str], list[Path]] = {}
 
     def read(self, wanted: PartitionLookup) -> object | None:
-        for path in self.places(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
-            file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_whole(path)
+        for path in self.iter_candidate_paths(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
+            file = (
+                read_own_version(path)
+                if wanted.table.is_own and path.suffix != ".csv"
+                else read_version_into_memory(path)
+            )
             if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
-                return table_in(
-                    wanted.opened(file),
+                return load_table_from_file(
+                    wanted.decrypt_if_sealed(file),
                     None if wanted.table.is_own else ReadLimits(PARTNER_BYTES_MAX, answer.rows),
                 )
         return None
 
-    def places(self, asset: str, path: Sequence[str], partition: str, way: str = "") -> Iterator[Path]:
+    def iter_candidate_paths(
+        self, asset: str, path: Sequence[str], partition: str, way: str = ""
+    ) -> Iterator[Path]:
         """The usual places of a version, and then the files whose records name it."""
-        own, writer = AssetFolder(self._root, shared=False), AssetName.of_id(asset).member
+        own, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
         for form in FORMATS.values():
             with contextlib.suppress(ConfigError):
-                if is_kept_apart(way):
-                    yield own.apart(way).path(path, partition, form)
-                yield own.path(path, partition, form)
-                yield self._root / name_of([writer, *path], partition, form)
+                if is_isolated_folder(way):
+                    yield own.get_isolated_folder(way).resolve_path(path, partition, form)
+                yield own.resolve_path(path, partition, form)
+                yield self._root / build_copy_name([writer, *path], partition, form)
         slot = asset, partition
         known = self._files.get(slot, [])
         yield from known
-        self._search()
+        self._index_sidecars()
         yield from (file for file in self._files.get(slot, []) if file not in known)
 
-    def _search(self) -> None:
+    def _index_sidecars(self) -> None:
         self._files = {}
         for folder, folders, names in os.walk(self._root):
             folders[:] = [name for name in folders if name == APART_FOLDER or not name.startswith(".")]
             for name in names:
                 file = Path(folder, name.removesuffix(SIDECAR_ENDING))
-                if name.endswith(SIDECAR_ENDING) and (version := actuation_beside(file)) is not None:
+                if (
+                    name.endswith(SIDECAR_ENDING)
+                    and (version := read_materialization_record(file)) is not None
+                ):
                     self._files.setdefault((version.asset, version.partition), []).append(file)
 
 
-def table_in(file: InMemoryFile | LargeFile, bounds: ReadLimits | None = None) -> object:
+def load_table_from_file(file: InMemoryFile | LargeFile, bounds: ReadLimits | None = None) -> object:
     """The table in a file of Parquet or CSV that the node has admitted."""
     if isinstance(file, LargeFile) and file.path.suffix != ".csv":
         return ParquetTable(file.opened)
     if file.data.startswith(_PARQUET):
-        return of_pandas(parse_table(file.data, "parquet", as_arrow=True, bounds=bounds))
-    return of_pandas(_csv_table(file.data, bounds))
+        return with_default_pandas_kind(parse_table(file.data, "parquet", as_arrow=True, bounds=bounds))
+    return with_default_pandas_kind(_parse_csv_table(file.data, bounds))
 
 
-def _csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
+def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
     """A CSV file with the types that a step gets. As in DuckDB, dates and times without quotes are no texts."""
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
-    texts = written_table(data, "csv")
-    quoted_names, columns = quoted_in(texts), list(texts.columns)
+    texts = parse_written_table(data, "csv")
+    quoted_names, columns = get_quoted_columns(texts), list(texts.columns)
     for place, name in enumerate(texts.column_names):
         # A number that is too large for Arrow stays a text.
         with contextlib.suppress(*ARROW_ERRORS):
             columns[place] = pa.chunked_array([pa.array(frame.iloc[:, place], from_pandas=True)])
         if name not in quoted_names:
-            columns[place] = as_moments(columns[place])
+            columns[place] = parse_iso_datetimes(columns[place])
     return pa.table(columns, names=texts.column_names)
 
 
@@ -218,41 +235,45 @@ class _DuckDBSource:
 
     def read(self, wanted: PartitionLookup) -> object | None:
         own = DuckDBStorage(self._path)
-        for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
-            kept = storage.current(AssetPartition(wanted.path, wanted.partition))
-            if kept is not None and wanted.admits(kept.digest):
-                return kept.parsed()
-        for name, table in self._candidates(wanted):
+        for storage in (
+            (own.with_isolated_storage(wanted.way), own) if is_isolated_folder(wanted.way) else (own,)
+        ):
+            kept = storage.load_current_table(AssetPartition(wanted.path, wanted.partition))
+            if kept is not None and wanted.matches_record(kept.digest):
+                return kept.to_typed_table()
+        for name, table in self._iter_candidate_tables(wanted):
             with contextlib.suppress(UnhashableError):
-                content = content_digest(table)
+                content = compute_content_digest(table)
                 if (answer := wanted.check(content.digest, content.size)).admitted:
                     return cast("object", table)
-                if is_in_engine(answer.media_type):
-                    with opened(self._path, writes=False) as connection:
+                if is_engine_table(answer.media_type):
+                    with open_duckdb(self._path, writes=False) as connection:
                         target = ConnectedTable(
                             DuckDBEngine(connection), name, engine_table.Table(name, connection)
                         )
-                        content, rows = loaded_as(target, {}, answer.media_type)
-                    if wanted.admits(content):
+                        content, rows = load_and_measure_partition(target, {}, answer.media_type)
+                    if wanted.matches_record(content):
                         return rows
         return None
 
-    def _candidates(self, wanted: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
+    def _iter_candidate_tables(self, wanted: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
         columns: dict[tuple[str, str], set[str]] = {}
-        with opened(self._path, writes=False) as connection:
+        with open_duckdb(self._path, writes=False) as connection:
             for schema, name, column in connection.execute(_COLUMNS).fetchall():
                 columns.setdefault((schema, name), set()).add(column.casefold())
         recorded = {name.casefold() for name in wanted.table.columns}
         named = [key for key in columns if key[1].lower() == wanted.path[-1].lower()]
         alike = [key for key in columns if recorded and recorded <= columns[key] and key not in named]
         for candidate in [*named, *sorted(alike, key=lambda candidate: len(columns[candidate]))[:ALIKE_MAX]]:
-            source, table = ".".join(map(quoted, candidate)), None
+            source, table = ".".join(map(quote_identifier, candidate)), None
             # A table that cannot be read may belong to another asset.
             with (
                 contextlib.nullcontext() if candidate in named else contextlib.suppress(FileError),
-                opened(self._path, writes=False) as connection,
+                open_duckdb(self._path, writes=False) as connection,
             ):
-                table = marked_as(rows_of(connection, source), connection.sql(f"FROM {source}"))
+                table = with_relation_type_markers(
+                    read_all_rows(connection, source), connection.sql(f"FROM {source}")
+                )
             if table is not None:
                 yield candidate, table

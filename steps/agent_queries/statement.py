@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.sources import sql_sources
+from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.errors import ComityError
 
 TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")
@@ -25,31 +25,31 @@ class StatementError(ComityError):
         self.code, self.detail = code, detail
 
 
-def _parts(
+def _walk_syntax_tree(
     value: Any, local: frozenset[str] = frozenset()
 ) -> Iterator[tuple[dict[str, Any], frozenset[str]]]:
     """Every part of a tree, with the names that WITH defines for it."""
     if isinstance(value, list):
         for child in cast("list[object]", value):
-            yield from _parts(child, local)
+            yield from _walk_syntax_tree(child, local)
     elif isinstance(value, dict):
         part = cast("dict[str, Any]", value)
         yield part, local
         for entry in part.get("cte_map", {}).get("map", ()):
-            yield from _parts(entry["value"], local)
+            yield from _walk_syntax_tree(entry["value"], local)
             local |= {entry["key"].lower()}
         local |= {part.get("cte_name", "").lower()}
-        yield from _parts([child for name, child in part.items() if name != "cte_map"], local)
+        yield from _walk_syntax_tree([child for name, child in part.items() if name != "cte_map"], local)
 
 
-def table_names(tree: Any) -> list[list[str]]:
+def list_referenced_tables(tree: Any) -> list[list[str]]:
     """The tables of a query, each name in its parts, without the names that WITH defines.
 
     Raises:
         StatementError: a part is not a query, is a SHOW without one, or is a function outside `TABLE_FUNCTIONS`.
     """
     tables: dict[tuple[str, ...], None] = {}
-    for part, local in _parts(tree):
+    for part, local in _walk_syntax_tree(tree):
         kind = part.get("type")
         if not isinstance(kind, str):
             continue
@@ -77,7 +77,7 @@ def table_names(tree: Any) -> list[list[str]]:
     return [list(parts) for parts in tables]
 
 
-def sources(
+def trace_statement_sources(
     sql: str, result: Sequence[str], tables: Mapping[tuple[str, ...], Sequence[str]]
 ) -> list[list[str]]:
     """For each column of a result: the columns of tables that it may be made from. In doubt it has more sources.
@@ -88,9 +88,9 @@ def sources(
     """
     known = {tuple(part.lower() for part in parts): names for parts, names in tables.items()}
     all_names = {name for names in tables.values() for name in names}
-    columns = sql_sources(sql, "duckdb", lambda parts, _: known.get(parts), result).columns
+    columns = trace_column_sources(sql, "duckdb", lambda parts, _: known.get(parts), result).columns
     return [sorted(all_names if ALL_COLUMNS in read else all_names & read) for _, read in columns]
 
 
 # The sandbox cannot import anything once it is confined, and sqlglot imports its parts at their first use.
-sources("SELECT a FROM t", ["a"], {("t",): ["a"]})
+trace_statement_sources("SELECT a FROM t", ["a"], {("t",): ["a"]})

@@ -13,11 +13,11 @@ from comity.node.client import NodeClient, ReadRequest, ReadResponse
 from comity.node.client.runner_pipe import TableToDescribe
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
-from comity.steps.agent_queries.sandbox_types import selection, type_shown
+from comity.steps.agent_queries.sandbox_types import read_select_list, strip_enum_categories
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.tables.arrow import pa
-from comity.steps.tables.duckdb_types import literal
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.tables.duckdb_types import quote_literal
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
 
 ROWS_SEEN: Final = 1_000
 """Rows that are looked at. Some types, such as an interval, show only in a column with a value."""
@@ -25,7 +25,7 @@ _WITH_NAMES: Final = ("STRUCT", "UNION")
 """Types with names of fields. Such names may come from the values of rows that are withheld."""
 
 
-def types_of(
+def infer_column_types(
     wanted: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
 ) -> dict[str, str]:
     """The types of the permitted columns of a table; none if no source has it. `folder` is out of the sandbox's reach.
@@ -35,36 +35,40 @@ def types_of(
     """
     table, (partition,) = wanted.table, wanted.table.partitions
 
-    def check(digest: str, size: int) -> ReadResponse:
-        answer = client.read(ReadRequest("", table.asset, digest, size, partition, realm=wanted.realm))
+    def verify_content(digest: str, size: int) -> ReadResponse:
+        answer = client.verify_input(
+            ReadRequest("", table.asset, digest, size, partition, realm=wanted.realm)
+        )
         return replace(answer, admitted=answer.admitted and answer.bound)
 
     way = "staged" if wanted.realm == PRODUCTION else wanted.realm
-    values = (source.read(PartitionLookup(table, partition, way, check)) for source in sources)
+    values = (source.read(PartitionLookup(table, partition, way, verify_content)) for source in sources)
     value = next((loaded for loaded in values if loaded is not None), None)
     if value is None:
         return {}
     types, files = ExtractTypeConverter(wanted.permitted), [str(folder / "rows.parquet")]
-    rows = _first_rows(types.taken(value))
+    rows = _read_sample_rows(types.normalize_input(value))
     with Path(files[0]).open("xb") as file:
         kept = [name for name in rows.column_names if name in wanted.permitted.columns]
-        write_parquet(types.written(rows.select(kept)), file)
-    types.finish(files)
+        write_large_parquet(types.convert_for_parquet(rows.select(kept)), file)
+    types.write_view_casts(files)
     with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
-        read = f"read_parquet({literal(files[0])}, hive_partitioning = false)"
-        columns = database.execute(f"DESCRIBE SELECT {selection(files)} FROM {read}").fetchall()  # ours
-    return {row[0]: _without_names(type_shown(row[1])) for row in columns}
+        read = f"read_parquet({quote_literal(files[0])}, hive_partitioning = false)"
+        columns = database.execute(
+            f"DESCRIBE SELECT {read_select_list(files)} FROM {read}"
+        ).fetchall()  # ours
+    return {row[0]: _strip_field_names(strip_enum_categories(row[1])) for row in columns}
 
 
-def _first_rows(table: Any) -> Any:
-    table = reader_of(table) if isinstance(table, ParquetTable) else table
+def _read_sample_rows(table: Any) -> Any:
+    table = to_batch_reader(table) if isinstance(table, ParquetTable) else table
     if isinstance(table, pa.RecordBatchReader):
         reader: Any = table
         table = pa.Table.from_batches(list[Any](islice(reader, 1)), reader.schema)
     return table.slice(0, ROWS_SEEN)
 
 
-def _without_names(kind: str) -> str:
+def _strip_field_names(kind: str) -> str:
     """A type, or only the outermost word of one that names fields."""
     if not any(f"{word}(" in kind for word in _WITH_NAMES):
         return kind

@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.exports import note_built
+from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.governed_models import PermitEnforcer
-from comity.steps.dbt.internals import run_dbt, run_dbt_observed
+from comity.steps.dbt.internals import run_dbt, run_dbt_in_audit_mode
 from comity.steps.dbt.plan import read_plan
 
 
@@ -20,7 +20,7 @@ def main(arguments: list[str]) -> None:
     try:
         plan = read_plan(Path(arguments[0]))
         if plan.in_audit_mode:
-            run_dbt_observed(arguments[1:], partial(note_built, plan))
+            run_dbt_in_audit_mode(arguments[1:], partial(record_audit_mode_columns, plan))
         else:
             run_dbt(arguments[1:], PermitEnforcer(plan))
     except ConfigError as exc:

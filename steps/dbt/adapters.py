@@ -21,7 +21,7 @@ WITH_DRIVER: Final = ("duckdb", "postgres")
 _ENUMS: Final = "select oid, typarray from pg_type where typtype = 'e'"
 
 
-def engine_of(adapter: Any) -> Engine:
+def create_dbt_engine(adapter: Any) -> Engine:
     if adapter.type() not in WITH_DRIVER:
         return _DbtSparkEngine(adapter) if adapter.type() == "spark" else _DbtGenericEngine(adapter)
     handle = adapter.connections.get_thread_connection().handle
@@ -29,9 +29,9 @@ def engine_of(adapter: Any) -> Engine:
 
 
 class _DbtPostgreSQLEngine(PostgreSQLEngine):
-    def without_labels(self, rows: str) -> dict[str, str]:
+    def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
         """A masked model is a new table, so its enums can become texts."""
-        columns, enums = self.columns(rows), dict[str | None, str]()
+        columns, enums = self.get_column_types(rows), dict[str | None, str]()
         for enum, array in self.run(_ENUMS):
             enums |= {self._types.get(enum): "text", self._types.get(array): "text[]"}
         return {name: enums[kind] for name, kind in columns.items() if kind in enums}
@@ -41,17 +41,17 @@ class _DbtSparkEngine(SparkEngine):
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
 
-    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        return Engine.batches(self, sql)
+    def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        return Engine.iter_row_batches(self, sql)
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         return {name: kind for name, kind, _ in self.run(f"describe query select * from {rows} comity_rows")}
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         """The distinct values of a column of texts, such as counts that are stored as texts."""
         from comity.steps.tables.arrow import pa
 
-        values = self.run(f"select distinct {self.quote(column)} from {rows} comity_rows")
+        values = self.run(f"select distinct {self.quote_identifier(column)} from {rows} comity_rows")
         yield pa.array([value for (value,) in values], pa.string())
 
 
@@ -60,17 +60,17 @@ class _DbtGenericEngine(GenericDbApiEngine):
         super().__init__(adapter)
         self.dialect = self.parser = adapter.type()
 
-    def quote(self, name: str) -> str:
+    def quote_identifier(self, name: str) -> str:
         return str(self.connection.quote(name))
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         _, table = self.connection.execute(f"select * from {rows} comity_rows where 1 = 0", fetch=True)
         return dict.fromkeys(table.column_names, "")
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         del writes
         yield

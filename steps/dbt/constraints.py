@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Constraint, DbtModel
@@ -18,10 +18,10 @@ def require_constraints_met(
     """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or replaced column."""
     conflicts: list[str] = []
     for constraint in model.list_constraints():
-        covered = [name for name in columns if model.engine.folded(name) in constraint.columns]
+        covered = [name for name in columns if model.engine.fold_case(name) in constraint.columns]
         nulled = [name for name in covered if name in withheld]
         changed = nulled or [name for name in covered if name in replaced]
-        if changed and _is_violated(model, constraint, covered, has_withheld=bool(nulled)):
+        if changed and _is_constraint_violated(model, constraint, covered, has_withheld=bool(nulled)):
             action, names = "withholds" if nulled else "masks", ", ".join(map(repr, changed))
             conflicts.append(
                 f"The permit {action} {names}, which violates the {constraint.kind} constraint in the"
@@ -33,20 +33,20 @@ def require_constraints_met(
     if withheld:
         text += " When a model has a contract, withheld columns are built as NULL."
     text += " Remove the constraint, or remove the column from both the model and its contract."
-    if model.relation() is not None:
+    if model.get_relation() is not None:
         text += (
             f" The existing table {model.name} was left in place, including any protected values that it"
             " contains. Drop it, or fix the contract and rebuild it with --full-refresh."
         )
-    raise unwritable(NOT_ENFORCEABLE, text)
+    raise build_unwritable_error(NOT_ENFORCEABLE, text)
 
 
-def _is_violated(
+def _is_constraint_violated(
     model: DbtModel, constraint: Constraint, columns: Sequence[str], *, has_withheld: bool
 ) -> bool:
     if has_withheld and constraint.kind != "check":
         return constraint.kind in ("not_null", "primary_key")
-    quoted = [model.engine.quote(name) for name in columns]
+    quoted = [model.engine.quote_identifier(name) for name in columns]
     is_filled = " and ".join(f"{name} is not null" for name in quoted)
     nulls = f"where not ({is_filled})"
     duplicates = f"where {is_filled} group by {', '.join(quoted)} having count(*) > 1"
@@ -57,8 +57,8 @@ def _is_violated(
         "check": [f"where not ({constraint.expression}\n)"],
     }
     # A check may qualify its columns with the table's name.
-    rows = f"{model.rows} as {model.engine.quote(model.alias)}"
+    rows = f"{model.subquery} as {model.engine.quote_identifier(model.alias)}"
     return any(
-        model.engine.count(f"(select 1 as violation from {rows} {clause} limit 1)")
+        model.engine.count_rows(f"(select 1 as violation from {rows} {clause} limit 1)")
         for clause in violations.get(constraint.kind, ())
     )

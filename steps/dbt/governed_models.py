@@ -15,35 +15,40 @@ from typing import Any
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
-from comity.node.sql_tracing.dbt_manifest import dbt_ancestors
+from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.protocol.bodies.engine_media_types import AS_VIEW
-from comity.protocol.decision_inputs.masked_columns import without_lists
+from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.exports import require_clean_query, returned_by_model
+from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.internals import DbtModel
-from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
+from comity.steps.dbt.lost_classes import require_classified_older_rows, withhold_derived_columns
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
-from comity.steps.dbt.relation_content import relation_content
-from comity.steps.dbt.restricting import ModelWithholding, is_computed, narrow, require_supported
-from comity.steps.enforcement.checking import excess_of
-from comity.steps.enforcement.column_names import allowed_names, groups_for
-from comity.steps.enforcement.export_checks import require_list
-from comity.steps.enforcement.obligations import is_searched
+from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.restricting import (
+    ModelWithholding,
+    needs_python_functions,
+    require_adapter_support,
+    restrict_model_query,
+)
+from comity.steps.enforcement.checking import find_permit_violation
+from comity.steps.enforcement.column_names import find_allowed_columns, resolve_count_obligations
+from comity.steps.enforcement.export_checks import require_allowlist
+from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.exports import search_warnings
+from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.engines.restricting import without_small_groups
+from comity.steps.engines.restricting import remove_small_groups
 from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import COARSE_NS, is_touched
+from comity.steps.evidence.measurement import COARSE_NS, is_changed_since
 from comity.steps.storage.interfaces import UNBOUND
-from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 
 class PermitEnforcer:
     """The plan of a run, and what was withheld so far. Implements `ModelHolder`; dbt calls it from several threads."""
 
     def __init__(self, plan: DbtPlan) -> None:
-        self.left_out = frozenset(plan.left_out)
+        self.excluded_nodes = frozenset(plan.left_out)
         self._plan = plan
         self._results = ModelResultsFile(Path(plan.results))
         self._lock = threading.Lock()
@@ -58,7 +63,9 @@ class PermitEnforcer:
         self._seeds: dict[str, str] = {}
         self._graph: Mapping[str, Any] = {}
 
-    def parsed(self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]) -> str:
+    def check_parsed_project(
+        self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
+    ) -> str:
         """Check once that dbt has parsed the files that the intent names, and that none was touched meanwhile."""
         self._graph = graph
         planned, self._unchecked = self._unchecked, {}
@@ -68,77 +75,81 @@ class PermitEnforcer:
             current, files = DbtSources(Path(project)), set[str]()
             for model in models:
                 decided = [self._plan.sources.lists[at] for at in planned[model]]
-                if (lists := current.of_node(graph, model)) is None:
+                if (lists := current.get_node_file_lists(graph, model)) is None:
                     raise ConfigError(
                         f"dbt compiles {model} from different files than those listed in Dagster's manifest"
                     )
-                _require_decided(model, lists, decided)
+                _require_unchanged_sources(model, lists, decided)
                 files.update(lists[1], () if files else lists[0])
                 if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
                     self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
             if added := {path for package, path in macros if package == current.name} - files:
                 raise ConfigError(f"{min(added)} was added")
             for path in {file.rpartition("#")[0] or file for file in files}:
-                if is_touched(str(current.places.get(path, current.root / path)), self._began_ns):
+                if is_changed_since(str(current.places.get(path, current.root / path)), self._began_ns):
                     raise ConfigError(f"{path} was modified while dbt was reading it")
         except ConfigError as exc:
-            cause = _drift_cause(str(exc))
-            self._write(ModelResult(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
+            cause = _build_code_drift_cause(str(exc))
+            self._append_result(ModelResult(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
             return cause.message
         return ""
 
-    def before(self, model: DbtModel) -> None:
+    def on_before_build(self, model: DbtModel) -> None:
         """Narrow the query of a model to its permit. Each batch of a microbatch model is narrowed by itself.
 
         Raises:
             DbtRuntimeError: the permit refuses the model, or nobody has asked for it.
         """
         if problem := self._plan.stopped.get(model.id):
-            self._write(ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
-            raise model.refusal(f"Comity: {problem.message}")
+            self._append_result(ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            raise model.build_dbt_error(f"Comity: {problem.message}")
         permitted = self._plan.models.get(model.id)
         if permitted is None:
-            raise model.refusal(
+            raise model.build_dbt_error(
                 f"{model.id} is not an output of this step, so it has no permit. Let Dagster select the"
                 " models with dbt.cli([...], context=context). If the project has changed, run `dbt parse`."
             )
         # Other adapters have materializations of their own, which may keep rows.
-        is_known = model.has_driver or model.materialized in ("table", "view", "seed", "incremental")
+        is_known = model.has_direct_driver or model.materialized in ("table", "view", "seed", "incremental")
         # Later batches of a model add to the first one.
-        self._grown.setdefault(model.id, not is_known or model.adds_to_table() or model.reads_itself)
+        self._grown.setdefault(
+            model.id, not is_known or model.will_add_to_existing_table() or model.reads_itself
+        )
         try:
             if permitted.export is not None and model.id not in self._returned:
-                self._returned[model.id] = returned = returned_by_model(model, permitted)
-                require_list(permitted, returned.columns)
-            require_supported(model, permitted)
+                self._returned[model.id] = returned = describe_model_columns(model, permitted)
+                require_allowlist(permitted, returned.columns)
+            require_adapter_support(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
                 text = (
                     "The model's table has digest=False, which the policy must allow explicitly. Set"
                     " `unbound = true` in the asset's policy entry."
                 )
-                raise unwritable("output_not_bound", text)
-            permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
-            require_classed_history(model, permitted, self._withheld_above(model))
-            if not _is_limited(permitted):
+                raise build_unwritable_error("output_not_bound", text)
+            permitted = self._plan.models[model.id] = withhold_derived_columns(model, permitted)
+            require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
+            if not _has_restrictions(permitted):
                 return
-            withheld = narrow(model, replace(permitted, values=self._values_of(model)))
-            require_clean_query(model, permitted)
+            withheld = restrict_model_query(model, replace(permitted, values=self._get_permit_values(model)))
+            require_no_pii_in_query(model, permitted)
         except UnwritableError as exc:
-            raise self._refuse(model, exc.cause) from exc
-        if model.adds_to_table() and (excess := _excess(model, permitted)):
-            if not model.has_driver:
+            raise self._record_refusal(model, exc.cause) from exc
+        if model.will_add_to_existing_table() and (excess := _find_permit_violation(model, permitted)):
+            if not model.has_direct_driver:
                 why = f"Comity cannot modify existing rows with the dbt {model.dialect} adapter."
-                raise self._refuse(model, excess, why, "Drop the table, or run dbt with --full-refresh.")
-            self._set_aside[model.id] = _withhold(model, permitted)
-        if model.refreshes_view() and (excess := _excess(model, permitted)):
+                raise self._record_refusal(
+                    model, excess, why, "Drop the table, or run dbt with --full-refresh."
+                )
+            self._set_aside[model.id] = _restrict_existing_table(model, permitted)
+        if model.will_refresh_materialized_view() and (excess := _find_permit_violation(model, permitted)):
             cure = "dbt would only refresh this materialized view. Run dbt with --full-refresh to rebuild it."
-            raise self._refuse(model, excess, cure)
+            raise self._record_refusal(model, excess, cure)
         with self._lock:
             so_far = self._withheld[model.id]
             so_far.columns |= withheld.columns
             so_far.rows += withheld.rows
 
-    def after(self, model: DbtModel, *, built: bool = True) -> None:
+    def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
 
         Raises:
@@ -148,35 +159,38 @@ class PermitEnforcer:
         if permitted is None:
             return
         if problem := self._problems.get(model.id):
-            raise model.refusal(f"Comity: {problem.message}")
+            raise model.build_dbt_error(f"Comity: {problem.message}")
         if not built:
             return
         # dbt reads a seed only when it loads it.
-        if model.id in self._seeds and is_touched(self._seeds[model.id], self._began_ns):
-            raise self._refuse(
-                model, _drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it")
+        if model.id in self._seeds and is_changed_since(self._seeds[model.id], self._began_ns):
+            raise self._record_refusal(
+                model,
+                _build_code_drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it"),
             )
         # The table has all partitions, so its digest would be that of none of them.
         hashes = not permitted.partition and model.id not in self._plan.without_digest
-        with model.committed():
+        with model.read_committed_state():
             relation = BuiltRelation(model)
-            excess = _excess(model, replace(permitted, values=self._plan.values))
+            excess = _find_permit_violation(model, replace(permitted, values=self._plan.values))
             content = UNBOUND
             if not excess:
-                content = relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
+                content = measure_relation(
+                    model.engine, model.name, hashes=hashes, loads=model.has_direct_driver
+                )
         if excess:
-            raise self._refuse(model, excess, _take_out_of_use(model, permitted))
-        if content.media_type and is_searched(permitted) and model.materialized.endswith("view"):
+            raise self._record_refusal(model, excess, _quarantine_relation(model, permitted))
+        if content.media_type and needs_pii_scan(permitted) and model.materialized.endswith("view"):
             content = replace(content, media_type=content.media_type + AS_VIEW)
         withheld = self._withheld[model.id]
-        self._write(
+        self._append_result(
             ModelResult(
                 model.id,
                 content.digest,
                 content.size,
                 content.media_type,
                 content.rows,
-                list(allowed_names(content.columns, permitted, model.engine.folded).values()),
+                list(find_allowed_columns(content.columns, permitted, model.engine.fold_case).values()),
                 content.bound_by,
                 sorted(withheld.columns),
                 withheld.rows,
@@ -185,18 +199,18 @@ class PermitEnforcer:
                 keeps_rows=self._grown.get(model.id, False),
                 warnings=[
                     *clear_statistics(model.name, relation, permitted),
-                    *search_warnings(model.engine, list(relation.names), permitted),
+                    *build_skipped_scan_warnings(model.engine, list(relation.names), permitted),
                 ],
                 returned=self._returned.get(model.id),
             )
         )
 
-    def explain(self, model: DbtModel, error: Exception) -> str:
+    def explain_error(self, model: DbtModel, error: Exception) -> str:
         """Name the columns in an error that permits withhold from the model, or have withheld from its parents."""
         if model.id in self._problems:
             return ""
         with self._lock:
-            built = self._results.so_far()
+            built = self._results.read_latest()
             withheld = {parent: built[parent].columns_withheld for parent in model.parents if parent in built}
             if model.id in self._withheld:
                 withheld[model.id] = sorted(self._withheld[model.id].columns)
@@ -212,7 +226,7 @@ class PermitEnforcer:
                 f"{permitted.asset} reads its own table, which contains only the columns that its permit"
                 " allows"
             )
-        is_changed = withheld.get(model.id) or (permitted is not None and is_computed(permitted))
+        is_changed = withheld.get(model.id) or (permitted is not None and needs_python_functions(permitted))
         if is_changed and "constraint" in str(error).lower():
             lacking.append(
                 "a withheld or masked column may violate a constraint. If so, remove that constraint. A"
@@ -221,25 +235,29 @@ class PermitEnforcer:
             )
         return "; ".join(lacking)
 
-    def _values_of(self, model: DbtModel) -> PermitValues | None:
+    def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
         """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
         values = self._plan.values
-        if values is None or not any(map(self._grown.get, dbt_ancestors(self._graph, model.parents))):
+        if values is None or not any(map(self._grown.get, find_dbt_ancestors(self._graph, model.parents))):
             return values
         earlier = {
-            asset: replace(history, replaced=without_lists(history.replaced))
+            asset: replace(history, replaced=clear_applied_lists(history.replaced))
             for asset, history in values.earlier.items()
         }
         return replace(values, earlier=earlier)
 
-    def _withheld_above(self, model: DbtModel) -> set[str]:
+    def _collect_withheld_upstream_columns(self, model: DbtModel) -> set[str]:
         """The columns that this run has withheld from the models that a growing table is made from."""
         with self._lock:
             withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
-        above = dbt_ancestors(self._graph, model.parents) if withheld and model.keeps_table else ()
+        above = (
+            find_dbt_ancestors(self._graph, model.parents)
+            if withheld and model.is_incremental_or_snapshot
+            else ()
+        )
         return {column for name in above for column in withheld.get(name, ())}
 
-    def _refuse(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
+    def _record_refusal(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
         message = " ".join([f"{asset}: {as_sentence(cause.message)}", *more])
         problem = CodedReason(cause.code, {"asset": asset, **cause.parameters}, message=message)
@@ -247,15 +265,17 @@ class PermitEnforcer:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
             refused = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem)
-            self._write(replace(refused, returned=self._returned.get(model.id)))
-        return model.refusal(f"Comity: {problem.message}")
+            self._append_result(replace(refused, returned=self._returned.get(model.id)))
+        return model.build_dbt_error(f"Comity: {problem.message}")
 
-    def _write(self, built: ModelResult) -> None:
+    def _append_result(self, built: ModelResult) -> None:
         with self._lock:
             self._results.append(built)
 
 
-def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict[str, str]]) -> None:
+def _require_unchanged_sources(
+    model: str, lists: list[dict[str, str]], decided: list[dict[str, str]]
+) -> None:
     for files in lists:
         if files not in decided:
             changed = [path for path in files if all(known.get(path) != files[path] for known in decided)]
@@ -264,7 +284,7 @@ def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict
             )
 
 
-def _drift_cause(change: str) -> CodedReason:
+def _build_code_drift_cause(change: str) -> CodedReason:
     cure = "Run `dbt parse`, reload the definitions, and start a new run."
     return CodedReason(
         "context_drifted",
@@ -274,53 +294,66 @@ def _drift_cause(change: str) -> CodedReason:
     )
 
 
-def _take_out_of_use(model: DbtModel, permitted: PermittedOutput) -> str:
+def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
     """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
-    if not model.has_driver:
-        place, rest = model.withhold((), ""), "There is no longer a table with the model's name."
-    elif is_computed(permitted):
+    if not model.has_direct_driver:
+        place, rest = (
+            model.back_up_and_restrict_table((), ""),
+            "There is no longer a table with the model's name.",
+        )
+    elif needs_python_functions(permitted):
         # Nobody can tell which rows of a changed table are those of a hook.
-        place, rest = model.withhold((), f"delete from {model.name}"), "The model's table is now empty."
+        place, rest = (
+            model.back_up_and_restrict_table((), f"delete from {model.name}"),
+            "The model's table is now empty.",
+        )
     else:
-        place, rest = _withhold(model, permitted), "The model's table now contains only the permitted data."
+        place, rest = (
+            _restrict_existing_table(model, permitted),
+            "The model's table now contains only the permitted data.",
+        )
     return f"The unrestricted data was moved to {place}. {rest}" if place else "The view was dropped."
 
 
-def _withhold(model: DbtModel, permitted: PermittedOutput) -> str:
+def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
     """Take out of a table what the permit withholds. Returns the name of a table that has all of it.
 
     The name is empty for a view, which is dropped.
     """
     relation = BuiltRelation(model)
-    filled, removal = relation.filled(relation.names), ""
+    filled, removal = relation.list_non_empty_columns(relation.names), ""
     # Small groups can only be found by columns that have values.
     obligations = [
-        shown for obliged in groups_for(relation.names, permitted) if (shown := obliged.within(filled))
+        shown
+        for obliged in resolve_count_obligations(relation.names, permitted)
+        if (shown := obliged.project_onto_columns(filled))
     ]
     if obligations:
         removal = f"delete from {model.name} as comity_old"
         rows = f"(select {model.row_id} as comity_row, * from {model.name})"
         # If the passes do not end, no row stays.
         with suppress(UnwritableError):
-            kept = without_small_groups(
-                model.engine, rows, model.engine.columns(rows), obligations, lasts=True
+            kept = remove_small_groups(
+                model.engine, rows, model.engine.get_column_types(rows), obligations, lasts=True
             )
             same = f"comity_kept.comity_row = comity_old.{model.row_id}"
             removal += f" where not exists (select 1 from {kept} as comity_kept where {same})"
-    return model.withhold(relation.to_empty(permitted), removal)
+    return model.back_up_and_restrict_table(relation.list_columns_to_clear(permitted), removal)
 
 
-def _is_limited(permitted: PermittedOutput) -> bool:
+def _has_restrictions(permitted: PermittedOutput) -> bool:
     """Whether a model may have more than its permit allows."""
     return bool(
-        permitted.columns or permitted.obligations or permitted.withheld_keys or is_searched(permitted)
+        permitted.columns or permitted.obligations or permitted.withheld_keys or needs_pii_scan(permitted)
     )
 
 
-def _excess(model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
+def _find_permit_violation(model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    with model.engine.shielded(f"Cannot check {model.name}", hides=bool(permitted.obligations)):
-        return excess_of(BuiltRelation(model), permitted) if _is_limited(permitted) else None
+    with model.engine.translate_errors(f"Cannot check {model.name}", hides=bool(permitted.obligations)):
+        return (
+            find_permit_violation(BuiltRelation(model), permitted) if _has_restrictions(permitted) else None
+        )
 
 
 class BuiltRelation(EngineRows):
@@ -328,12 +361,12 @@ class BuiltRelation(EngineRows):
 
     def __init__(self, model: DbtModel) -> None:
         super().__init__(model.engine, model.name, "added_to")
-        self._own = model.own_columns
+        self._own = model.snapshot_meta_columns
 
-    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+    def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         own = {name: "" for name in self.names if self.folded(name) in self._own}
-        return own | super().allowed_columns(permitted)
+        return own | super().get_allowed_columns(permitted)
 
-    def require_without(self, names: Sequence[str]) -> None:
+    def require_columns_absent(self, names: Sequence[str]) -> None:
         """An empty column passes with any type, because a contract or an older table may have fixed the type."""
-        super().require_without(self.filled(names))
+        super().require_columns_absent(self.list_non_empty_columns(names))

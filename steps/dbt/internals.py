@@ -21,9 +21,9 @@ from typing import Any, Final, Protocol
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.adapters import WITH_DRIVER, engine_of
+from comity.steps.dbt.adapters import WITH_DRIVER, create_dbt_engine
 from comity.steps.engines.engine_base import LOWER, Engine
-from comity.steps.storage.dataset_names import table_dataset
+from comity.steps.storage.dataset_names import build_table_dataset_name
 
 VERSIONS: Final = ("1.9.3", "1.12")
 """The first and the last version of dbt-core that fit."""
@@ -131,7 +131,7 @@ class DbtModel:
     def materialized(self) -> str:
         """The materialization of the model, or `microbatch` for this strategy of an incremental model."""
         config = self._node.config
-        is_batched = self.keeps_table and config.get("incremental_strategy") == "microbatch"
+        is_batched = self.is_incremental_or_snapshot and config.get("incremental_strategy") == "microbatch"
         return "microbatch" if is_batched else str(config.materialized)
 
     @property
@@ -140,19 +140,19 @@ class DbtModel:
         return str(self._adapter.type())
 
     @property
-    def has_driver(self) -> bool:
+    def has_direct_driver(self) -> bool:
         return self.dialect in WITH_DRIVER
 
     @functools.cached_property
     def engine(self) -> Engine:
-        return engine_of(self._adapter)
+        return create_dbt_engine(self._adapter)
 
     @contextmanager
-    def committed(self) -> Generator[None]:
+    def read_committed_state(self) -> Generator[None]:
         """Read one state of the tables, after the build. dbt would also roll back a transaction that it left open."""
         self.engine.drop_temporaries()
         self._adapter.connections.rollback_if_open()
-        with self.engine.transaction(writes=False):
+        with self.engine.open_transaction(writes=False):
             yield
 
     @property
@@ -163,15 +163,15 @@ class DbtModel:
     def list_constraints(self) -> list[Constraint]:
         """Return the constraints that DuckDB or PostgreSQL will enforce when dbt builds the model."""
         is_table = self._node.config.materialized in ("table", "incremental")
-        if not (self.has_contract and self.has_driver and is_table):
+        if not (self.has_contract and self.has_direct_driver and is_table):
             return []
         declared = [(rule, rule.columns) for rule in self._node.constraints]
         for column in self._node.columns.values():
-            name = self.engine.quote(column.name) if column.quote else column.name
+            name = self.engine.quote_identifier(column.name) if column.quote else column.name
             declared += [(rule, name) for rule in column.constraints]
         constraints: list[Constraint] = []
         for rule, columns in declared:
-            names = self._names_in(rule.expression if rule.type.value == "check" else columns)
+            names = self._extract_identifiers(rule.expression if rule.type.value == "check" else columns)
             constraints.append(Constraint(rule.type.value, names, rule.expression or ""))
         return constraints
 
@@ -198,17 +198,17 @@ class DbtModel:
         self._context["compiled_code"] = self._context["sql"] = sql
 
     @property
-    def rows(self) -> str:
+    def subquery(self) -> str:
         """The query in parentheses. It may end with a comment."""
         return f"({self.sql}\n)"
 
     @property
     def reads_itself(self) -> bool:
         """Whether the query names the model's own table."""
-        return bool(self._own_name.search(str(getattr(self._node, "compiled_code", ""))))
+        return bool(self._own_name_pattern.search(str(getattr(self._node, "compiled_code", ""))))
 
     @property
-    def _own_name(self) -> re.Pattern[str]:
+    def _own_name_pattern(self) -> re.Pattern[str]:
         # A name without quotes may be a part of a longer one.
         return re.compile(rf"(?<!\w){re.escape(self.name)}(?!\w)")
 
@@ -218,58 +218,62 @@ class DbtModel:
         return list(getattr(self._node.depends_on, "nodes", ()))
 
     @property
-    def keys(self) -> set[str]:
+    def key_columns(self) -> set[str]:
         """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
         # Spark's `insert_overwrite` replaces the partitions for which it gets rows.
         settings = (*_KEY_SETTINGS, "partition_by") if self.dialect == "spark" else _KEY_SETTINGS
-        return self._columns_set_by(settings) if self.keeps_table else set()
+        return self._get_columns_in_settings(settings) if self.is_incremental_or_snapshot else set()
 
-    def _columns_set_by(self, settings: Iterable[str]) -> set[str]:
-        return {name for setting in settings for name in self._names_in(self._node.config.get(setting))}
+    def _get_columns_in_settings(self, settings: Iterable[str]) -> set[str]:
+        return {
+            name for setting in settings for name in self._extract_identifiers(self._node.config.get(setting))
+        }
 
-    def _names_in(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
+    def _extract_identifiers(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
         """The names in a setting, which is a piece of SQL, or has several of them."""
         if isinstance(value, dict):
             value = list(value.values())
         if isinstance(value, list):
-            return {name for part in value for name in self._names_in(part)}
+            return {name for part in value for name in self._extract_identifiers(part)}
         if not isinstance(value, str):
             return set()
         return {
-            self.engine.folded(quoted.replace('""', '"') or _suffixed(plain.translate(LOWER), ""))
+            self.engine.fold_case(
+                quoted.replace('""', '"') or _add_identifier_suffix(plain.translate(LOWER), "")
+            )
             for quoted, plain in _NAMES.findall(value)
             if quoted or plain
         }
 
     @property
-    def keeps_table(self) -> bool:
+    def is_incremental_or_snapshot(self) -> bool:
         """Whether dbt adds to a table that it has built before."""
         return self._node.config.materialized in {"incremental", "snapshot"}
 
-    def adds_to_table(self) -> bool:
+    def will_add_to_existing_table(self) -> bool:
         """Whether this run of dbt adds to a table that exists."""
-        return self.keeps_table and self._keeps_existing("table")
+        return self.is_incremental_or_snapshot and self._will_reuse_relation("table")
 
-    def refreshes_view(self) -> bool:
+    def will_refresh_materialized_view(self) -> bool:
         """Whether this run of dbt refreshes a materialized view, and does not read the query of the model."""
-        return self._node.config.materialized == "materialized_view" and self._keeps_existing(
+        return self._node.config.materialized == "materialized_view" and self._will_reuse_relation(
             "materialized_view"
         )
 
-    def _keeps_existing(self, kind: str) -> bool:
-        relation = self.relation()
+    def _will_reuse_relation(self, kind: str) -> bool:
+        relation = self.get_relation()
         if relation is None or relation.type != kind:
             return False
         return self.materialized == "snapshot" or not self._context["should_full_refresh"]()
 
     @property
-    def own_columns(self) -> set[str]:
+    def snapshot_meta_columns(self) -> set[str]:
         """The columns that dbt adds itself to a snapshot, as `folded` gives them."""
         if self.kind != "snapshot":
             return set()
-        return self._names_in(self._node.config.snapshot_table_column_names)
+        return self._extract_identifiers(self._node.config.snapshot_table_column_names)
 
-    def columns_before(self) -> list[str]:
+    def list_static_columns(self) -> list[str]:
         """The columns of a seed's file, or those that the project declares for a Python model."""
         if self.kind == "seed":
             names: list[str] = list(self._context["load_agate_table"]().column_names)
@@ -277,30 +281,33 @@ class DbtModel:
             return names if quoted else [name.translate(LOWER) for name in names]
         return list(self._node.columns)
 
-    def columns_kept(self, names: Iterable[str]) -> set[str]:
+    def get_required_columns(self, names: Iterable[str]) -> set[str]:
         """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
-        kept = self._columns_set_by(_SHAPE_SETTINGS)
-        if self.adds_to_table():
-            kept |= set(map(self.engine.folded, self.engine.columns(self.name)))
-        columns = set(map(self.engine.folded, names))
+        kept = self._get_columns_in_settings(_SHAPE_SETTINGS)
+        if self.will_add_to_existing_table():
+            kept |= set(map(self.engine.fold_case, self.engine.get_column_types(self.name)))
+        columns = set(map(self.engine.fold_case, names))
         return columns if self.has_contract else columns & kept
 
-    def needed_of_own(self, withheld: Iterable[str]) -> str:
+    def find_self_referenced_column(self, withheld: Iterable[str]) -> str:
         """The first of these columns of its own table that the query computes with; an empty text if there is none."""
-        if not self.reads_itself or not self.adds_to_table():
+        if not self.reads_itself or not self.will_add_to_existing_table():
             return ""
-        sql = self._own_name.sub("comity_own", self.sql)
-        names = {self.engine.folded(name): self.engine.quote(name) for name in self.engine.columns(self.name)}
+        sql = self._own_name_pattern.sub("comity_own", self.sql)
+        names = {
+            self.engine.fold_case(name): self.engine.quote_identifier(name)
+            for name in self.engine.get_column_types(self.name)
+        }
         row = "struct(1)" if self.dialect == "spark" else "row(1)"
         for name in withheld:
-            others = [quoted for folded, quoted in names.items() if folded != self.engine.folded(name)]
+            others = [quoted for folded, quoted in names.items() if folded != self.engine.fold_case(name)]
             # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
             # compared with a row.
-            with_row = [*others, f"{row} as {self.engine.quote(name)}"]
+            with_row = [*others, f"{row} as {self.engine.quote_identifier(name)}"]
             for columns in (others or ["1 as comity_none"], with_row):
                 stand_in = f"with comity_own as (select {', '.join(columns)} from {self.name})"
                 try:
-                    self.engine.columns(f"({stand_in} select * from ({sql}\n) comity_rows)")
+                    self.engine.get_column_types(f"({stand_in} select * from ({sql}\n) comity_rows)")
                 except Exception:  # noqa: BLE001  # each driver has errors of its own
                     return name
         return ""
@@ -312,7 +319,7 @@ class DbtModel:
                 self._context["run_hooks"](hooks, inside_transaction=inside)
             self._context["pre_hooks"] = []
 
-    def _query(self, sql: str) -> Any:
+    def _execute_sql(self, sql: str) -> Any:
         return self._adapter.connections.add_select_query(sql)[1]
 
     @property
@@ -331,9 +338,9 @@ class DbtModel:
             namespace = f"duckdb://{profile.path.partition('?')[0]}"
         else:
             return None
-        return table_dataset(namespace, node.database, node.schema, node.alias)
+        return build_table_dataset_name(namespace, node.database, node.schema, node.alias)
 
-    def relation(self) -> Any:
+    def get_relation(self) -> Any:
         """The table or view of the model, or None if the database has none."""
         return self._adapter.get_relation(self._node.database, self._node.schema, self._node.alias)
 
@@ -342,7 +349,7 @@ class DbtModel:
         """The hidden column that identifies a row."""
         return "ctid" if self.dialect == "postgres" else "rowid"
 
-    def withhold(self, emptied: Iterable[str], removal: str) -> str:
+    def back_up_and_restrict_table(self, emptied: Iterable[str], removal: str) -> str:
         """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
 
         Indexes, grants and views of the table stay. A view has no rows of its own, so it is dropped. dbt also drops a
@@ -355,72 +362,76 @@ class DbtModel:
         Returns:
             The name of the new table; empty for a view.
         """
-        relation, connections = self.relation(), self._adapter.connections
+        relation, connections = self.get_relation(), self._adapter.connections
         if not connections.get_thread_connection().transaction_open:
             connections.begin()
-        if relation.type == "view" or (self.has_driver and relation.type != "table"):
+        if relation.type == "view" or (self.has_direct_driver and relation.type != "table"):
             self._adapter.drop_relation(relation)
             connections.commit()
             return ""
-        number, copy_name = 1, _suffixed(relation.identifier, _WITHHELD)
+        number, copy_name = 1, _add_identifier_suffix(relation.identifier, _WITHHELD)
         while self._adapter.get_relation(relation.database, relation.schema, copy_name):
             number += 1
-            copy_name = _suffixed(relation.identifier, f"{_WITHHELD}{number}")
+            copy_name = _add_identifier_suffix(relation.identifier, f"{_WITHHELD}{number}")
         copy = relation.incorporate(path={"identifier": copy_name})
-        if not self.has_driver:
+        if not self.has_direct_driver:
             self._adapter.rename_relation(relation, copy)
             connections.commit()
             return str(copy)
         postgres = self.dialect == "postgres"
         if postgres:
             # dbt leaves this to the driver, which takes the first transaction of a connection for the only one.
-            self._query("begin")
-            self._query(f"lock table {self.name} in exclusive mode")
-        self._query(f"create table {copy} as select * from {self.name}")
+            self._execute_sql("begin")
+            self._execute_sql(f"lock table {self.name} in exclusive mode")
+        self._execute_sql(f"create table {copy} as select * from {self.name}")
         if postgres:
-            for (reader,) in self._query(_READERS.format(relation=self.engine.literal(str(copy)))).fetchall():
-                self._query(f"revoke all on {copy} from {reader}")
+            for (reader,) in self._execute_sql(
+                _READERS.format(relation=self.engine.quote_literal(str(copy)))
+            ).fetchall():
+                self._execute_sql(f"revoke all on {copy} from {reader}")
         self.engine.allow_deletes(self.name)
         if removal:
-            self._query(removal)
+            self._execute_sql(removal)
         if emptied := list(emptied):
             self._allow_nulls(relation, emptied)
-            nulls = ", ".join(f"{self.engine.quote(name)} = null" for name in emptied)
-            self._query(f"update {self.name} set {nulls}")
+            nulls = ", ".join(f"{self.engine.quote_identifier(name)} = null" for name in emptied)
+            self._execute_sql(f"update {self.name} set {nulls}")
         connections.commit()
         self._adapter.cache_added(copy)
         return str(copy)
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
         table = self.engine.find_table((relation.database, relation.schema, relation.identifier))
-        strict = self.engine.required(table).intersection(names) if table else set[str]()
+        strict = self.engine.get_not_null_columns(table).intersection(names) if table else set[str]()
         if strict and self.dialect == "duckdb":
             # DuckDB does not change a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
         for name in strict:
-            self._query(f"alter table {self.name} alter column {self.engine.quote(name)} drop not null")
+            self._execute_sql(
+                f"alter table {self.name} alter column {self.engine.quote_identifier(name)} drop not null"
+            )
 
-    def refusal(self, message: str) -> Exception:
+    def build_dbt_error(self, message: str) -> Exception:
         """The error with which dbt reports that the model failed."""
-        return _dbt_error()(message)
+        return _get_dbt_error_class()(message)
 
     @contextmanager
-    def reported(self) -> Generator[None]:
+    def translate_driver_errors(self) -> Generator[None]:
         """Turn the errors of a driver into those of dbt, which would take them for faults of its own."""
         try:
             yield
-        except _dbt_error():
+        except _get_dbt_error_class():
             raise
         except Exception as exc:
-            raise self.refusal(str(exc).strip()) from exc
+            raise self.build_dbt_error(str(exc).strip()) from exc
 
 
-def _dbt_error() -> type[Exception]:
+def _get_dbt_error_class() -> type[Exception]:
     error: type[Exception] = import_module("dbt_common.exceptions").DbtRuntimeError
     return error
 
 
-def _suffixed(name: str, ending: str) -> str:
+def _add_identifier_suffix(name: str, ending: str) -> str:
     """A name with an ending, cut to the length that PostgreSQL allows."""
     return name.encode()[: _NAME_BYTES_MAX - len(ending)].decode(errors="ignore") + ending
 
@@ -429,52 +440,54 @@ class ModelEnforcer(Protocol):
     """Holds models to their permits while dbt builds them."""
 
     @property
-    def left_out(self) -> frozenset[str]:
+    def excluded_nodes(self) -> frozenset[str]:
         """The unique ids of nodes that are not built, and neither is anything below them."""
         ...
 
-    def parsed(self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]) -> str:
+    def check_parsed_project(
+        self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
+    ) -> str:
         """Why nothing of a parsed project may run; otherwise an empty text. `macros` has each package and file."""
         ...
 
-    def before(self, model: DbtModel) -> None:
+    def on_before_build(self, model: DbtModel) -> None:
         """Narrow a model that dbt is about to build, or refuse it."""
         ...
 
-    def after(self, model: DbtModel, *, built: bool = True) -> None:
+    def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
         """Check and measure what dbt built, or say why it built nothing."""
         ...
 
-    def explain(self, model: DbtModel, error: Exception) -> str:
+    def explain_error(self, model: DbtModel, error: Exception) -> str:
         """Why the database rejected the query of a model, if a permit is the reason. Otherwise an empty text."""
         ...
 
 
 def run_dbt(arguments: list[str], holder: ModelEnforcer) -> None:
     """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `check_dbt`."""
-    check_dbt()
-    hold_models(holder)
+    require_supported_dbt()
+    install_enforcement_hooks(holder)
     cli = import_module("dbt.cli.main").cli
     for name in UNHELD:
         cli.commands[name].callback = functools.partial(_refuse_command, name)
     cli(arguments, prog_name="dbt")
 
 
-def run_dbt_observed(arguments: list[str], after: Callable[[DbtModel], None]) -> None:
+def run_dbt_in_audit_mode(arguments: list[str], after: Callable[[DbtModel], None]) -> None:
     """Run dbt's own command line, and call `after` for each built model. A dbt that does not fit only runs."""
 
-    def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+    def build_and_report(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
         result = original()
         after(DbtModel(given["self"].adapter, given["model"], given["context"]))
         return result
 
     with suppress(ConfigError):
-        check_dbt()
-        _replace(import_module("dbt.task.run").ModelRunner, "_execute_model", build)
+        require_supported_dbt()
+        _patch_method(import_module("dbt.task.run").ModelRunner, "_execute_model", build_and_report)
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 
-def check_dbt() -> None:
+def require_supported_dbt() -> None:
     """Raise `ConfigError` unless the installed dbt has every name in `NEEDED`, with fitting parameters."""
     for module, uses in NEEDED.items():
         for use in uses:
@@ -482,19 +495,19 @@ def check_dbt() -> None:
             try:
                 function = functools.reduce(getattr, name.split("."), import_module(module))
                 used = parameters.rstrip(")").split(", ")
-                problem = _signature_problem(function, used) if parameters else ""
+                problem = _find_signature_mismatch(function, used) if parameters else ""
             except (ImportError, AttributeError) as exc:
                 problem = str(exc)
             if problem:
                 first, last = VERSIONS
                 raise ConfigError(
-                    f"dbt-core {_installed_version()} is not supported. Governed models require"
+                    f"dbt-core {_get_installed_dbt_version()} is not supported. Governed models require"
                     f" {module}.{use}, but it is missing or has changed ({problem}). Install a dbt-core"
                     f" version from {first} to {last}: pip install 'dbt-core~={last}.0'"
                 )
 
 
-def _signature_problem(function: Any, used: list[str]) -> str:
+def _find_signature_mismatch(function: Any, used: list[str]) -> str:
     """How the parameters of a function differ from those that are used; empty if they fit."""
     parameters = signature(function).parameters
     if missing := [name for name in used if name not in parameters and name != "..."]:
@@ -508,7 +521,7 @@ def _signature_problem(function: Any, used: list[str]) -> str:
     return f"it requires the additional parameter {more[0]!r}" if more else ""
 
 
-def _installed_version() -> str:
+def _get_installed_dbt_version() -> str:
     try:
         return version("dbt-core")
     except PackageNotFoundError:
@@ -521,36 +534,36 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
     raise ClickException(f"Comity cannot enforce permits with `dbt {name}`. Use `dbt build` or `dbt run`.")
 
 
-def hold_models(holder: ModelEnforcer) -> None:
+def install_enforcement_hooks(holder: ModelEnforcer) -> None:
     """Let a holder see each selection and each model of this process."""
     run = import_module("dbt.task.run")
 
-    def without_left_out(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
-        _require_as_measured(holder, (selector := arguments["self"]).manifest)
+    def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
+        _require_unchanged_project(holder, (selector := arguments["self"]).manifest)
         selected: set[str] = original()
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
             if getattr(config, "on_error", None):
                 # From 1.12 on, dbt can go on below a model that failed. It would read the table of an earlier run.
                 config.on_error = None
-        out: set[str] = selector.full_graph.nodes() & holder.left_out
+        out: set[str] = selector.full_graph.nodes() & holder.excluded_nodes
         below: set[str] = selector.full_graph.select_children(out)
         return selected - out - below
 
-    def build(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+    def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
-            with model.reported():
-                holder.before(model)
+            with model.translate_driver_errors():
+                holder.on_before_build(model)
             result = original()
         except Exception as exc:
-            if reason := holder.explain(model, exc):
-                raise model.refusal(f"{exc}\n{reason}") from exc
+            if reason := holder.explain_error(model, exc):
+                raise model.build_dbt_error(f"{exc}\n{reason}") from exc
             raise
         # A microbatch model is checked after its last batch.
         if not isinstance(arguments["self"], run.MicrobatchBatchRunner):
-            with model.reported():
-                holder.after(model)
+            with model.translate_driver_errors():
+                holder.on_after_build(model)
         return result
 
     def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
@@ -558,17 +571,19 @@ def hold_models(holder: ModelEnforcer) -> None:
         adapter, node = arguments["self"].adapter, arguments["model"]
         # The batches have closed the connection of this thread.
         model = DbtModel(adapter, node, {})
-        with adapter.connection_named(node.unique_id, node), model.reported():
+        with adapter.connection_named(node.unique_id, node), model.translate_driver_errors():
             # Without a batch, there may be no table.
-            holder.after(model, built=str(result.status) != "error" and model.relation() is not None)
+            holder.on_after_build(
+                model, built=str(result.status) != "error" and model.get_relation() is not None
+            )
         return result
 
-    def test(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+    def run_test(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         node = arguments["test"]
         try:
             return original()
         except Exception as exc:
-            reason = holder.explain(DbtModel(arguments["self"].adapter, node, {}), exc)
+            reason = holder.explain_error(DbtModel(arguments["self"].adapter, node, {}), exc)
             if not reason:
                 raise
             # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
@@ -584,47 +599,51 @@ def hold_models(holder: ModelEnforcer) -> None:
                 failures=1,
             )
 
-    _replace(import_module("dbt.graph.selector").NodeSelector, "get_selected", without_left_out)
-    _replace(import_module("dbt.task.test").TestRunner, "execute", test)
-    _replace(run.ModelRunner, "_execute_model", build)
-    _replace(run.MicrobatchBatchRunner, "_execute_model", build)
-    _replace(run.MicrobatchModelRunner, "execute", build_batches)
+    _patch_method(
+        import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
+    )
+    _patch_method(import_module("dbt.task.test").TestRunner, "execute", run_test)
+    _patch_method(run.ModelRunner, "_execute_model", build_model)
+    _patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
+    _patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _SECOND_NAME):
-        _replace(run.ModelRunner, _SECOND_NAME, _latest_view_name)
+        _patch_method(run.ModelRunner, _SECOND_NAME, _check_latest_view_name)
 
 
-def _require_as_measured(holder: ModelEnforcer, manifest: Any) -> None:
+def _require_unchanged_project(holder: ModelEnforcer, manifest: Any) -> None:
     """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
     # Generic tests are macros, too.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
     project = import_module("dbt.flags").get_flags().PROJECT_DIR
-    if problem := holder.parsed(project, manifest.flat_graph, files):
-        raise _dbt_error()(problem)
+    if problem := holder.check_parsed_project(project, manifest.flat_graph, files):
+        raise _get_dbt_error_class()(problem)
 
 
-def _latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
+def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
     """The name of dbt 1.12's view of a model's latest version. It is refused if it would replace another model."""
     name, node = str(original()), arguments["model"]
     for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:
             continue
         if (other.database, other.schema, other.alias.lower()) == (node.database, node.schema, name.lower()):
-            raise _dbt_error()(
+            raise _get_dbt_error_class()(
                 f"The view for the latest version of {node.name} would replace {other.unique_id}. Give the"
                 " view a different name with `latest_version_pointer: {alias: NAME}`."
             )
     return name
 
 
-def _replace(owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]) -> None:
+def _patch_method(
+    owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]
+) -> None:
     """Replace a method. The wrapper gets the call of the original, and its arguments by their names."""
     original = getattr(owner, name)
     parameters = signature(original)
 
     @functools.wraps(original)
-    def replaced(*args: Any, **kwargs: Any) -> Any:
+    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
         arguments = parameters.bind(*args, **kwargs).arguments
         return wrapper(functools.partial(original, *args, **kwargs), arguments)
 
-    setattr(owner, name, replaced)
+    setattr(owner, name, call_wrapper)

@@ -109,7 +109,7 @@ class ModelResultsFile:
         with open(self.path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
 
-    def so_far(self) -> dict[str, ModelResult]:
+    def read_latest(self) -> dict[str, ModelResult]:
         """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""
         try:
             with self.path.open("rb") as file:

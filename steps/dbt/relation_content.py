@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from comity.steps.engines.contents import measured
+from comity.steps.engines.contents import measure_rows
 from comity.steps.engines.engine_base import Engine
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import UnhashableError
@@ -17,23 +17,23 @@ CELL_BYTES: Final = 8
 """The size of a fraction or a time. Other cells count by the length of their text."""
 
 
-def relation_content(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> MeasuredVersion:
+def measure_relation(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a relation. Call it in a transaction."""
-    if hashes and loads and _is_small(engine, name):
-        from comity.steps.storage.content_digest import content_digest
+    if hashes and loads and _is_small_enough_to_load(engine, name):
+        from comity.steps.storage.content_digest import compute_content_digest
 
         with suppress(UnhashableError):
-            return content_digest(engine.loaded(name))
-    return measured(engine, name, is_applied=True, hashes=hashes)
+            return compute_content_digest(engine.load_rows(name))
+    return measure_rows(engine, name, is_applied=True, hashes=hashes)
 
 
-def _is_small(engine: Engine, name: str) -> bool:
-    if engine.count(f"(select 1 from {name} comity_rows limit {ROWS_MAX + 1})") > ROWS_MAX:
+def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
+    if engine.count_rows(f"(select 1 from {name} comity_rows limit {ROWS_MAX + 1})") > ROWS_MAX:
         return False
     sizes = [
         f"count(*) * {CELL_BYTES}"
-        if engine.kind(kind) in ("fraction", "time", "zoned")
-        else f"sum(length(cast({engine.quote(column)} as text)))"
-        for column, kind in engine.columns(name).items()
+        if engine.get_type_family(kind) in ("fraction", "time", "zoned")
+        else f"sum(length(cast({engine.quote_identifier(column)} as text)))"
+        for column, kind in engine.get_column_types(name).items()
     ]
-    return sum(engine.numbers(name, sizes)) <= BYTES_MAX
+    return sum(engine.compute_aggregates(name, sizes)) <= BYTES_MAX

@@ -61,14 +61,14 @@ def is_identifier(value: str, *, is_rare: bool) -> bool:
         return False
     if value.isdecimal():
         return len(value.rstrip("0")) > IDENTIFIER_CHARS
-    return _is_word(value) and len(value) >= IDENTIFIER_CHARS and any(map(str.isdigit, value))
+    return _is_distinctive_word(value) and len(value) >= IDENTIFIER_CHARS and any(map(str.isdigit, value))
 
 
-def _is_word(value: str) -> bool:
+def _is_distinctive_word(value: str) -> bool:
     return not any(form.fullmatch(value) for form in (_NUMBER, _DATE, _FIGURE, _COMMON))
 
 
-def are_telling_texts(shared: Mapping[str, bool]) -> bool:
+def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
     """Whether shared texts are evidence of a copy: an identifier, enough characters of words, or many short codes.
 
     Numbers, dates, texts of up to three characters and common words such as "unknown" do not count as words.
@@ -78,7 +78,7 @@ def are_telling_texts(shared: Mapping[str, bool]) -> bool:
     """
     if any(is_identifier(value, is_rare=is_rare) for value, is_rare in shared.items()):
         return True
-    words = list(filter(_is_word, shared))
+    words = list(filter(_is_distinctive_word, shared))
     if sum(len(word) for word in words if shared[word]) >= IDENTIFIER_CHARS:
         return True
     if sum(map(len, words)) >= WORDS_CHARS:
@@ -95,7 +95,7 @@ def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
     return all(map(str.isalpha, shared))
 
 
-def is_irregular(values: Sequence[str]) -> bool:
+def has_irregular_order(values: Sequence[str]) -> bool:
     """Whether many distinct values go up and down, so that neither sorting nor counting gives their order."""
     if len(values) < MANY:
         return False
@@ -104,14 +104,16 @@ def is_irregular(values: Sequence[str]) -> bool:
     return min(rises, len(values) - rises) >= len(values) / 4
 
 
-def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]) -> bool:
+def are_sparse_in_input(
+    shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]
+) -> bool:
     """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input.
 
     An input that also has most of their neighbours would share any such value by chance. `share_in_input` gives the
     share of a list of values that the input has.
     """
     needed = min(MANY, max(SEVERAL, distinct // SEVERAL))
-    for form, neighbours_of in ((_NUMBER, _neighbouring_numbers), (_DATE, _neighbouring_dates)):
+    for form, neighbours_of in ((_NUMBER, _list_neighboring_numbers), (_DATE, _list_neighboring_dates)):
         values = list(filter(form.fullmatch, shared))
         if len(values) < needed:
             continue
@@ -126,7 +128,7 @@ def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[l
     return False
 
 
-def _neighbouring_numbers(values: Sequence[str]) -> list[str]:
+def _list_neighboring_numbers(values: Sequence[str]) -> list[str]:
     """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
     places = max(len(value.partition(".")[2]) for value in values)
     integers = (int(Decimal(value).scaleb(places)) for value in values)
@@ -134,7 +136,7 @@ def _neighbouring_numbers(values: Sequence[str]) -> list[str]:
     return [f"{(Decimal(value) + move).normalize():f}" for value in values for move in (step, -step)]
 
 
-def _neighbouring_dates(values: Sequence[str]) -> list[str]:
+def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
     """The moments one step before and after each value; none if the values stand for months, or are no dates."""
     try:
         moments = [datetime.fromisoformat(value[:19]).replace(tzinfo=None) for value in values]
@@ -152,7 +154,7 @@ def _neighbouring_dates(values: Sequence[str]) -> list[str]:
         return []
 
 
-def is_telling_order(first: Sequence[str], changes: int, distinct: int) -> bool:
+def is_distinctive_order(first: Sequence[str], changes: int, distinct: int) -> bool:
     """Whether no code would put these values into the same order as the input, unless it took them from there.
 
     Args:
@@ -167,7 +169,7 @@ def is_telling_order(first: Sequence[str], changes: int, distinct: int) -> bool:
 def _are_consecutive(values: Sequence[str]) -> bool:
     """Whether values follow each other as row numbers, years, days or months do."""
     if all(map(_DATE.fullmatch, values)):
-        following = _neighbouring_dates(values)[:-2:2]
+        following = _list_neighboring_dates(values)[:-2:2]
         return following in ([], list(values[1:]))
     if not all(map(_NUMBER.fullmatch, values)):
         return all(map(_FIGURE.fullmatch, values)) and list(values) == sorted(values)

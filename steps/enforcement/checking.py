@@ -14,34 +14,34 @@ from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS, ColumnObligation
 from comity.steps.enforcement.column_names import (
     FoldName,
-    allowed_names,
     any_case,
-    changes_of_columns,
     exact,
-    groups_for,
-    named,
-    replaced_names,
-    require_classes,
-    require_columns,
+    find_allowed_columns,
+    find_matching_columns,
+    find_replaced_columns,
+    require_class_filter_columns,
+    require_count_columns,
+    resolve_column_obligations,
+    resolve_count_obligations,
 )
 from comity.steps.enforcement.export_checks import (
     ContactFindings,
     ExportPiiScanner,
-    columns_to_search,
-    require_decided,
-    require_list,
-    require_no_findings,
+    get_columns_to_scan,
+    require_allowlist,
+    require_no_pii,
+    validate_export_columns,
 )
-from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     CountObligation,
-    changes_in,
-    keeps,
-    require_met_by_work,
+    is_column_allowed,
+    parse_column_obligations,
+    require_direct_write_verifiable,
 )
-from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -73,58 +73,61 @@ class TableToCheck:
     withheld: Sequence[str] = ()
     what: str = "The written data"
 
-    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+    def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         """The columns that a permit allows by their names, each with its name in the record."""
-        return allowed_names(self.names, permitted, self.folded, self.withheld)
+        return find_allowed_columns(self.names, permitted, self.folded, self.withheld)
 
-    def nested_among(self, names: Iterable[str]) -> Iterable[str]:
+    def find_nested_columns(self, names: Iterable[str]) -> Iterable[str]:
         """The columns among `names` that have named fields. Empty if the store does not report its types."""
         del names
         return ()
 
-    def require_without(self, names: Sequence[str]) -> None:
+    def require_columns_absent(self, names: Sequence[str]) -> None:
         """Check that the result has no data in these of its columns. A version may not even have their names."""
         if shown := ", ".join(map(repr, sorted(names)[:NAMED_MAX])):
-            raise unwritable(
+            raise build_unwritable_error(
                 "staged_column_not_permitted",
                 f"{self.what} contains columns that the permit does not allow: {shown}.",
             )
 
-    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
+    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
         """Whether all rows meet a condition, or have the form of a replacement."""
-        from comity.steps.enforcement.masking import meets
+        from comity.steps.enforcement.masking import satisfies_obligation
 
         return all(
-            meets(part.column(change.column), change, values) for part in self.parts_of([change.column])
+            satisfies_obligation(part.column(change.column), change, values)
+            for part in self.iter_batches([change.column])
         )
 
-    def too_few(self, obliged: CountObligation) -> int:
+    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
         """The number of rows in small groups, or with low counts."""
-        from comity.steps.enforcement.masking import with_persons
-        from comity.steps.enforcement.restriction import counted
+        from comity.steps.enforcement.masking import add_person_id_columns
+        from comity.steps.enforcement.restriction import count_groups
 
-        parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))
-        return sum(report.rows for report in counted(parts, [obliged]).withheld)
+        parts = (
+            add_person_id_columns(part, [obliged]) for part in self.iter_batches(sorted(set(obliged.columns)))
+        )
+        return sum(report.rows for report in count_groups(parts, [obliged]).withheld)
 
-    def findings(self, permitted: PermittedOutput) -> ContactFindings:
+    def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
         """The addresses and numbers in an export's kept text. Nothing is found in rows that nobody has seen."""
-        if not columns_to_search(self.names, permitted):
+        if not get_columns_to_scan(self.names, permitted):
             return {}
         search = ExportPiiScanner(self.names, permitted)
-        for part in self.parts_of(search.names):
-            search.add(part)
-        return search.findings()
+        for part in self.iter_batches(search.names):
+            search.add_batch(part)
+        return search.get_findings()
 
-    def parts_of(self, names: Sequence[str]) -> Iterable[Table]:
+    def iter_batches(self, names: Sequence[str]) -> Iterable[Table]:
         return self.parts(names) if self.parts is not None else ()
 
 
-def result_in(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
+def wrap_arrow_table(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
     """A table in memory, as a result."""
     return TableToCheck(table.column_names, lambda names: [table.select(names)], rows)
 
 
-def require_within(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
+def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
     """Check a result against its permit. Returns the names of its columns for the record.
 
     Raises:
@@ -133,31 +136,31 @@ def require_within(result: TableToCheck, permitted: PermittedOutput) -> list[str
             rows or columns that cannot be seen. Rows `written` by the work never pass a replacement or a condition.
             An export also needs its list, and kept text without addresses and numbers.
     """
-    allowed = result.allowed_columns(permitted)
+    allowed = result.get_allowed_columns(permitted)
     beyond = [name for name in result.names if name not in allowed]
-    require_list(permitted, result.names)
+    require_allowlist(permitted, result.names)
     try:
-        result.require_without(beyond)
+        result.require_columns_absent(beyond)
     except UnwritableError:
         if result.rows == "written":
-            require_decided(beyond, permitted)
+            validate_export_columns(beyond, permitted)
         raise
-    require_flat(result.nested_among(allowed), permitted)
+    require_no_unrestrictable_columns(result.find_nested_columns(allowed), permitted)
     if result.parts is None:
         _require_checkable_without_rows(result, permitted)
     if result.rows == "written":
-        require_met_by_work(permitted)
+        require_direct_write_verifiable(permitted)
     _require_changes_applied(result, allowed, permitted)
-    _require_groups(result, allowed, permitted)
+    _require_minimum_group_sizes(result, allowed, permitted)
     if result.rows != "restricted":
-        require_no_findings(result.findings(permitted), permitted)
+        require_no_pii(result.scan_for_pii(permitted), permitted)
     return list(allowed.values())
 
 
-def excess_of(result: TableToCheck, permitted: PermittedOutput) -> CodedReason | None:
+def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> CodedReason | None:
     """The cause for which `require_within` refuses a result; None if it passes."""
     try:
-        require_within(result, permitted)
+        require_within_permit(result, permitted)
     except UnwritableError as exc:
         return exc.cause
     return None
@@ -166,8 +169,8 @@ def excess_of(result: TableToCheck, permitted: PermittedOutput) -> CodedReason |
 def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOutput) -> None:
     """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
     if permitted.obligations:
-        asked = "; ".join(term.in_words() for term in permitted.obligations)
-        raise unwritable(
+        asked = "; ".join(term.describe() for term in permitted.obligations)
+        raise build_unwritable_error(
             NOT_ENFORCEABLE,
             f"Comity cannot inspect the rows, so it cannot verify the permit's obligations: {asked}.",
         )
@@ -177,7 +180,7 @@ def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOu
             if permitted.all_columns
             else f"the columns {', '.join(permitted.columns) or '(none)'}"
         )
-        raise unwritable(
+        raise build_unwritable_error(
             NOT_ENFORCEABLE,
             f"The permit allows only {part}, but Comity cannot determine which columns the data contains.",
         )
@@ -191,75 +194,88 @@ def _require_changes_applied(
     A condition is not tested if Comity has filtered all rows, or if its column is withheld or replaced. In the second
     case, a result with `older` rows is refused, because Comity has not filtered these rows under this permit.
     """
-    values = (permitted.values or PermitValues()).of(permitted.asset)
-    replaced = replaced_names(allowed, permitted)
-    changes = changes_of_columns(allowed, permitted)
+    values = (permitted.values or PermitValues()).for_output(permitted.asset)
+    replaced = find_replaced_columns(allowed, permitted)
+    changes = resolve_column_obligations(allowed, permitted)
     for change in changes:
         is_replacement = change.code not in CONDITIONS
-        if is_replacement and not result.meets(change, values):
+        if is_replacement and not result.satisfies_obligation(change, values):
             problem = (
                 f"contains values in column {change.column!r} that have not been replaced as the permit's"
                 f" {change.code} obligation requires."
             )
-            raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
+            raise build_unwritable_error(
+                "staged_values_not_permitted", f"{result.what} {problem}", column=change.column
+            )
     if result.rows == "restricted":
         return
     if result.rows == "older":
         # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
-        ever_replaced = {*map(any_case, replaced), *(earlier.column for earlier in values.replaced())}
+        ever_replaced = {
+            *map(any_case, replaced),
+            *(earlier.column for earlier in values.list_replaced_columns()),
+        }
         values = replace(values, earlier={})
         names = [*result.names, *result.withheld]
-        require_classes(
+        require_class_filter_columns(
             names, permitted, "the stored table", "Let the IO manager replace the table, or use partitions."
         )
-        for change in changes_in(permitted.obligations, names):
+        for change in parse_column_obligations(permitted.obligations, names):
             if change.code in CONDITIONS:
-                is_stored = bool(named(allowed, change.column))
-                _require_shown(change, is_shown=is_stored and any_case(change.column) not in ever_replaced)
+                is_stored = bool(find_matching_columns(allowed, change.column))
+                _require_verifiable(
+                    change, is_shown=is_stored and any_case(change.column) not in ever_replaced
+                )
     for change in changes:
         is_testable_condition = change.code in CONDITIONS and change.column not in replaced
-        if is_testable_condition and not result.meets(change, values):
+        if is_testable_condition and not result.satisfies_obligation(change, values):
             problem = (
                 f"contains rows that the permit filters out with {change.code} on column {change.column!r}."
             )
-            raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
+            raise build_unwritable_error(
+                "staged_values_not_permitted", f"{result.what} {problem}", column=change.column
+            )
 
 
-def _require_groups(result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+def _require_minimum_group_sizes(
+    result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
+) -> None:
     """Check that the columns of a result show no group that is too small, and no count that is too low.
 
     Groups by a withheld column were counted before that column was removed. So were persons whose ids the permit
     withholds or replaces. The result then only shows that each group has enough rows. Older rows of a store were not
     counted, so a result with `older` rows needs all columns of the groups, and the real ids.
     """
-    unchanged = allowed.keys() - replaced_names(allowed, permitted)
-    for obliged in groups_for(result.names, permitted):
+    unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
+    for obliged in resolve_count_obligations(result.names, permitted):
         countable = obliged if obliged.distinct in unchanged else replace(obliged, distinct="")
         if result.rows == "older":
-            for name in obliged.grouping:
-                _require_shown(obliged.grouped_by([name]), is_shown=name in allowed)
-            _require_shown(replace(obliged, column=obliged.distinct), is_shown=countable == obliged)
+            for name in obliged.group_columns:
+                _require_verifiable(obliged.with_group_columns([name]), is_shown=name in allowed)
+            _require_verifiable(replace(obliged, column=obliged.distinct), is_shown=countable == obliged)
         elif result.rows != "added_to":
-            by_kept_columns = countable.within(
-                [name for name in countable.grouping if keeps(permitted, name)]
+            by_kept_columns = countable.project_onto_columns(
+                [name for name in countable.group_columns if is_column_allowed(permitted, name)]
             )
             if by_kept_columns:
-                require_columns(result.names, [obliged if result.rows == "written" else by_kept_columns])
-        testable = countable.within(allowed)
+                require_count_columns(
+                    result.names, [obliged if result.rows == "written" else by_kept_columns]
+                )
+        testable = countable.project_onto_columns(allowed)
         if testable is None:
             continue
-        if rows := result.too_few(testable):
-            columns = ", ".join(map(repr, testable.grouping))
+        if rows := result.count_rows_below_minimum(testable):
+            columns = ", ".join(map(repr, testable.group_columns))
             problem = (
                 f"{result.what} contains {pluralize(rows, 'row')} that the permit filters out with {obliged.code} on"
                 f" {columns}."
             )
-            raise unwritable("staged_rows_not_permitted", problem, column=testable.column)
+            raise build_unwritable_error("staged_rows_not_permitted", problem, column=testable.column)
 
 
-def _require_shown(obligation: ColumnObligation | CountObligation, *, is_shown: bool) -> None:
+def _require_verifiable(obligation: ColumnObligation | CountObligation, *, is_shown: bool) -> None:
     if not is_shown:
-        raise unwritable(
+        raise build_unwritable_error(
             NOT_ENFORCEABLE,
             f"Comity cannot check whether the existing rows satisfy {obligation.code}, because column"
             f" {obligation.column!r} is withheld or masked.",

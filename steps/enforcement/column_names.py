@@ -18,22 +18,22 @@ from itertools import product
 from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.protocol.decision_inputs.column_classes import stems
+from comity.protocol.decision_inputs.column_classes import list_pre_join_names
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
     CONDITIONS,
     REPLACEMENTS,
     ColumnObligation,
-    columns_of,
+    resolve_obligation_columns,
 )
 from comity.steps.enforcement.obligations import (
     CountObligation,
-    changes_in,
-    count_obligations,
-    strictest,
-    unfit,
+    build_invalid_column_error,
+    parse_column_obligations,
+    parse_count_obligations,
+    select_strictest_obligations,
 )
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 FoldName: TypeAlias = Callable[[str], str]
 """Gives the form in which a store compares names."""
@@ -42,7 +42,7 @@ exact: FoldName = str
 any_case: FoldName = str.casefold
 
 
-def as_permitted(names: Sequence[str], known: Sequence[str], folded: FoldName) -> list[str]:
+def match_known_names(names: Sequence[str], known: Sequence[str], folded: FoldName) -> list[str]:
     """The names of a table's columns, each spelled as the known name that it stands for, if there is exactly one."""
     unknown, missing = set(names).difference(known), set(known).difference(names)
     unknown_forms, missing_forms = Counter(map(folded, unknown)), Counter(map(folded, missing))
@@ -51,7 +51,7 @@ def as_permitted(names: Sequence[str], known: Sequence[str], folded: FoldName) -
     return [spelled.get(folded(name), name) if name in unknown else name for name in names]
 
 
-def allowed_names(
+def find_allowed_columns(
     names: Sequence[str], permitted: PermittedOutput, folded: FoldName = exact, withheld: Sequence[str] = ()
 ) -> dict[str, str]:
     """The columns that a permit allows, each with its name in the record. A record names no column without a name.
@@ -59,73 +59,85 @@ def allowed_names(
     Args:
         withheld: columns that Comity has taken out of the table before its store got it.
     """
-    recorded = as_permitted(names, [*permitted.columns, *withheld], folded)
-    allowed = set(permitted.allowed(filter(None, recorded)))
+    recorded = match_known_names(names, [*permitted.columns, *withheld], folded)
+    allowed = set(permitted.filter_allowed_columns(filter(None, recorded)))
     return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
 
 
-def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
+def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
     """The obligations about groups and counts, with a table's own names for their columns.
 
     An obligation is repeated for each column that matches in any letter case. A name that the table lacks stays.
     """
     obligations: list[CountObligation] = []
-    for obliged in count_obligations(permitted.obligations):
-        spellings = [named(names, column) or [column] for column in obliged.grouping]
-        persons = named(filter(None, names), obliged.distinct) or [obliged.distinct]
+    for obliged in parse_count_obligations(permitted.obligations):
+        spellings = [find_matching_columns(names, column) or [column] for column in obliged.group_columns]
+        persons = find_matching_columns(filter(None, names), obliged.distinct) or [obliged.distinct]
         for grouping in product(*spellings):
-            obligations.extend(replace(obliged.grouped_by(grouping), distinct=name) for name in persons)
-    return strictest(obligations)
+            obligations.extend(
+                replace(obliged.with_group_columns(grouping), distinct=name) for name in persons
+            )
+    return select_strictest_obligations(obligations)
 
 
-def require_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
+def require_count_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
     """Raise `UnwritableError` if a table lacks a column by which an obligation groups or counts, withheld or not."""
     for obliged in obligations:
         column = next((name for name in obliged.columns if name not in names), None)
         if column is None:
             continue
         cure = "Add the column. Comity uses it for counting before withholding it."
-        forms_groups = column in obliged.grouping
+        forms_groups = column in obliged.group_columns
         asks = f"requires {obliged.code} on" if forms_groups else "counts the people in each group by"
         problem = f"The permit {asks} {column!r}, but the table has no such column. {cure}"
-        raise unwritable("obligation_column_missing", problem, column=column)
+        raise build_unwritable_error("obligation_column_missing", problem, column=column)
 
 
-def named(names: Iterable[str], column: str) -> list[str]:
+def find_matching_columns(names: Iterable[str], column: str) -> list[str]:
     """The columns that an obligation for a column covers."""
     return [name for name in names if any_case(name) == any_case(column)]
 
 
-def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
+def resolve_column_obligations(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
     """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
-    changes = changes_in(permitted.obligations, names)
-    return [replace(change, column=name) for change in changes for name in named(names, change.column)]
+    changes = parse_column_obligations(permitted.obligations, names)
+    return [
+        replace(change, column=name)
+        for change in changes
+        for name in find_matching_columns(names, change.column)
+    ]
 
 
-def replaced_names(names: Collection[str], permitted: PermittedOutput) -> set[str]:
+def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) -> set[str]:
     """The columns whose values a permit replaces."""
-    return {change.column for change in changes_of_columns(names, permitted) if change.code not in CONDITIONS}
+    return {
+        change.column
+        for change in resolve_column_obligations(names, permitted)
+        if change.code not in CONDITIONS
+    }
 
 
-def filtering_names(names: Collection[str], permitted: PermittedOutput) -> list[str]:
+def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
     """The columns by which a permit leaves out rows."""
     terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
-    asked = (column for term in terms for column in columns_of(term.parameters, names))
-    return [name for column in asked for name in named(names, column)]
+    asked = (column for term in terms for column in resolve_obligation_columns(term.parameters, names))
+    return [name for column in asked for name in find_matching_columns(names, column)]
 
 
-def require_classes(names: Collection[str], permitted: PermittedOutput, what: str, cure: str) -> None:
+def require_class_filter_columns(
+    names: Collection[str], permitted: PermittedOutput, what: str, cure: str
+) -> None:
     """Check that each condition for a class has a column. Raises: UnwritableError: `obligation_column_missing`."""
     for term in permitted.obligations:
         is_class_condition = term.code in CONDITIONS and CLASS_KEYS in term.parameters
-        if is_class_condition and not columns_of(term.parameters, names):
+        if is_class_condition and not resolve_obligation_columns(term.parameters, names):
             asked = f"The permit requires {term.code} on the class {term.parameters['class']}"
-            raise unwritable(
+            raise build_unwritable_error(
                 "obligation_column_missing", f"{asked}, but {what} has no column with that class. {cure}"
             )
 
 
-def changes_for(
+def plan_column_obligations(
     names: Collection[str], permitted: PermittedOutput, needed: Collection[str]
 ) -> list[ColumnObligation]:
     """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
@@ -138,26 +150,28 @@ def changes_for(
     Raises:
         UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
     """
-    require_classes(names, permitted, "the table", "Include such a column in the returned table.")
-    replaced = replaced_names(names, permitted)
-    for change in changes_in(permitted.obligations):
+    require_class_filter_columns(
+        names, permitted, "the table", "Include such a column in the returned table."
+    )
+    replaced = find_replaced_columns(names, permitted)
+    for change in parse_column_obligations(permitted.obligations):
         if change.code in CONDITIONS:
-            _require_column_of(
+            _require_obligation_column(
                 change, names, " Add the column. Comity filters on it before any rule drops it."
             )
         elif not permitted.columns:
             _require_no_joined_copy(change, names, replaced)
-            has_known_copy = bool(named(permitted.copied, change.column))
+            has_known_copy = bool(find_matching_columns(permitted.copied, change.column))
             if not has_known_copy:
-                _require_column_of(change, names)
-    changes = changes_of_columns(names, permitted)
+                _require_obligation_column(change, names)
+    changes = resolve_column_obligations(names, permitted)
     return [change for change in changes if change.code in CONDITIONS or change.column in needed]
 
 
-def _require_column_of(change: ColumnObligation, names: Collection[str], advice: str = "") -> None:
-    if not named(names, change.column):
+def _require_obligation_column(change: ColumnObligation, names: Collection[str], advice: str = "") -> None:
+    if not find_matching_columns(names, change.column):
         problem = f"The permit requires {change.code} on {change.column!r}, but the table has no such column."
-        raise unwritable("obligation_column_missing", problem + advice, column=change.column)
+        raise build_unwritable_error("obligation_column_missing", problem + advice, column=change.column)
 
 
 def _require_no_joined_copy(
@@ -165,8 +179,8 @@ def _require_no_joined_copy(
 ) -> None:
     """Check that no column such as `email_x` would keep the values that are replaced in `email`."""
     for name in names:
-        if name not in replaced and any_case(change.column) in stems(any_case(name)):
-            raise unfit(
+        if name not in replaced and any_case(change.column) in list_pre_join_names(any_case(name)):
+            raise build_invalid_column_error(
                 change,
                 f"column {name!r} may be a copy of it created by a join, and would expose the original"
                 f" values. Drop or rename {name!r}, or add it to the rule.",

@@ -17,19 +17,23 @@ from typing import Any, Final, Literal
 import numpy as np
 
 from comity.steps.enforcement import chance_matches
-from comity.steps.tables.arrow import pa, shows_no_value
+from comity.steps.tables.arrow import pa, redact_errors
 from comity.steps.tables.column_values import (
     LazyColumn,
-    has_any,
-    hashes_of,
+    deduplicate_if_repetitive,
+    hash_strings,
     is_number_or_time,
-    leaves_of,
-    sample_of,
-    spelled,
-    without_repeats,
+    iter_leaf_arrays,
+    may_contain_any,
+    normalize_to_strings,
+    sample_non_null,
 )
-from comity.steps.tables.contact_values import addresses_within, contact_kind, kind_of_most
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.contact_values import (
+    classify_contact_value,
+    extract_embedded_addresses,
+    find_majority_contact_kind,
+)
+from comity.steps.tables.formats import build_unwritable_error
 
 NEARLY_ALL: Final = 0.9
 """The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
@@ -61,76 +65,85 @@ class InputColumn:
     unhashed: deque[LazyColumn] = field(default_factory=deque[LazyColumn])
     _counts: tuple[Any, Any] | None = None
 
-    def hash_next(self) -> None:
+    def hash_next_partition(self) -> None:
         self.parts.append(
-            _joined([hashes_of(spelled(leaf)) for leaf in leaves_of(self.unhashed.popleft().read())])
+            _concat_hashes(
+                [
+                    hash_strings(normalize_to_strings(leaf))
+                    for leaf in iter_leaf_arrays(self.unhashed.popleft().read())
+                ]
+            )
         )
         self._counts = None
 
-    def _counted(self) -> tuple[Any, Any]:
+    def _get_hash_counts(self) -> tuple[Any, Any]:
         """The distinct hashes in ascending order, and the number of rows of each."""
         while self.unhashed:
-            self.hash_next()
-        self._counts = self._counts or np.unique(_joined(self.parts), return_counts=True)
+            self.hash_next_partition()
+        self._counts = self._counts or np.unique(_concat_hashes(self.parts), return_counts=True)
         return self._counts
 
     @property
-    def distinct(self) -> int:
-        return len(self._counted()[0])
+    def distinct_count(self) -> int:
+        return len(self._get_hash_counts()[0])
 
-    def has(self, hashes: Any) -> Any:
+    def contains_hashes(self, hashes: Any) -> Any:
         """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
-        own, _ = self._counted()
+        own, _ = self._get_hash_counts()
         if not len(own):
             return np.zeros(len(hashes), bool)
         return own.take(own.searchsorted(hashes), mode="clip") == hashes
 
     def are_rare(self, hashes: Any) -> Any:
-        own, counts = self._counted()
+        own, counts = self._get_hash_counts()
         return counts[own.searchsorted(hashes)] <= max(2, RARE * counts.sum())
 
-    def has_in_order(self, rows: Any) -> bool:
-        return self.has(rows[:1]).all() and any(
-            np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
+    def has_rows_in_order(self, rows: Any) -> bool:
+        return self.contains_hashes(rows[:1]).all() and any(
+            np.array_equal(part, rows) for part in (*self.parts, _concat_hashes(self.parts))
         )
 
-    def has_in_any_order(self, rows: Any) -> bool:
+    def has_rows_in_any_order(self, rows: Any) -> bool:
         """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
-        own, counts = self._counted()
-        if len(rows) != self.rows or len(own) < chance_matches.SEVERAL:
+        own, counts = self._get_hash_counts()
+        if len(rows) != self.row_count or len(own) < chance_matches.SEVERAL:
             return False
         return len(np.unique(counts)) >= COUNTS_MIN and np.array_equal(np.sort(rows), own.repeat(counts))
 
-    def repeats(self, source: InputColumn) -> bool:
+    def is_classified_copy_of(self, source: InputColumn) -> bool:
         """Whether this is a classed copy of a source. An earlier step may have made it."""
-        return self.is_classed and source.has_in_order(_joined(self.parts))
+        return self.is_classed and source.has_rows_in_order(_concat_hashes(self.parts))
 
     @property
-    def rows(self) -> int:
-        return int(self._counted()[1].sum())
+    def row_count(self) -> int:
+        return int(self._get_hash_counts()[1].sum())
 
-    def shares_of(self, hashes: Any) -> Any:
+    def get_row_shares(self, hashes: Any) -> Any:
         """The share of the rows that has each of some of the column's hashes."""
-        own, counts = self._counted()
-        return counts[own.searchsorted(hashes)] / self.rows
+        own, counts = self._get_hash_counts()
+        return counts[own.searchsorted(hashes)] / self.row_count
 
-    def has_with_gaps(self, rows: Any) -> bool:
+    def has_dense_subsequence(self, rows: Any) -> bool:
         """Whether the column has some rows in their order, and closer together than chance would put them."""
-        if not self.has(rows).all():
+        if not self.contains_hashes(rows).all():
             return False
-        own, places = _joined(self.parts).tobytes(), [0]
+        own, places = _concat_hashes(self.parts).tobytes(), [0]
         for row in rows:
             places.append(own.find(row.tobytes(), places[-1]))
             if places[-1] < 0:
                 return False
-        gaps = np.diff(places[1:]) / rows.itemsize * self.shares_of(rows[1:])
+        gaps = np.diff(places[1:]) / rows.itemsize * self.get_row_shares(rows[1:])
         return bool(gaps.mean() <= chance_matches.GAP_MAX)
 
-    def may_have(self, texts: Any) -> bool:
+    def may_contain_any(self, texts: Any) -> bool:
         """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
         if self.parts or sum(column.rows for column in self.unhashed) <= CODES_MAX:
             return True
-        return any(has_any(leaf, texts) for column in self.unhashed for leaf in leaves_of(column.read()))
+        return any(
+            may_contain_any(leaf, texts)
+            for column in self.unhashed
+            for leaf in iter_leaf_arrays(column.read())
+        )
 
 
 class LoadedColumns:
@@ -141,9 +154,9 @@ class LoadedColumns:
         self._kept = deque[tuple[InputColumn, LazyColumn, list[Any]]]()
         self._kept_cells = 0
 
-    def add(self, asset: str, columns: Iterable[LazyColumn], is_classed: Callable[[str], bool]) -> None:
+    def add_table(self, asset: str, columns: Iterable[LazyColumn], is_classed: Callable[[str], bool]) -> None:
         """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
-        self._shrink()
+        self._enforce_memory_limit()
         classed: list[Any] = []
         for column in columns:
             loaded = self.columns.setdefault(
@@ -151,22 +164,24 @@ class LoadedColumns:
             )
             loaded.unhashed.append(column)
             if loaded.is_classed:
-                loaded.hash_next()
+                loaded.hash_next_partition()
                 classed.append(loaded.parts[-1])
             else:
                 self._kept.append((loaded, column, classed))
                 self._kept_cells += column.rows
 
-    def _shrink(self) -> None:
+    def _enforce_memory_limit(self) -> None:
         """Bound the memory: reduce the oldest columns without a class to hashes, as `CODES_MAX` describes."""
         while self._kept_cells > KEPT_CELLS_MAX:
             loaded, column, classed = self._kept.popleft()
             self._kept_cells -= column.rows
             if loaded.unhashed and loaded.unhashed[0] is column:
-                loaded.hash_next()
+                loaded.hash_next_partition()
                 distinct = np.unique(loaded.parts.pop())
                 loaded.parts.append(
-                    _joined([distinct[:CODES_MAX], distinct[np.isin(distinct, _joined(classed))]])
+                    _concat_hashes(
+                        [distinct[:CODES_MAX], distinct[np.isin(distinct, _concat_hashes(classed))]]
+                    )
                 )
 
 
@@ -189,63 +204,69 @@ class OutputColumn:
         self._other_values = 0
         self._in_prose: list[InputColumn] = []
 
-    def add(self, cells: Any) -> None:
+    def add_batch(self, cells: Any) -> None:
         """Keep a batch that shares values with a source (many, if numbers or times). Note addresses within texts."""
         if is_number_or_time(cells):
-            sample = np.unique(hashes_of(spelled(sample_of(cells, SAMPLE_VALUES))))
-            if self._in_any_source(sample).sum() <= LARGE_PART * len(sample):
+            sample = np.unique(hash_strings(normalize_to_strings(sample_non_null(cells, SAMPLE_VALUES))))
+            if self._is_in_any_source(sample).sum() <= LARGE_PART * len(sample):
                 self._other_values += len(sample)
                 return
-        deduplicated = without_repeats(cells)
-        texts = spelled(deduplicated)
-        rows = hashes_of(texts)
-        if any(self._in_any_source(np.sort(part)).any() for part in (rows[:SAMPLE_VALUES], rows)):
-            self._texts.append(texts if deduplicated is cells else spelled(cells))
-            self._rows.append(rows if deduplicated is cells else hashes_of(self._texts[-1]))
+        deduplicated = deduplicate_if_repetitive(cells)
+        texts = normalize_to_strings(deduplicated)
+        rows = hash_strings(texts)
+        if any(self._is_in_any_source(np.sort(part)).any() for part in (rows[:SAMPLE_VALUES], rows)):
+            self._texts.append(texts if deduplicated is cells else normalize_to_strings(cells))
+            self._rows.append(rows if deduplicated is cells else hash_strings(self._texts[-1]))
         else:
             self._other_values += len(np.unique(rows[:CODES_MAX]))
         if not is_number_or_time(cells):
-            addresses = np.sort(hashes_of(addresses_within(texts)))
-            self._in_prose += (source for source in self.sources if source.has(addresses).any())
+            addresses = np.sort(hash_strings(extract_embedded_addresses(texts)))
+            self._in_prose += (source for source in self.sources if source.contains_hashes(addresses).any())
 
-    def _in_any_source(self, hashes: Any) -> Any:
-        return np.logical_or.reduce([source.has(hashes) for source in self.sources])
-
-    @cached_property
-    def rows(self) -> Any:
-        return _joined(self._rows)
+    def _is_in_any_source(self, hashes: Any) -> Any:
+        return np.logical_or.reduce([source.contains_hashes(hashes) for source in self.sources])
 
     @cached_property
-    def _first_rows(self) -> Any:
+    def row_hashes(self) -> Any:
+        return _concat_hashes(self._rows)
+
+    @cached_property
+    def _first_row_indexes(self) -> Any:
         """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
         # `np.unique` would sort stably, which takes three times as long.
-        order = self.rows.argsort()
+        order = self.row_hashes.argsort()
         if not len(order):
             return order
-        return np.minimum.reduceat(order, np.flatnonzero(_differs_from_previous(self.rows[order])))
+        return np.minimum.reduceat(order, np.flatnonzero(_flag_value_changes(self.row_hashes[order])))
 
     @cached_property
-    def distinct(self) -> Any:
-        return self.rows[self._first_rows]
+    def distinct_hashes(self) -> Any:
+        return self.row_hashes[self._first_row_indexes]
 
     @cached_property
     def _all_texts(self) -> Any:
         return pa.concat_arrays(self._texts)
 
-    def _values(self, places: Any) -> Any:
-        return self._all_texts.take(self._first_rows[places])
+    def _get_distinct_values(self, places: Any) -> Any:
+        return self._all_texts.take(self._first_row_indexes[places])
 
-    def _share(self, mask: Any) -> float:
+    def _compute_share(self, mask: Any) -> float:
         return float(mask.sum()) / (len(mask) + self._other_values)
 
-    def _sample(self, source: InputColumn, mask: Any) -> dict[str, bool]:
+    def _sample_shared_values(self, source: InputColumn, mask: Any) -> dict[str, bool]:
         """Some of the values that the source has, each with whether it is rare there."""
-        places = _sample_places(mask)
+        places = _sample_indexes(mask)
         return dict(
-            zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
+            zip(
+                self._get_distinct_values(places).to_pylist(),
+                source.are_rare(self.distinct_hashes[places]),
+                strict=True,
+            )
         )
 
-    def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[CopyMatch]:
+    def iter_matches(
+        self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]
+    ) -> Iterator[CopyMatch]:
         """Yield the sources of the column's values, unless chance or `others` explain the shared values.
 
         A whole copy has `NEARLY_ALL` distinct values from its source. Partial copies are searched for only if no source
@@ -255,28 +276,30 @@ class OutputColumn:
             others: the input columns from which it would get no new class. They may explain shared values.
             earlier: the sources that it has copied before. The share `STILL_MOST` is enough for these.
         """
-        masks = ((source, source.has(self.distinct)) for source in self.sources)
+        masks = ((source, source.contains_hashes(self.distinct_hashes)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
-        whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
-        has_no_values = len(self.rows) + self._other_values == 0
+        whole = {source: mask for source, mask in shared.items() if self._compute_share(mask) >= NEARLY_ALL}
+        has_no_values = len(self.row_hashes) + self._other_values == 0
         if has_no_values:
-            yield from (CopyMatch(self.name, source, "all") for source in earlier if not source.distinct)
+            yield from (
+                CopyMatch(self.name, source, "all") for source in earlier if not source.distinct_count
+            )
         for source, mask in shared.items():
-            excusing = [other for other in others if not other.repeats(source)]
+            excusing = [other for other in others if not other.is_classified_copy_of(source)]
             if source in earlier and self._is_still_copy(mask, excusing):
                 whole[source] = mask
                 yield CopyMatch(self.name, source, "all")
             elif source in whole:
-                extent = self._extent_of_copy(source, mask, excusing)
+                extent = self._classify_copy(source, mask, excusing)
                 if extent:
                     yield CopyMatch(self.name, source, extent)
         if not whole:
-            yield from self._partial_matches(shared, others)
+            yield from self._find_partial_matches(shared, others)
         for source in dict.fromkeys(self._in_prose):
             if source not in whole:
                 yield CopyMatch(self.name, source, "some")
 
-    def _partial_matches(
+    def _find_partial_matches(
         self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]
     ) -> list[CopyMatch]:
         """The sources of a part of the values. If together they give nearly all values, each counts as `all`."""
@@ -286,18 +309,18 @@ class OutputColumn:
         if not parts:
             return []
         # Code may take each value from one of several columns.
-        is_made_of_parts = self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
+        is_made_of_parts = self._compute_share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
         return [CopyMatch(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
-        if self._share(mask) < STILL_MOST:
+        if self._compute_share(mask) < STILL_MOST:
             return False
         if mask.sum() < chance_matches.SEVERAL:
             return True
-        return bool(self._unexplained(mask, others).any())
+        return bool(self._find_unexplained_values(mask, others).any())
 
-    def _extent_of_copy(
+    def _classify_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
     ) -> Literal["all", "doubtful", ""]:
         """Judge a column that has nearly all of its values in common with a source. Empty means that it is no copy.
@@ -307,58 +330,65 @@ class OutputColumn:
         Values are evidence if they are distinctive texts, or many sparse numbers or dates. They are only `doubtful` if
         they may be the code's own labels, or if they are contact data that `others` also have.
         """
-        sample = self._sample(source, mask)
-        if self._is_telling(source, sample):
-            if self._unexplained(mask, others).any():
+        sample = self._sample_shared_values(source, mask)
+        if self._has_distinctive_values(source, sample):
+            if self._find_unexplained_values(mask, others).any():
                 return "doubtful" if self._may_be_labels(source, mask) else "all"
             # The other column may only lack its class.
-            return "doubtful" if any(map(contact_kind, sample)) else ""
-        for has_rows_of in (self._is_in_order, self._is_filtered, self._is_reordered):
+            return "doubtful" if any(map(classify_contact_value, sample)) else ""
+        for has_rows_of in (self._is_ordered_copy, self._is_filtered_copy, self._is_reordered_copy):
             if has_rows_of(source):
-                alike = (other for other in others if other.may_have(self._values(slice(1))))
+                alike = (
+                    other for other in others if other.may_contain_any(self._get_distinct_values(slice(1)))
+                )
                 return "" if any(map(has_rows_of, alike)) else "all"
-        shares_few_values = len(sample) < min(chance_matches.MANY, max(3, source.distinct))
+        shares_few_values = len(sample) < min(chance_matches.MANY, max(3, source.distinct_count))
         if shares_few_values:
             return ""
-        return "doubtful" if self._unexplained(mask, others).any() else ""
+        return "doubtful" if self._find_unexplained_values(mask, others).any() else ""
 
     def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
         """Whether shared words may be the code's own labels, which only happen to be names in the source.
 
         In a copy, the names of a few people would have to fill as many rows as the whole source has.
         """
-        if len(self.rows) < source.rows:
+        if len(self.row_hashes) < source.row_count:
             return False
         return chance_matches.may_be_labels(
-            list(self._sample(source, mask)), source.shares_of(self.distinct[mask]).sum()
+            list(self._sample_shared_values(source, mask)),
+            source.get_row_shares(self.distinct_hashes[mask]).sum(),
         )
 
-    def _is_filtered(self, source: InputColumn) -> bool:
+    def _is_filtered_copy(self, source: InputColumn) -> bool:
         """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
-        first = np.flatnonzero(self._first_rows < SAMPLE_VALUES)
-        in_row_order = self._values(first[self._first_rows[first].argsort()])
-        if not chance_matches.is_irregular(in_row_order.to_pylist()):
+        first = np.flatnonzero(self._first_row_indexes < SAMPLE_VALUES)
+        in_row_order = self._get_distinct_values(first[self._first_row_indexes[first].argsort()])
+        if not chance_matches.has_irregular_order(in_row_order.to_pylist()):
             return False
-        rows = self.rows[:SAMPLE_VALUES]
-        return source.has_with_gaps(rows[_differs_from_previous(rows)])
+        rows = self.row_hashes[:SAMPLE_VALUES]
+        return source.has_dense_subsequence(rows[_flag_value_changes(rows)])
 
-    def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
+    def _has_distinctive_values(self, source: InputColumn, sample: dict[str, bool]) -> bool:
         """Whether the shared values are evidence of a copy by themselves, in any order."""
-        if chance_matches.are_telling_texts(sample):
+        if chance_matches.are_distinctive_strings(sample):
             return True
-        return chance_matches.are_sparse(
-            list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
+        return chance_matches.are_sparse_in_input(
+            list(sample),
+            source.distinct_count,
+            lambda near: source.contains_hashes(hash_strings(near)).mean(),
         )
 
-    def _is_reordered(self, source: InputColumn) -> bool:
-        return source.has_in_any_order(self.rows)
+    def _is_reordered_copy(self, source: InputColumn) -> bool:
+        return source.has_rows_in_any_order(self.row_hashes)
 
-    def _is_in_order(self, source: InputColumn) -> bool:
-        if not source.has_in_order(self.rows):
+    def _is_ordered_copy(self, source: InputColumn) -> bool:
+        if not source.has_rows_in_order(self.row_hashes):
             return False
-        changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
-        return chance_matches.is_telling_order(
-            self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
+        changes = int(np.count_nonzero(self.row_hashes[1:] != self.row_hashes[:-1]))
+        return chance_matches.is_distinctive_order(
+            self._get_distinct_values(self._first_row_indexes.argsort()[:SAMPLE_VALUES]).to_pylist(),
+            changes,
+            len(self.distinct_hashes),
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
@@ -367,14 +397,16 @@ class OutputColumn:
         Contact data among mostly other texts count even if `others` have them. Otherwise only values that `others` lack
         count: one identifier that is not all digits, or a `LARGE_PART` of distinctive texts that are not just labels.
         """
-        sample = self._sample(source, mask)
-        if not chance_matches.are_telling_texts(sample):
+        sample = self._sample_shared_values(source, mask)
+        if not chance_matches.are_distinctive_strings(sample):
             return False
-        if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(SAMPLE_VALUES))):
+        if any(map(classify_contact_value, sample)) and not find_majority_contact_kind(
+            self._get_distinct_values(slice(SAMPLE_VALUES))
+        ):
             # An address among remarks is a leak, also if an input had it there already.
             return True
-        unexplained = self._unexplained(mask, others)
-        sample = self._sample(source, unexplained)
+        unexplained = self._find_unexplained_values(mask, others)
+        sample = self._sample_shared_values(source, unexplained)
         texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
         if any(chance_matches.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
             return True
@@ -382,30 +414,32 @@ class OutputColumn:
             return False
         # Other people have the same names, and other numbers are equal, now and then.
         is_large = unexplained.sum() >= LARGE_PART * min(
-            len(unexplained) + self._other_values, max(chance_matches.MANY, source.distinct)
+            len(unexplained) + self._other_values, max(chance_matches.MANY, source.distinct_count)
         )
-        return bool(is_large) and chance_matches.are_telling_texts(sample)
+        return bool(is_large) and chance_matches.are_distinctive_strings(sample)
 
-    def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
+    def _find_unexplained_values(self, mask: Any, others: Sequence[InputColumn]) -> Any:
         unexplained = mask.copy()
         for other in sorted(others, key=lambda other: other.name != self.name):
-            if unexplained.any() and other.may_have(self._values(_sample_places(unexplained))):
-                unexplained &= ~other.has(self.distinct)
+            if unexplained.any() and other.may_contain_any(
+                self._get_distinct_values(_sample_indexes(unexplained))
+            ):
+                unexplained &= ~other.contains_hashes(self.distinct_hashes)
         return unexplained
 
 
-def _source_of_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
+def _find_source_of_column_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
     """The source whose address, telephone number or IBAN a column has as its name, as after a pivot."""
     for source in sources:
         text = name.removeprefix(f"{source.name}_").strip().lower()
-        contacts = [word for word in (text, *text.split("'")) if contact_kind(word)]
-        if contacts and source.has(hashes_of(contacts)).any():
+        contacts = [word for word in (text, *text.split("'")) if classify_contact_value(word)]
+        if contacts and source.contains_hashes(hash_strings(contacts)).any():
             return source
     return None
 
 
-@shows_no_value
-def matches(
+@redact_errors
+def find_copied_columns(
     columns: Iterable[LazyColumn],
     loaded: Sequence[InputColumn],
     sources_of: Callable[[str], Sequence[InputColumn]],
@@ -424,34 +458,36 @@ def matches(
     is_empty = True
     for column in columns:
         is_empty = is_empty and not column.rows
-        if holder := _source_of_name(column.name, (source for source in loaded if source.is_classed)):
+        if holder := _find_source_of_column_name(
+            column.name, (source for source in loaded if source.is_classed)
+        ):
             text = (
                 f"Some column names are values from `{holder.name}`, and column names are stored in Comity's"
                 " records. Rename those columns."
             )
-            raise unwritable("column_copied", text, column="(names)", source=holder.name)
+            raise build_unwritable_error("column_copied", text, column="(names)", source=holder.name)
         sources = sources_of(column.name)
         if not sources:
             continue
-        for place, leaf in enumerate(leaves_of(column.read())):
-            compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
+        for place, leaf in enumerate(iter_leaf_arrays(column.read())):
+            compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add_batch(leaf)
     if is_empty:
         return [CopyMatch(name, source, "all") for name, _ in compared for source in earlier_of(name)]
     copies: list[CopyMatch] = []
     for output in compared.values():
         others = [other for other in loaded if other not in output.sources]
-        copies.extend(output.matches(others, earlier_of(output.name)))
+        copies.extend(output.iter_matches(others, earlier_of(output.name)))
     return copies
 
 
-def _differs_from_previous(rows: Any) -> Any:
+def _flag_value_changes(rows: Any) -> Any:
     return np.append(arr=True, values=rows[1:] != rows[:-1])
 
 
-def _sample_places(mask: Any) -> Any:
+def _sample_indexes(mask: Any) -> Any:
     """The first places that a mask marks. They are a fair sample, because hashes do not keep the order of values."""
     return np.flatnonzero(mask)[:SAMPLE_VALUES]
 
 
-def _joined(hashes: Sequence[Any]) -> Any:
+def _concat_hashes(hashes: Sequence[Any]) -> Any:
     return hashes[0] if len(hashes) == 1 else np.concatenate([np.zeros(0, "uint64"), *hashes])

@@ -8,14 +8,14 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.export_checks import require_list
+from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.enforcement.obligations import RestrictedTable
 from comity.steps.tables.arrow import pa, pd
-from comity.steps.tables.data_frames import POLARS, in_kind, kind_of_class
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.data_frames import POLARS, convert_to_kind, get_table_kind_for_class
+from comity.steps.tables.table_inspection import find_column_names
 
 
-def restrict_blank(value: Any, permitted: PermittedOutput) -> RestrictedTable | None:
+def restrict_empty_export(value: Any, permitted: PermittedOutput) -> RestrictedTable | None:
     """Return an empty table in place of an export without rows and columns, and None for any other value.
 
     Comity's stores get the allowlisted columns, because CSV and DuckDB need at least one. A project's IO manager gets
@@ -25,15 +25,15 @@ def restrict_blank(value: Any, permitted: PermittedOutput) -> RestrictedTable | 
         UnwritableError: the export has no allowlist.
     """
     kind = value.__class__
-    if permitted.export is None or kind_of_class(kind) is None:
+    if permitted.export is None or get_table_kind_for_class(kind) is None:
         return None
-    if columns_in(value) or getattr(value, "shape", None) != (0, 0):
+    if find_column_names(value) or getattr(value, "shape", None) != (0, 0):
         return None
-    require_list(permitted)
+    require_allowlist(permitted)
     # Build a new table, because the metadata of the original may contain data.
     table = pa.table({})
     blank: object = table
     if kind is not pa.Table:
-        blank = pd.DataFrame() if isinstance(value, pd.DataFrame) else in_kind(table, POLARS)
+        blank = pd.DataFrame() if isinstance(value, pd.DataFrame) else convert_to_kind(table, POLARS)
     header = pa.table({name: pa.nulls(0) for name in permitted.columns})
     return RestrictedTable(header, (), (), blank) if type(blank) is kind else None

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
 from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW
-from comity.node.client.flag_names import is_flag_name
-from comity.protocol.decision_inputs.column_classes import names_among
-from comity.protocol.decision_inputs.value_obligations import COARSER, CONDITIONS, for_columns
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
-from comity.steps.enforcement.column_names import changes_of_columns
-from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
+from comity.node.client.flag_names import is_contact_flag_name
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.value_obligations import COARSER, CONDITIONS, expand_class_to_columns
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
+from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -28,11 +28,11 @@ COLUMNS_NAMED_MAX: Final = 60
 """Most columns that one of these errors names: those of a usual table. The review shows all."""
 
 
-def name_of(permitted: PermittedOutput) -> str:
-    return AssetName.of_id(permitted.asset).written_path
+def get_asset_path(permitted: PermittedOutput) -> str:
+    return AssetName.from_id(permitted.asset).unescaped_path
 
 
-def may_be_value(name: str) -> bool:
+def looks_like_email(name: str) -> bool:
     """Whether the name of a column may be an address, as in a pivot table. No message or note has such a name."""
     return "." in name.partition("@")[2]
 
@@ -46,8 +46,8 @@ _KIND_NAMES: Final = {
 """The singular and plural display names of each `ContactKind`, whose values are part of the node's API."""
 
 
-def columns_in_words(names: Sequence[str]) -> str:
-    shown = [name if name.isprintable() else repr(name) for name in names if not may_be_value(name)]
+def format_column_names(names: Sequence[str]) -> str:
+    shown = [name if name.isprintable() else repr(name) for name in names if not looks_like_email(name)]
     if names and not shown:
         count = "1 column" if len(names) == 1 else f"{len(names)} columns"
         return f"{count} named like an email address"
@@ -55,32 +55,34 @@ def columns_in_words(names: Sequence[str]) -> str:
     return ", ".join([*shown[:COLUMNS_NAMED_MAX], *([f"{more} more"] if more else [])])
 
 
-def undecided_among(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
+def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
     """The columns that were withheld only because nobody has listed them."""
     export = permitted.export
-    if export is None or not export.has_list:
+    if export is None or not export.has_allowlist:
         return []
-    decided = set(names_among(withheld, export.withhold))
+    decided = set(filter_listed_columns(withheld, export.withhold))
     return [name for name in withheld if name not in decided]
 
 
-def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
+def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
     """Raise `UnwritableError` if an export stores nothing until somebody has listed its columns."""
     export = permitted.export
     if export is None:
         return
-    label = "" if all(map(may_be_value, names)) else "the columns "
-    has = f" It has {label}{columns_in_words(names)}." if names else ""
+    label = "" if all(map(looks_like_email, names)) else "the columns "
+    has = f" It has {label}{format_column_names(names)}." if names else ""
     if export.kind == "unplaced":
         text = f"The asset appears to be an export, but no policy entry says whether it is one.{has}"
         cure = 'or add a policy entry for it with data_class = "internal" or "outgoing".'
-        raise unwritable("export_unplaced", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
-    if export.kind == "unlisted" and export.withhold and not undecided_among(names, permitted):
+        raise build_unwritable_error(
+            "export_unplaced", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset
+        )
+    if export.kind == "unlisted" and export.withhold and not find_undecided_columns(names, permitted):
         text = (
             f"The asset is a closed export, and the policy withholds all of its columns.{has}"
             f" {as_sentence(ALL_WITHHELD_FIX)}"
         )
-        raise unwritable("export_unlisted", text, asset=permitted.asset)
+        raise build_unwritable_error("export_unlisted", text, asset=permitted.asset)
     if export.kind == "unlisted":
         text = f"The asset is a closed export, but it has no allowlist of columns that may be exported.{has}"
         cure = "or add `keep = [...]` to its policy entry and publish the policy."
@@ -89,28 +91,32 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
                 " The allowlist takes effect once your partners have signed it. To check its status, run"
                 " `comity coalition proposals`."
             )
-        raise unwritable("export_unlisted", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
+        raise build_unwritable_error(
+            "export_unlisted", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset
+        )
 
 
-def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
+def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` as `require_list`, or if a table has a kept column that is personal."""
-    require_list(permitted, names)
-    _require_no_values_as_names(names, permitted)
+    require_allowlist(permitted, names)
+    _require_no_pii_in_column_names(names, permitted)
     origins = permitted.export.personal if permitted.export is not None else {}
     reasons: dict[str, str] = {}
     for listed, origin in origins.items():
         why = (
-            f"inherits the class `personal` from {assets_as_written(origin)}"
+            f"inherits the class `personal` from {unescape_asset_names(origin)}"
             if origin
             else "has the class `personal`"
         )
-        reasons |= dict.fromkeys(names_among(names, [listed]), why)
+        reasons |= dict.fromkeys(filter_listed_columns(names, [listed]), why)
     if reasons:
         hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW}` also suggests."
-        raise personal_kept(reasons, permitted, hint if any(map(is_flag_name, reasons)) else "")
+        raise build_personal_data_error(
+            reasons, permitted, hint if any(map(is_contact_flag_name, reasons)) else ""
+        )
 
 
-def personal_kept(
+def build_personal_data_error(
     reasons: Mapping[str, str],
     permitted: PermittedOutput,
     more: str = "",
@@ -123,23 +129,23 @@ def personal_kept(
         reasons: a phrase for each column.
         always_searched: the columns for which `plain` would not help.
     """
-    from comity.protocol.serialization.toml_values import quote
+    from comity.protocol.serialization.toml_values import quote_toml_string
 
     names = list(reasons)[:COLUMNS_NAMED_MAX]
     stated = "; ".join(f"column `{name}` {reasons[name]}" for name in names)
-    listed = f"[{', '.join(map(quote, names))}]"
+    listed = f"[{', '.join(map(quote_toml_string, names))}]"
     fixes = f"`keep_personal = {listed}` if the personal data may be exported"
-    if plain := [quote(name) for name in names if name not in always_searched]:
+    if plain := [quote_toml_string(name) for name in names if name not in always_searched]:
         fixes += f", or `plain = [{', '.join(plain)}]` if the data is not personal"
     else:
         fixes = f"or {fixes}"
     problem = f"The export's allowlist includes personal data: {stated}."
     text = (
         f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
-        f" following to the policy entry for {name_of(permitted)}:"
+        f" following to the policy entry for {get_asset_path(permitted)}:"
         f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
         " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
-        f' `{quote(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
+        f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
     )
     if permitted.export is not None:
         for coalition in permitted.export.shared_in:
@@ -147,65 +153,65 @@ def personal_kept(
                 f" The policy of {coalition} needs the same change, so also run `comity policy publish"
                 f" --coalition {coalition}`."
             )
-    columns = next(for_columns({}, names), None) or {}
-    return unwritable("personal_kept", problem, text, asset=permitted.asset, **columns)
+    columns = next(expand_class_to_columns({}, names), None) or {}
+    return build_unwritable_error("personal_kept", problem, text, asset=permitted.asset, **columns)
 
 
-def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
+def get_columns_to_scan(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
     """The columns of an export whose values are searched. A mask or a pseudonym leaves nothing to find."""
     export = permitted.export
-    if export is None or not export.is_searched:
+    if export is None or not export.is_scanned_for_pii:
         return []
-    allowed = permitted.allowed(names)
-    changes = changes_of_columns(allowed, permitted)
+    allowed = permitted.filter_allowed_columns(names)
+    changes = resolve_column_obligations(allowed, permitted)
     skipped = {change.column for change in changes if change.code not in (COARSER, *CONDITIONS)}
-    skipped.update(names_among(allowed, export.unsearched))
+    skipped.update(filter_listed_columns(allowed, export.unsearched))
     return [name for name in allowed if name not in skipped]
 
 
-def harmless_in(permitted: PermittedOutput) -> list[str]:
+def get_harmless_values(permitted: PermittedOutput) -> list[str]:
     return permitted.export.harmless if permitted.export is not None else []
 
 
-def require_no_findings(findings: ContactFindings, permitted: PermittedOutput) -> None:
+def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the search has found a value. That makes its column personal."""
     if not findings:
         return
 
-    def counted(kind: str, count: int) -> str:
+    def format_count(kind: str, count: int) -> str:
         singular, plural = _KIND_NAMES[kind]
         if count == 1:
             return f"1 {singular}"
         return f"{'at least ' if count >= FINDINGS_MAX else ''}{count:,} {plural}"
 
     reasons = {
-        name: f"contains {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
+        name: f"contains {' and '.join(format_count(kind, count) for kind, count in kinds.items())}"
         for name, kinds in findings.items()
     }
     hint = ' To exempt individual values, use `harmless = ["VALUE"]`.'
-    if flags := list(filter(is_flag_name, reasons)):
+    if flags := list(filter(is_contact_flag_name, reasons)):
         hint += (
             " A column whose name looks like a flag is scanned even if it is listed under `plain`, so"
             " rename it or use `keep_personal`."
         )
-    raise personal_kept(reasons, permitted, hint, always_searched=flags)
+    raise build_personal_data_error(reasons, permitted, hint, always_searched=flags)
 
 
-def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput) -> None:
+def _require_no_pii_in_column_names(names: Sequence[str], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if an export with `keep = ["*"]` has addresses or numbers as the names of columns."""
     if permitted.export is None or permitted.export.kind != "any":
         return
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.contact_values import PiiScanner
 
-    search = PiiScanner(harmless_in(permitted))
-    search.add(pa.array(permitted.allowed(names), pa.large_string()))
-    if kind := next(iter(search.findings()), None):
+    search = PiiScanner(get_harmless_values(permitted))
+    search.add(pa.array(permitted.filter_allowed_columns(names), pa.large_string()))
+    if kind := next(iter(search.count_findings()), None):
         text = (
             f"The table's column names contain {_KIND_NAMES[kind][1]}, which can happen when a table is"
             " pivoted on those values. Pivot on a different column."
         )
-        raise unwritable("personal_kept", text, asset=permitted.asset)
+        raise build_unwritable_error("personal_kept", text, asset=permitted.asset)
 
 
 class ExportPiiScanner:
@@ -214,17 +220,17 @@ class ExportPiiScanner:
     def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
         from comity.steps.tables.contact_values import PiiScanner
 
-        self.names, self._permitted = columns_to_search(names, permitted), permitted
-        self._searches = {name: PiiScanner(harmless_in(permitted)) for name in self.names}
+        self.names, self._permitted = get_columns_to_scan(names, permitted), permitted
+        self._searches = {name: PiiScanner(get_harmless_values(permitted)) for name in self.names}
 
-    def add(self, table: Table) -> None:
+    def add_batch(self, table: Table) -> None:
         for name in self.names:
             # The parts of a store may differ in their columns.
             if name in table.column_names:
                 self._searches[name].add(table.column(name))
 
-    def findings(self) -> ContactFindings:
-        return {name: kinds for name in self.names if (kinds := self._searches[name].findings())}
+    def get_findings(self) -> ContactFindings:
+        return {name: kinds for name in self.names if (kinds := self._searches[name].count_findings())}
 
-    def require_clean(self) -> None:
-        require_no_findings(self.findings(), self._permitted)
+    def require_no_pii(self) -> None:
+        require_no_pii(self.get_findings(), self._permitted)

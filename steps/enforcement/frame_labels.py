@@ -6,10 +6,10 @@ import re
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.column_names import replaced_names
-from comity.steps.enforcement.obligations import limits
-from comity.steps.tables.formats import unwritable
-from comity.steps.tables.frame_layout import FrameLayout, index_error
+from comity.steps.enforcement.column_names import find_replaced_columns
+from comity.steps.enforcement.obligations import has_output_constraints
+from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.frame_layout import FrameLayout, build_index_error
 
 _STATISTIC: Final = re.compile(r"count|unique|top|freq|mean|std|min|max|\d{1,3}(\.\d)?%")
 """The row labels of `describe()`."""
@@ -17,19 +17,19 @@ _STATISTIC: Final = re.compile(r"count|unique|top|freq|mean|std|min|max|\d{1,3}(
 
 def require_permitted_labels(flat: Any, layout: FrameLayout | None, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` unless the permit can be applied to a pandas or Arrow table by its column names."""
-    if layout is None or layout.is_stored or not limits(permitted):
+    if layout is None or layout.is_stored or not has_output_constraints(permitted):
         return
     for name in layout.unnamed:
-        if not permitted.allowed([name]) or not (
-            permitted.columns or _has_only_headings(flat, name, permitted)
+        if not permitted.filter_allowed_columns([name]) or not (
+            permitted.columns or _has_only_summary_labels(flat, name, permitted)
         ):
-            raise index_error("contains data but has no name, so the policy cannot be applied to it")
-    if permitted.columns or permitted.has_list or not layout.labels:
+            raise build_index_error("contains data but has no name, so the policy cannot be applied to it")
+    if permitted.columns or permitted.has_allowlist or not layout.labels:
         return
     label_parts = [part for parts in layout.labels.values() for part in parts]
     words = [part for part in (*layout.axes, *label_parts) if isinstance(part, str)]
-    if not _are_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
-        raise unwritable(
+    if not _are_columns_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
+        raise build_unwritable_error(
             "columns_not_named",
             "The table pivots on or aggregates a column that the policy withholds or masks, so its column"
             " labels may expose protected data. Remove that column, or replace the column labels with"
@@ -37,16 +37,16 @@ def require_permitted_labels(flat: Any, layout: FrameLayout | None, permitted: P
         )
 
 
-def _has_only_headings(flat: Any, name: str, permitted: PermittedOutput) -> bool:
+def _has_only_summary_labels(flat: Any, name: str, permitted: PermittedOutput) -> bool:
     """Check whether a column lists only statistics or the table's own column names, as in `describe()` or `corr()`."""
     cells = flat[name]
     is_arrow = hasattr(cells, "to_pylist")
     labels = set(map(str, cells.to_pylist() if is_arrow else cells))
     others = [label for label in labels if not _STATISTIC.fullmatch(label)]
-    return set(others) <= set(flat.column_names if is_arrow else flat.columns) and _are_unrestricted(
+    return set(others) <= set(flat.column_names if is_arrow else flat.columns) and _are_columns_unrestricted(
         others, permitted
     )
 
 
-def _are_unrestricted(names: list[str], permitted: PermittedOutput) -> bool:
-    return permitted.allowed(names) == names and not replaced_names(names, permitted)
+def _are_columns_unrestricted(names: list[str], permitted: PermittedOutput) -> bool:
+    return permitted.filter_allowed_columns(names) == names and not find_replaced_columns(names, permitted)

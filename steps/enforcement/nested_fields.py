@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.column_names import FoldName, allowed_names, any_case
-from comity.steps.enforcement.obligations import replaces_class
-from comity.steps.tables.formats import unwritable
+from comity.steps.enforcement.column_names import FoldName, any_case, find_allowed_columns
+from comity.steps.enforcement.obligations import has_class_replacement
+from comity.steps.tables.formats import build_unwritable_error
 
 NESTED: Final = "__"
 """Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
@@ -25,25 +25,25 @@ _SAME_FIELD: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
 """The endings by which dlt names the items of a list, and the values of a field that have another type."""
 
 
-def unrestrictable(nested: Iterable[str], permitted: PermittedOutput) -> list[str]:
+def find_unrestrictable_columns(nested: Iterable[str], permitted: PermittedOutput) -> list[str]:
     """The columns with named fields that a permit cannot allow: all, if it withholds columns or replaces a class."""
-    return [] if permitted.all_columns and not replaces_class(permitted) else list(nested)
+    return [] if permitted.all_columns and not has_class_replacement(permitted) else list(nested)
 
 
-def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
+def require_no_unrestrictable_columns(nested: Iterable[str], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if one of the permitted columns with named fields is `unrestrictable`."""
-    if refused := unrestrictable(nested, permitted):
+    if refused := find_unrestrictable_columns(nested, permitted):
         name = refused[0]
         problem = (
             f"Column {name!r} contains nested fields, which a column-level permit cannot withhold"
             " individually."
         )
-        raise unwritable(
+        raise build_unwritable_error(
             "column_not_restrictable", f"{problem} Flatten each field into its own column.", column=name
         )
 
 
-def allowed_paths(
+def find_allowed_flattened_columns(
     names: Iterable[str], path: str, permitted: PermittedOutput, folded: FoldName
 ) -> dict[str, str]:
     """The columns that a permit allows in a table that a loader has flattened, each with its name in the record.
@@ -52,7 +52,7 @@ def allowed_paths(
     allow every part of a column's path. The loader's own columns need not be listed, and may get an empty name.
     """
     full_names = {column: NESTED.join(filter(None, (path, column))) for column in names}
-    allowed = allowed_names(list(full_names.values()), permitted, folded)
+    allowed = find_allowed_columns(list(full_names.values()), permitted, folded)
     ended, recorded = set(map(any_case, permitted.ended)), dict[str, str]()
     for column, name in full_names.items():
         # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
@@ -60,7 +60,7 @@ def allowed_paths(
         paths = [NESTED.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)]
         is_loader_column = _LOADER_COLUMN.fullmatch(column) is not None
         if not permitted.columns:
-            if name in allowed and permitted.allowed(paths) == paths:
+            if name in allowed and permitted.filter_allowed_columns(paths) == paths:
                 recorded[column] = "" if path and is_loader_column else name
         elif name in allowed:
             recorded[column] = allowed[name]
@@ -71,6 +71,6 @@ def allowed_paths(
         elif NESTED in name:
             # If the permit withholds no column, a listed column also covers the fields within it.
             outer = paths[: len(fields)] if permitted.all_columns else [_SAME_FIELD.sub("", name)]
-            if listed := allowed_names(outer, permitted, folded):
+            if listed := find_allowed_columns(outer, permitted, folded):
                 recorded[column] = next(iter(listed.values()))
     return recorded

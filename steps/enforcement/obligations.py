@@ -17,11 +17,11 @@ from comity.protocol.decision_inputs.value_obligations import (
     REPLACEMENTS,
     VALUE_OBLIGATIONS,
     ColumnObligation,
-    changes_of,
-    columns_of,
+    build_column_obligations,
+    resolve_obligation_columns,
 )
 from comity.protocol.errors import DecodeError
-from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -78,124 +78,126 @@ class CountObligation:
     further: tuple[str, ...] = ()
 
     @property
-    def grouping(self) -> tuple[str, ...]:
+    def group_columns(self) -> tuple[str, ...]:
         return (self.column, *self.further)
 
-    def grouped_by(self, columns: Iterable[str]) -> CountObligation:
+    def with_group_columns(self, columns: Iterable[str]) -> CountObligation:
         first, *further = dict.fromkeys(columns)
         return replace(self, column=first, further=tuple(further))
 
-    def within(self, names: Collection[str]) -> CountObligation | None:
+    def project_onto_columns(self, names: Collection[str]) -> CountObligation | None:
         """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
-        shown = [name for name in self.grouping if name in names]
-        return self.grouped_by(shown) if shown else None
+        shown = [name for name in self.group_columns if name in names]
+        return self.with_group_columns(shown) if shown else None
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [*self.grouping, self.distinct] if self.distinct else [*self.grouping]
+        return [*self.group_columns, self.distinct] if self.distinct else [*self.group_columns]
 
 
-def person_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
+def map_person_id_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
     """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
     names = sorted({obliged.distinct for obliged in obligations if obliged.distinct})
     return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
 
 
-def withholds(permitted: PermittedOutput) -> bool:
+def is_withholding_data(permitted: PermittedOutput) -> bool:
     """Whether a permit withholds anything that was asked for."""
-    if is_unseen(permitted):
+    if is_uninspected_export(permitted):
         return False
     return permitted.mode != "execute" or bool(permitted.obligations) or not permitted.all_columns
 
 
-def is_unseen(permitted: PermittedOutput) -> bool:
+def is_uninspected_export(permitted: PermittedOutput) -> bool:
     """Whether an export is made only from closed exports, and Comity does not look at what it sends."""
     return permitted.export is not None and permitted.export.is_unseen
 
 
-def needs_adapter(permitted: PermittedOutput) -> bool:
+def needs_restricting_engine(permitted: PermittedOutput) -> bool:
     """Whether only an engine that can restrict serves a permit. A table may have only listed columns by itself."""
-    return bool(permitted.obligations) if permitted.has_list else withholds(permitted)
+    return bool(permitted.obligations) if permitted.has_allowlist else is_withholding_data(permitted)
 
 
-def changes_values(permitted: PermittedOutput) -> bool:
+def has_value_obligations(permitted: PermittedOutput) -> bool:
     """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
     return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
 
 
-def replaces_class(permitted: PermittedOutput) -> bool:
+def has_class_replacement(permitted: PermittedOutput) -> bool:
     """Whether a permit replaces all columns of a class, whichever a table has."""
     return any(term.code in REPLACEMENTS and CLASS_KEYS in term.parameters for term in permitted.obligations)
 
 
-def counts_persons(permitted: PermittedOutput) -> bool:
+def has_person_count_obligation(permitted: PermittedOutput) -> bool:
     """Whether a permit has an obligation about groups that counts persons."""
     return any("distinct" in term.parameters for term in permitted.obligations)
 
 
-def limits(permitted: PermittedOutput) -> bool:
+def has_output_constraints(permitted: PermittedOutput) -> bool:
     """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
-    return withholds(permitted) or bool(permitted.columns) or is_searched(permitted)
+    return is_withholding_data(permitted) or bool(permitted.columns) or needs_pii_scan(permitted)
 
 
-def is_searched(permitted: PermittedOutput) -> bool:
+def needs_pii_scan(permitted: PermittedOutput) -> bool:
     """Whether the kept text of an output is searched for addresses and numbers."""
-    return permitted.export is not None and permitted.export.is_searched
+    return permitted.export is not None and permitted.export.is_scanned_for_pii
 
 
-def keeps(permitted: PermittedOutput, column: str) -> bool:
+def is_column_allowed(permitted: PermittedOutput, column: str) -> bool:
     """Whether a permit allows the column that an obligation names, in any letter case."""
     listed = (name for name in permitted.columns if name.casefold() == column.casefold())
-    return bool(permitted.allowed([column, *listed]))
+    return bool(permitted.filter_allowed_columns([column, *listed]))
 
 
-def withheld_groups(permitted: PermittedOutput) -> list[CountObligation]:
+def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[CountObligation]:
     """The obligations about groups and counts that no result can show, each with the column that is the reason.
 
     The permit withholds that column, or replaces the persons in it.
     """
-    terms = permitted.obligations if counts_persons(permitted) else ()
-    persons = person_columns(count_obligations(terms))
+    terms = permitted.obligations if has_person_count_obligation(permitted) else ()
+    persons = map_person_id_columns(parse_count_obligations(terms))
     replaced = {
-        change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
+        change.column.casefold()
+        for change in parse_column_obligations(terms, persons)
+        if change.code not in CONDITIONS
     }
     hidden: list[CountObligation] = []
-    for obliged in count_obligations(permitted.obligations):
+    for obliged in parse_count_obligations(permitted.obligations):
         for name in obliged.columns:
-            is_withheld = not keeps(permitted, name)
+            is_withheld = not is_column_allowed(permitted, name)
             if is_withheld or (name == obliged.distinct and name.casefold() in replaced):
-                hidden.append(obliged.grouped_by([name]))
+                hidden.append(obliged.with_group_columns([name]))
     return hidden
 
 
-def as_met(permitted: PermittedOutput) -> PermittedOutput:
+def with_obligations_satisfied(permitted: PermittedOutput) -> PermittedOutput:
     """The permit for a table that meets its obligations already. It still counts as one that withholds something."""
     return replace(permitted, mode="restrict", obligations=[]) if permitted.obligations else permitted
 
 
-def require_met_by_work(permitted: PermittedOutput) -> None:
+def require_direct_write_verifiable(permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if a table that the work writes by itself could not show that it meets a permit.
 
     That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
     """
-    if changes_values(permitted):
+    if has_value_obligations(permitted):
         why = (
             f"The permit for {permitted.asset} masks values or filters rows, which only Comity can do, so"
             " the step cannot write the table directly."
         )
-        raise unwritable(NOT_ENFORCEABLE, why, asset=permitted.asset)
-    if hidden := withheld_groups(permitted):
+        raise build_unwritable_error(NOT_ENFORCEABLE, why, asset=permitted.asset)
+    if hidden := find_unverifiable_count_obligations(permitted):
         column = hidden[0].column
         why = (
             f"The permit filters rows on column {column!r} and also withholds that column, so Comity cannot"
             " verify that those rows were removed. Include the column in the returned table, or remove"
             ' `beyond_permit = "discard"`.'
         )
-        raise unwritable("obligation_column_missing", why, column=column)
+        raise build_unwritable_error("obligation_column_missing", why, column=column)
 
 
-def require_alike(permitted: Sequence[PermittedOutput]) -> None:
+def require_uniform_partitions(permitted: Sequence[PermittedOutput]) -> None:
     """Raise `UnwritableError` if several partitions of one table differ in mode or columns, or have any obligation."""
     restrictions = {
         (output.mode, tuple(output.columns), output.all_columns, output.withheld_keys) for output in permitted
@@ -205,43 +207,49 @@ def require_alike(permitted: Sequence[PermittedOutput]) -> None:
     differs_by_partition = len(restrictions) > 1
     if differs_by_partition or any(output.obligations for output in permitted):
         message = "The permit restricts partitions individually. Materialize one partition at a time."
-        raise unwritable("partitions_not_mapped", message)
+        raise build_unwritable_error("partitions_not_mapped", message)
 
 
-def changes_in(terms: Iterable[CodedReason], names: Collection[str] = ()) -> list[ColumnObligation]:
+def parse_column_obligations(
+    terms: Iterable[CodedReason], names: Collection[str] = ()
+) -> list[ColumnObligation]:
     """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
 
     Raises:
         UnwritableError: `obligation_invalid`.
     """
     try:
-        return changes_of(((term.code, term.parameters) for term in terms), names)
+        return build_column_obligations(((term.code, term.parameters) for term in terms), names)
     except DecodeError as exc:
-        raise unwritable("obligation_invalid", str(exc)) from exc
+        raise build_unwritable_error("obligation_invalid", str(exc)) from exc
 
 
-def require_known(obligations: Iterable[CodedReason]) -> None:
+def validate_obligations(obligations: Iterable[CodedReason]) -> None:
     """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
     terms = list(obligations)
-    count_obligations(terms)
-    changes_in(terms)
+    parse_count_obligations(terms)
+    parse_column_obligations(terms)
 
 
-def count_obligations(terms: Iterable[CodedReason]) -> list[CountObligation]:
+def parse_count_obligations(terms: Iterable[CodedReason]) -> list[CountObligation]:
     """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
-    return strictest(_parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    return select_strictest_obligations(
+        _parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS
+    )
 
 
-def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
+def select_strictest_obligations(obligations: Iterable[CountObligation]) -> list[CountObligation]:
     """The obligation with the largest number, among those for the same columns."""
-    largest = {(obliged.code, obliged.grouping, obliged.distinct): obliged for obliged in sorted(obligations)}
+    largest = {
+        (obliged.code, obliged.group_columns, obliged.distinct): obliged for obliged in sorted(obligations)
+    }
     return sorted(largest.values())
 
 
 def _parse_count_obligation(term: CodedReason) -> CountObligation:
     least_key = _LEAST.get(term.code)
     if least_key is None:
-        raise unwritable(
+        raise build_unwritable_error(
             "obligation_unknown",
             f"The permit requires {term.code}, which this version of Comity does not support.",
             obligation=term.code,
@@ -251,40 +259,42 @@ def _parse_count_obligation(term: CodedReason) -> CountObligation:
     distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
     expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
     if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
-        raise unwritable(
+        raise build_unwritable_error(
             "obligation_invalid",
             f"Invalid obligation in the permit: {term.code} requires a column and `{least_key}`.",
         )
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
-        raise unwritable(
+        raise build_unwritable_error(
             "obligation_invalid",
             f"{term.code} requires `{least_key}` to be an integer of at least 1, got {least!r}.",
         )
     if column_key == "columns" and not all(column.split("|")):
-        raise unwritable(
+        raise build_unwritable_error(
             "obligation_invalid", f"{term.code} has an empty name in `columns`. Correct the rule."
         )
-    return CountObligation(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
+    return CountObligation(term.code, column, least, distinct).with_group_columns(
+        resolve_obligation_columns(term.parameters)
+    )
 
 
-def too_many_passes() -> UnwritableError:
+def build_too_many_passes_error() -> UnwritableError:
     """The error for groups that still lose rows after `PASSES_MAX` passes."""
-    return unwritable(
+    return build_unwritable_error(
         "obligation_unmet",
         "The permit's obligations were still removing rows after the maximum number of passes.",
     )
 
 
-def no_numbers(column: str) -> UnwritableError:
+def build_non_numeric_column_error(column: str) -> UnwritableError:
     """The error for a column of counts with other values."""
-    return unwritable(
+    return build_unwritable_error(
         "obligation_column_invalid",
         f"Column {column!r} contains non-numeric values, so the permit's minimum group size cannot be"
         " checked. Convert it to a numeric column.",
     )
 
 
-def unfit(change: ColumnObligation, why: str) -> UnwritableError:
+def build_invalid_column_error(change: ColumnObligation, why: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
     problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(why)}"
-    return unwritable("obligation_column_invalid", problem, column=change.column)
+    return build_unwritable_error("obligation_column_invalid", problem, column=change.column)

@@ -13,30 +13,38 @@ from typing import Any, Final
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
-from comity.protocol.serialization.name_escaping import with_article
-from comity.steps.enforcement.column_names import replaced_names
+from comity.protocol.serialization.name_escaping import add_indefinite_article
+from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.frame_labels import require_permitted_labels
-from comity.steps.enforcement.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
-from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
-from comity.steps.tables.data_frames import POLARS, RELATION, in_kind, kind_of_class
-from comity.steps.tables.duckdb_types import is_relation, quoted
-from comity.steps.tables.formats import unwritable
+from comity.steps.enforcement.obligations import NAMED_MAX, NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.tables.arrow import (
+    Table,
+    is_batch_reader,
+    is_lazy_frame,
+    pa,
+    pd,
+    redact_errors,
+    validate_column_names,
+)
+from comity.steps.tables.data_frames import POLARS, RELATION, convert_to_kind, get_table_kind_for_class
+from comity.steps.tables.duckdb_types import is_duckdb_relation, quote_identifier
+from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, restore_frame
-from comity.steps.tables.pandas_types import pandas_frame
-from comity.steps.tables.table_inspection import is_columnar
+from comity.steps.tables.pandas_types import convert_to_pandas
+from comity.steps.tables.table_inspection import is_columnar_dict
 
 _ROW: Final = "comity_row_number"
 """A column that tells which rows of a data frame stay. No store gets it."""
 
 
-def can_keep(kind: type, permitted: PermittedOutput) -> bool:
+def can_restrict_type(kind: type, permitted: PermittedOutput) -> bool:
     """Whether values of a class are tables that can be restricted and stay in their class."""
-    return kind_of_class(kind) is not None and not no_restriction_of(kind, permitted)
+    return get_table_kind_for_class(kind) is not None and not explain_unrestrictable_type(kind, permitted)
 
 
-def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
+def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
     """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    known = kind_of_class(kind)
+    known = get_table_kind_for_class(kind)
     if known == RELATION and permitted.obligations:
         return (
             "Comity cannot mask values or filter rows in a DuckDB relation, which is tied to its"
@@ -50,97 +58,101 @@ def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
     if known is None and hasattr(kind, "columns"):
         name = f"{kind.__module__}.{kind.__name__}"
         return (
-            f"Comity cannot remove data from {with_article(name)}. Return a pandas, Polars, or Arrow table,"
+            f"Comity cannot remove data from {add_indefinite_article(name)}. Return a pandas, Polars, or Arrow table,"
             " and use an IO manager that accepts it."
         )
     return ""
 
 
-def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], beyond: Sequence[str]) -> object:
+def drop_columns_from_dicts(
+    value: Any, permitted: PermittedOutput, names: Sequence[str], beyond: Sequence[str]
+) -> object:
     """A list of dicts, or a dict of lists, without the columns `beyond`, which the policy does not list.
 
     Raises:
         UnwritableError: it is another value, no column would be left, or the permit restricts or has obligations.
     """
     kind, unlisted = value.__class__, frozenset(beyond)
-    if len(beyond) < len(names) and not withholds(permitted):
-        if is_columnar(value):
+    if len(beyond) < len(names) and not is_withholding_data(permitted):
+        if is_columnar_dict(value):
             return {name: cells for name, cells in value.items() if name not in unlisted}
         if kind is list and all(type(row) is dict for row in value):
             return [{name: cell for name, cell in row.items() if str(name) not in unlisted} for row in value]
     # The keys of a dict may be values.
     shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
     why = (
-        no_restriction_of(kind, permitted)
+        explain_unrestrictable_type(kind, permitted)
         or f"Comity cannot remove data from this {kind.__name__}. Return a table instead."
     )
-    raise unwritable(
+    raise build_unwritable_error(
         NOT_ENFORCEABLE,
         f"The output contains columns that its permit does not allow{shown}. {why}" if beyond else why,
     )
 
 
-def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
+def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
     """Load a value into memory for restriction. Returns it with the permit to apply to it.
 
     A relation gives only its columns. A frame of pandas gets a column of row numbers, which that permit allows.
     A frame raises `UnwritableError` for invalid names, no permitted column, or index data that cannot become columns.
     """
-    if is_relation(value):
+    if is_duckdb_relation(value):
         return value.limit(0), permitted
     if not isinstance(value, pd.DataFrame):
-        if is_query(value):
+        if is_lazy_frame(value):
             return value.collect(), permitted
-        return (value.read_all() if is_reader(value) else value), permitted
+        return (value.read_all() if is_batch_reader(value) else value), permitted
     frame, layout = flatten_frame(pd.DataFrame(value))
     frame = frame.reset_index(drop=True)
-    check_names([*frame.columns, _ROW], recorded=False)
+    validate_column_names([*frame.columns, _ROW], recorded=False)
     require_permitted_labels(frame, layout, permitted)
-    if not permitted.allowed(frame.columns):
-        raise unwritable("columns_none_permitted", "The permit does not allow any of the table's columns.")
+    if not permitted.filter_allowed_columns(frame.columns):
+        raise build_unwritable_error(
+            "columns_none_permitted", "The permit does not allow any of the table's columns."
+        )
     numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
     return frame.assign(**{_ROW: range(len(frame))}), numbered
 
 
-def in_class_of(value: Any, whole: Any, table: Table, permitted: PermittedOutput) -> Any:
+def restore_original_type(value: Any, whole: Any, table: Table, permitted: PermittedOutput) -> Any:
     """The permitted part of a value, from the result of `as_whole` and the table that is left of it."""
-    if is_relation(value):
-        return arranged(value, {name: name for name in table.column_names})
+    if is_duckdb_relation(value):
+        return arrange_columns(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
-        frame = _permitted_frame(whole, table, permitted)
+        frame = _build_permitted_frame(whole, table, permitted)
         _, layout = flatten_frame(pd.DataFrame(value))
-        return _in_class(restore_frame(frame, layout), value)
-    unchanged = set(table.column_names) - replaced_names(table.column_names, permitted)
+        return _convert_to_same_class(restore_frame(frame, layout), value)
+    unchanged = set(table.column_names) - find_replaced_columns(table.column_names, permitted)
     if isinstance(whole, pa.Table):
         for field in (whole.schema.field(name) for name in unchanged):
             if field.type != table.schema.field(field.name).type and "dictionary" not in str(field.type):
                 column = table.column(field.name).cast(field.type)
                 table = table.set_column(table.column_names.index(field.name), field, column)
-        return table.to_reader() if is_reader(value) else table
-    kept: Any = in_kind(table, POLARS)
+        return table.to_reader() if is_batch_reader(value) else table
+    kept: Any = convert_to_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")
     # The type of an Enum lists values, also those of rows that are left out.
     kinds = {name: whole.schema[name] for name in unchanged}
     if _may_withhold_rows(permitted):
         kinds = {name: kind for name, kind in kinds.items() if kind != polars.Enum}
     kept = kept.cast(kinds)
-    return _in_class(kept.lazy() if is_query(value) else kept, value)
+    return _convert_to_same_class(kept.lazy() if is_lazy_frame(value) else kept, value)
 
 
 def _may_withhold_rows(permitted: PermittedOutput) -> bool:
     return any(term.code not in REPLACEMENTS for term in permitted.obligations)
 
 
-def _permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
+def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
     """The rows and columns of a frame that the restricted `table` kept. Replaced values come from `table`."""
     names = [name for name in table.column_names if name != _ROW]
     kept = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
-    replaced = replaced_names(list(frame.columns), permitted)
+    replaced = find_replaced_columns(list(frame.columns), permitted)
     hidden = [frame[name].dtype for name in frame.columns if name not in names or name in replaced]
     for name in names:
         kind = kept[name].dtype
         if name in replaced:
-            kept[name] = _replaced_series(table, name, kept[name])
+            kept[name] = _build_replaced_series(table, name, kept[name])
         elif isinstance(kind, pd.CategoricalDtype):
             # Unused categories could reveal the values of withheld rows, or of a hidden column with the same type.
             shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden)
@@ -152,9 +164,9 @@ def _permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> An
     return kept
 
 
-def _replaced_series(table: Table, name: str, before: Any) -> Any:
+def _build_replaced_series(table: Table, name: str, before: Any) -> Any:
     """A replaced column. It keeps a type that only pandas has, if its values are still of that type."""
-    series = pandas_frame(table.select([name]).replace_schema_metadata(None))[name]
+    series = convert_to_pandas(table.select([name]).replace_schema_metadata(None))[name]
     has_pandas_type = pd.api.types.is_extension_array_dtype(before) and not isinstance(
         before.dtype, pd.CategoricalDtype
     )
@@ -167,7 +179,7 @@ def _replaced_series(table: Table, name: str, before: Any) -> Any:
     return series
 
 
-def _in_class(table: Any, value: object) -> Any:
+def _convert_to_same_class(table: Any, value: object) -> Any:
     """A table in the class of another one, which may be a subclass of the project.
 
     Raises:
@@ -184,21 +196,22 @@ def _in_class(table: Any, value: object) -> Any:
             lost = {name for name in vars(value) if name[0] != "_"}.difference(vars(rebuilt))
             if rebuilt.__class__ is kind and not lost:
                 return rebuilt
-    raise unwritable(
+    raise build_unwritable_error(
         NOT_ENFORCEABLE,
-        f"Comity cannot rebuild {with_article(kind.__name__)}, including its attributes, from the permitted"
+        f"Comity cannot rebuild {add_indefinite_article(kind.__name__)}, including its attributes, from the permitted"
         " data. Applying the permit creates a new table, which must be converted back to the class that the"
         f" step returned. Return a plain {type(table).__name__} instead.",
     )
 
 
-@shows_no_value
-def arranged(value: Any, sources: Mapping[str, str | None]) -> Any:
+@redact_errors
+def arrange_columns(value: Any, sources: Mapping[str, str | None]) -> Any:
     """A table with the keys of `sources` as columns. Each takes the old column that it names, or nulls for None."""
-    if is_relation(value):
+    if is_duckdb_relation(value):
         return value.project(
             ", ".join(
-                f"{'NULL' if old is None else quoted(old)} AS {quoted(new)}" for new, old in sources.items()
+                f"{'NULL' if old is None else quote_identifier(old)} AS {quote_identifier(new)}"
+                for new, old in sources.items()
             )
         )
     if isinstance(value, pd.DataFrame):
@@ -207,9 +220,9 @@ def arranged(value: Any, sources: Mapping[str, str | None]) -> Any:
         for position, (new, old) in enumerate(sources.items()):
             if old is None:
                 frame.insert(position, new, None)
-        return _in_class(frame, value)
-    if is_reader(value):
-        return arranged(value.read_all(), sources).to_reader()
+        return _convert_to_same_class(frame, value)
+    if is_batch_reader(value):
+        return arrange_columns(value.read_all(), sources).to_reader()
     if isinstance(value, pa.Table):
         nothing = pa.nulls(value.num_rows)
         return pa.table({new: nothing if old is None else value.column(old) for new, old in sources.items()})
@@ -217,4 +230,4 @@ def arranged(value: Any, sources: Mapping[str, str | None]) -> Any:
     columns = (
         (polars.lit(None) if old is None else polars.col(old)).alias(new) for new, old in sources.items()
     )
-    return _in_class(value.select(list(columns)), value)
+    return _convert_to_same_class(value.select(list(columns)), value)

@@ -21,49 +21,54 @@ from comity.node.client import PermittedOutput, WithheldData
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS
 from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
-    changes_of_columns,
-    groups_for,
-    replaced_names,
-    require_columns,
+    find_replaced_columns,
+    require_count_columns,
+    resolve_column_obligations,
+    resolve_count_obligations,
 )
-from comity.steps.enforcement.empty_exports import restrict_blank
-from comity.steps.enforcement.export_checks import ExportPiiScanner, require_decided
+from comity.steps.enforcement.empty_exports import restrict_empty_export
+from comity.steps.enforcement.export_checks import ExportPiiScanner, validate_export_columns
 from comity.steps.enforcement.frame_labels import require_permitted_labels
 from comity.steps.enforcement.masking import BatchMasker
-from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
     PASSES_MAX,
     CountObligation,
-    is_searched,
-    no_numbers,
-    person_columns,
-    replaces_class,
-    too_many_passes,
-    withholds,
+    build_non_numeric_column_error,
+    build_too_many_passes_error,
+    has_class_replacement,
+    is_withholding_data,
+    map_person_id_columns,
+    needs_pii_scan,
 )
 from comity.steps.enforcement.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
 from comity.steps.tables.arrow import (
     Table,
-    arrow_table,
-    check_names,
-    column_names,
-    is_query,
+    convert_to_arrow,
+    get_column_names,
+    is_lazy_frame,
     pa,
     pc,
     pd,
-    shows_no_value,
+    redact_errors,
+    validate_column_names,
 )
-from comity.steps.tables.batches import BatchedTable, first_batches, source_of
-from comity.steps.tables.duckdb_types import marks_in
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.batches import BatchedTable, get_batch_source, read_first_batches
+from comity.steps.tables.duckdb_types import read_type_markers
+from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
-from comity.steps.tables.leaves import leaf_types, mapped
-from comity.steps.tables.pandas_types import TEXTS, decoded, without_attributes
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of
-from comity.steps.tables.parquet_types import is_interval, is_plain_extension, split_values, unify_categories
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.leaves import list_leaf_types, map_leaves
+from comity.steps.tables.pandas_types import TEXTS, decode_dictionary, strip_sensitive_metadata
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
+from comity.steps.tables.parquet_types import (
+    is_interval,
+    is_plain_extension_type,
+    split_into_primitives,
+    unify_categories,
+)
+from comity.steps.tables.table_inspection import find_column_names
 
 GROUPS_TOGETHER: Final = 1_048_576
 """Groups of single batches that are held at least, before they are added up."""
@@ -71,7 +76,9 @@ VALUES_MAX: Final = 10_000
 """Most values that the report of one obligation names. The report stays in the node's own store."""
 
 
-def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> RestrictedTable:
+def restrict_table(
+    value: object, permitted: PermittedOutput, *, keeps_class: bool = False
+) -> RestrictedTable:
     """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
 
     The result is a table of Arrow. A large one comes in batches, if its value can give batches.
@@ -85,99 +92,103 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
             left, a column nests fields that the permit cannot name, or the result cannot keep its class.
     """
-    if (blank := restrict_blank(value, permitted)) is not None:
+    if (blank := restrict_empty_export(value, permitted)) is not None:
         return blank
     if keeps_class:
-        return _restricted_in_class(value, permitted)
+        return _restrict_preserving_type(value, permitted)
     if isinstance(value, ParquetTable):
-        value = value.whole() if isinstance(value.file, bytes) else reader_of(value)
-    source = source_of(value)
+        value = value.read_all() if isinstance(value.file, bytes) else to_batch_reader(value)
+    source = get_batch_source(value)
     if source is None:
-        return _restricted_whole(value, permitted)
-    first, rest = first_batches(source.read(None))
+        return _restrict_whole_table(value, permitted)
+    first, rest = read_first_batches(source.read(None))
     if rest is None:
         # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
-        reads_once = is_query(value) or not source.again
-        return _restricted_whole(pa.concat_tables(first) if reads_once and first else value, permitted)
-    require_decided(first[0].column_names, permitted)
-    obligations = groups_for(first[0].column_names, permitted)
+        reads_once = is_lazy_frame(value) or not source.again
+        return _restrict_whole_table(pa.concat_tables(first) if reads_once and first else value, permitted)
+    validate_export_columns(first[0].column_names, permitted)
+    obligations = resolve_count_obligations(first[0].column_names, permitted)
     masker = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obliged in obligations for name in obliged.columns}
     columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     layout = read_layout(first[0].schema)
     has_new_layout = layout is not None and not layout.is_stored
-    has_ordered_column = any(map(_is_ordered, first[0].schema))
+    has_ordered_column = any(map(_is_ordered_dictionary, first[0].schema))
     if has_ordered_column or has_new_layout or (columns_to_count and not source.again):
         # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
-        return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
+        return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
-        return _restricted_in_batches(map(masker, chain(first, rest)), permitted, GroupSizeFilter([]))
-    require_columns(first[0].column_names, obligations)
+        return _restrict_in_batches(map(masker, chain(first, rest)), permitted, GroupSizeFilter([]))
+    require_count_columns(first[0].column_names, obligations)
     del first, rest
     # The result reports the rows that filters, then group minimums, remove. Only this first pass counts for the report.
-    groups = counted(map(masker, source.read(columns_to_count)), obligations)
+    groups = count_groups(map(masker, source.read(columns_to_count)), obligations)
     groups.withheld[:0] = masker.withheld
-    return _restricted_in_batches(map(masker, source.read(None)), permitted, groups)
+    return _restrict_in_batches(map(masker, source.read(None)), permitted, groups)
 
 
-@shows_no_value
-def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTable:
+@redact_errors
+def _restrict_whole_table(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Filter rows, replace values, remove low counts and small groups, then drop the withheld columns they may use."""
     dropped = list[str]()
     if isinstance(value, pd.DataFrame):
         value, layout = flatten_frame(value)
         names = list(cast("Any", value).columns)
     else:
-        value = arrow_table(value)
-        layout, names = read_layout(cast("Any", value).schema), column_names(value)
-    check_names(names, recorded=False)
-    require_decided(names, permitted)
+        value = convert_to_arrow(value)
+        layout, names = read_layout(cast("Any", value).schema), get_column_names(value)
+    validate_column_names(names, recorded=False)
+    validate_export_columns(names, permitted)
     require_permitted_labels(value, layout, permitted)
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
-        changes = changes_of_columns(names, permitted)
+        changes = resolve_column_obligations(names, permitted)
         wanted = {change.column for change in changes if change.code in CONDITIONS}
-        wanted.update(permitted.allowed(names))
-        wanted.update(name for obliged in groups_for(names, permitted) for name in obliged.columns)
+        wanted.update(permitted.filter_allowed_columns(names))
+        wanted.update(
+            name for obliged in resolve_count_obligations(names, permitted) for name in obliged.columns
+        )
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
-    table = with_layout(arrow_table(value), layout)
-    obligations = groups_for(table.column_names, permitted)
-    require_columns(table.column_names, obligations)
+    table = with_layout(convert_to_arrow(value), layout)
+    obligations = resolve_count_obligations(table.column_names, permitted)
+    require_count_columns(table.column_names, obligations)
     masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
     table = masker(table)
-    groups = counted([table], obligations)
-    table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
-    check_names(table.column_names)
+    groups = count_groups([table], obligations)
+    table, removed = _select_permitted_columns(
+        groups.drop_person_columns(groups.filter_rows(table)), permitted, dropped=dropped
+    )
+    validate_column_names(table.column_names)
     search = ExportPiiScanner(table.column_names, permitted)
-    search.add(table)
-    search.require_clean()
+    search.add_batch(table)
+    search.require_no_pii()
     return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
 
 
-@shows_no_value
-def _restricted_in_class(value: object, permitted: PermittedOutput) -> RestrictedTable:
+@redact_errors
+def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
-    names = (columns_in(value) if permitted.columns or permitted.has_list else None) or []
-    beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
-    if not beyond and not withholds(permitted):
+    names = (find_column_names(value) if permitted.columns or permitted.has_allowlist else None) or []
+    beyond = sorted(set(names).difference(permitted.filter_allowed_columns(names)), key=names.index)
+    if not beyond and not is_withholding_data(permitted):
         return RestrictedTable(None, (), (), value)
-    require_decided(names, permitted)
-    if not original_types.can_keep(type(value), permitted):
+    validate_export_columns(names, permitted)
+    if not original_types.can_restrict_type(type(value), permitted):
         return RestrictedTable(
-            None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond)
+            None, tuple(beyond), (), original_types.drop_columns_from_dicts(value, permitted, names, beyond)
         )
-    whole, numbered = original_types.as_whole(value, permitted)
-    kept = _restricted_whole(whole, numbered)
-    return replace(kept, value=original_types.in_class_of(value, whole, kept.table, permitted))
+    whole, numbered = original_types.load_for_restriction(value, permitted)
+    kept = _restrict_whole_table(whole, numbered)
+    return replace(kept, value=original_types.restore_original_type(value, whole, kept.table, permitted))
 
 
-def _is_ordered(column: Any) -> bool:
+def _is_ordered_dictionary(column: Any) -> bool:
     return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
 
 
-def _restricted_in_batches(
+def _restrict_in_batches(
     tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
 ) -> RestrictedTable:
     """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
@@ -187,24 +198,24 @@ def _restricted_in_batches(
     """
     rest = iter(tables)
     head = next(rest)
-    example, removed = _within_columns(groups.without_persons(head.slice(0, 0)), permitted)
-    check_names(example.column_names)
+    example, removed = _select_permitted_columns(groups.drop_person_columns(head.slice(0, 0)), permitted)
+    validate_column_names(example.column_names)
 
-    def permitted_batches() -> Iterator[Table]:
+    def iter_permitted_batches() -> Iterator[Table]:
         recount, search = (
             GroupSizeFilter(groups.obligations),
             ExportPiiScanner(example.column_names, permitted),
         )
         for table in chain([head], rest):
-            kept = groups.kept(table)
-            recount.add(kept)
-            kept, _ = _within_columns(groups.without_persons(kept), permitted)
-            search.add(kept)
+            kept = groups.filter_rows(table)
+            recount.add_batch(kept)
+            kept, _ = _select_permitted_columns(groups.drop_person_columns(kept), permitted)
+            search.add_batch(kept)
             yield kept
-        search.require_clean()
-        recount.settle()
+        search.require_no_pii()
+        recount.select_allowed_groups()
         if recount.withheld:
-            raise unwritable(
+            raise build_unwritable_error(
                 "staged_rows_not_permitted",
                 "The table returned different rows when it was read a second time, so its group sizes"
                 " cannot be verified against the permit's minimum. Collect it into memory before returning"
@@ -212,11 +223,11 @@ def _restricted_in_batches(
             )
 
     return RestrictedTable(
-        BatchedTable(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
+        BatchedTable(example.schema, iter_permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
     )
 
 
-def _within_columns(
+def _select_permitted_columns(
     table: Table, permitted: PermittedOutput, *, dropped: Sequence[str] = ()
 ) -> tuple[Table, list[str]]:
     """The permitted columns of a table, without unused values, and the names of the others.
@@ -227,44 +238,44 @@ def _within_columns(
     """
     removed: list[str] = []
     if permitted.columns or not permitted.all_columns:
-        names = permitted.allowed(table.column_names)
+        names = permitted.filter_allowed_columns(table.column_names)
         removed = [name for name in table.column_names if name not in names]
         if not names:
-            raise unwritable(
+            raise build_unwritable_error(
                 "columns_none_permitted", "The permit does not allow any of the table's columns."
             )
         table = table.select(names)
-        require_flat(_columns_with_fields(table, [*dropped, *removed]), permitted)
-    if replaces_class(permitted):
-        replaced = replaced_names(table.column_names, permitted)
-        require_flat(_columns_with_fields(table, sorted(replaced)), permitted)
+        require_no_unrestrictable_columns(_iter_columns_with_fields(table, [*dropped, *removed]), permitted)
+    if has_class_replacement(permitted):
+        replaced = find_replaced_columns(table.column_names, permitted)
+        require_no_unrestrictable_columns(_iter_columns_with_fields(table, sorted(replaced)), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
-        table = without_attributes(_without_unused_values(table))
-    elif is_searched(permitted):
-        table = without_unsearched_values(table)
+        table = strip_sensitive_metadata(_drop_unused_dictionary_values(table))
+    elif needs_pii_scan(permitted):
+        table = strip_unscanned_values(table)
     return table, removed
 
 
-def without_unsearched_values(table: Table) -> Table:
+def strip_unscanned_values(table: Table) -> Table:
     """Remove unused categories and free-form metadata, because the PII search reads only the values in rows."""
     for position, field in enumerate(table.schema):
         if pa.types.is_dictionary(field.type):
-            table = table.set_column(position, field, _compacted(table.column(position)))
-        elif any(map(pa.types.is_dictionary, leaf_types(field.type))):
-            table = table.set_column(position, field.name, mapped(table.column(position), _compact_leaf))
-    return without_attributes(table)
+            table = table.set_column(position, field, _compact_dictionary(table.column(position)))
+        elif any(map(pa.types.is_dictionary, list_leaf_types(field.type))):
+            table = table.set_column(position, field.name, map_leaves(table.column(position), _compact_leaf))
+    return strip_sensitive_metadata(table)
 
 
 def _compact_leaf(array: Any, _: int) -> Any:
-    return _compacted(pa.chunked_array([array])) if pa.types.is_dictionary(array.type) else array
+    return _compact_dictionary(pa.chunked_array([array])) if pa.types.is_dictionary(array.type) else array
 
 
-def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
+def count_groups(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
     """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
     groups = GroupSizeFilter(obligations)
     for table in tables:
-        groups.add(table)
-    groups.settle()
+        groups.add_batch(table)
+    groups.select_allowed_groups()
     return groups
 
 
@@ -281,36 +292,36 @@ class GroupSizeFilter:
         self._low: dict[str, WithheldData] = {}
         self._counts: list[Table] = []
         self._counted_max = GROUPS_TOGETHER
-        self._persons = list(person_columns(obligations).values())
+        self._persons = list(map_person_id_columns(obligations).values())
         # By column, the values whose rows stay. A column of which all rows stay is missing.
         self._allowed: dict[str, Any] = {}
         # By several columns, the combinations of these values whose rows stay.
         self._combinations: dict[tuple[str, ...], Any] = {}
 
-    @shows_no_value
-    def add(self, table: Table) -> None:
+    @redact_errors
+    def add_batch(self, table: Table) -> None:
         """Count the rows of a batch."""
-        for obliged in self._obligations_with(MIN_COUNT):
-            low, low_numbers = _too_low(table, obliged)
+        for obliged in self._list_obligations_by_code(MIN_COUNT):
+            low, low_numbers = _find_low_counts(table, obliged)
             if low.any():
                 before = self._low.get(obliged.column, WithheldData(MIN_COUNT, obliged.column, 0, []))
                 names = sorted({*before.values, *low_numbers})[:VALUES_MAX]
                 rows = before.rows + int(low.sum())
                 self._low[obliged.column] = WithheldData(MIN_COUNT, obliged.column, rows, names)
                 table = table.filter(pa.array(~low))
-        columns = self._columns
+        columns = self._grouping_columns
         if not columns:
             return
-        values = [_group_values(table.column(column)) for column in (*columns, *self._persons)]
+        values = [_to_groupable_values(table.column(column)) for column in (*columns, *self._persons)]
         ones = pa.array(np.ones(table.num_rows, dtype="int64"))
         names = list(map(str, range(len(values) + 1)))
-        self._counts.append(_summed(pa.table([*values, ones], names=names)))
+        self._counts.append(_sum_counts_by_group(pa.table([*values, ones], names=names)))
         if sum(counts.num_rows for counts in self._counts) > self._counted_max:
-            self._counts = [_summed(pa.concat_tables(self._counts))]
+            self._counts = [_sum_counts_by_group(pa.concat_tables(self._counts))]
             self._counted_max = GROUPS_TOGETHER + 2 * self._counts[0].num_rows
 
-    @shows_no_value
-    def settle(self) -> None:
+    @redact_errors
+    def select_allowed_groups(self) -> None:
         """Decide which groups may stay, when all rows are counted.
 
         A group needs its minimum of rows or persons, also after other small groups are gone. Rows that lack a grouping
@@ -319,53 +330,63 @@ class GroupSizeFilter:
         self.withheld = list(self._low.values())
         if not self._counts:
             return
-        table = self._counts[0] if len(self._counts) == 1 else _summed(pa.concat_tables(self._counts))
-        table = table.rename_columns([*self._columns, *self._persons, ""])
+        table = (
+            self._counts[0]
+            if len(self._counts) == 1
+            else _sum_counts_by_group(pa.concat_tables(self._counts))
+        )
+        table = table.rename_columns([*self._grouping_columns, *self._persons, ""])
         kept = np.ones(table.num_rows, dtype=bool)
         rows = table.column(table.num_columns - 1).to_numpy()
-        self.withheld += _keep_large_groups(table, self.obligations, kept, rows)
+        self.withheld += _suppress_small_groups(table, self.obligations, kept, rows)
         if not kept.all():
             stay = table.filter(pa.array(kept))
-            self._allowed = {column: pc.unique(stay.column(column)) for column in self._columns}
+            self._allowed = {column: pc.unique(stay.column(column)) for column in self._grouping_columns}
             groupings = (
-                obliged.grouping for obliged in self.obligations if obliged.further and stay.num_rows
+                obliged.group_columns for obliged in self.obligations if obliged.further and stay.num_rows
             )
             self._combinations = {
-                columns: pc.unique(self._combination_keys(stay, columns)) for columns in groupings
+                columns: pc.unique(self._build_combination_keys(stay, columns)) for columns in groupings
             }
 
-    @shows_no_value
-    def kept(self, table: Table) -> Table:
+    @redact_errors
+    def filter_rows(self, table: Table) -> Table:
         """The rows of a batch that may stay."""
-        for obliged in self._obligations_with(MIN_COUNT):
-            low, _ = _too_low(table, obliged)
+        for obliged in self._list_obligations_by_code(MIN_COUNT):
+            low, _ = _find_low_counts(table, obliged)
             table = table.filter(pa.array(~low)) if low.any() else table
         for column, values in self._allowed.items():
-            table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
+            table = table.filter(pc.is_in(_to_groupable_values(table.column(column)), value_set=values))
         for columns, values in self._combinations.items():
-            table = table.filter(pc.is_in(self._combination_keys(table, columns), value_set=values))
+            table = table.filter(pc.is_in(self._build_combination_keys(table, columns), value_set=values))
         return table
 
-    def _combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
+    def _build_combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
         """A text for each row's values in some columns, from their places among the values that stay."""
-        places = (pc.index_in(_group_values(table.column(name)), self._allowed[name]) for name in columns)
+        places = (
+            pc.index_in(_to_groupable_values(table.column(name)), self._allowed[name]) for name in columns
+        )
         return pc.binary_join_element_wise(*(place.cast(pa.string()) for place in places), " ")
 
-    def without_persons(self, table: Table) -> Table:
+    def drop_person_columns(self, table: Table) -> Table:
         """A batch without the columns of `with_persons`."""
         return table.drop_columns(self._persons) if self._persons else table
 
     @property
-    def _columns(self) -> list[str]:
+    def _grouping_columns(self) -> list[str]:
         return sorted(
-            {name for obliged in self._obligations_with(MIN_GROUP_ROWS) for name in obliged.grouping}
+            {
+                name
+                for obliged in self._list_obligations_by_code(MIN_GROUP_ROWS)
+                for name in obliged.group_columns
+            }
         )
 
-    def _obligations_with(self, code: str) -> list[CountObligation]:
+    def _list_obligations_by_code(self, code: str) -> list[CountObligation]:
         return [obliged for obliged in self.obligations if obliged.code == code]
 
 
-def _summed(table: Table) -> Table:
+def _sum_counts_by_group(table: Table) -> Table:
     """The rows of each group: the last column of the table is added up by all others."""
     *keys, rows = table.column_names
     try:
@@ -373,18 +394,18 @@ def _summed(table: Table) -> Table:
     except pa.ArrowException:
         kinds = ", ".join(str(table.schema.field(key).type) for key in keys)
         text = f"Cannot group rows by columns of these types: {kinds}."
-        raise unwritable("obligation_column_invalid", text) from None
+        raise build_unwritable_error("obligation_column_invalid", text) from None
     return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 
-def _too_low(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
+def _find_low_counts(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
     """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
-    numbers = numbers_in(table.column(obliged.column), obliged.column)
+    numbers = cast_to_floats(table.column(obliged.column), obliged.column)
     low = ~(numbers >= obliged.least)
-    return low, sorted({_label(value) for value in numbers[low].tolist()})[:VALUES_MAX]
+    return low, sorted({_format_value(value) for value in numbers[low].tolist()})[:VALUES_MAX]
 
 
-def _keep_large_groups(
+def _suppress_small_groups(
     table: Table, obligations: Sequence[CountObligation], kept: Any, rows: Any
 ) -> list[WithheldData]:
     """Clear the rows of small groups in a mask, and report them.
@@ -394,13 +415,15 @@ def _keep_large_groups(
     `rows` says how many rows each row of the table stands for.
     """
     minimums = [obliged for obliged in obligations if obliged.code == MIN_GROUP_ROWS]
-    groups = {obliged.grouping: _group_codes(table, obliged.grouping) for obliged in minimums}
-    persons = {name: _value_codes(table.column(ids))[0] for name, ids in person_columns(minimums).items()}
+    groups = {obliged.group_columns: _encode_groups(table, obliged.group_columns) for obliged in minimums}
+    persons = {
+        name: _encode_values(table.column(ids))[0] for name, ids in map_person_id_columns(minimums).items()
+    }
     withheld: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
     for _ in range(PASSES_MAX):
         before = int(kept.sum())
         for obliged in minimums:
-            codes, values = groups[obliged.grouping]
+            codes, values = groups[obliged.group_columns]
             countable = kept & (codes >= 0)
             if obliged.distinct:
                 countable &= persons[obliged.distinct] >= 0
@@ -412,63 +435,68 @@ def _keep_large_groups(
             else:
                 counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
             small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < obliged.least))
-            withheld[obliged.grouping] |= small
+            withheld[obliged.group_columns] |= small
             kept &= ~small
         if int(kept.sum()) == before:
             break
     else:
-        raise too_many_passes()
+        raise build_too_many_passes_error()
     reports: list[WithheldData] = []
     for columns, (codes, values) in groups.items():
         removed = withheld[columns]
         if removed.any():
-            labels = _group_labels(codes[removed], values)
+            labels = _list_group_labels(codes[removed], values)
             reports.append(WithheldData(MIN_GROUP_ROWS, ", ".join(columns), int(rows[removed].sum()), labels))
     return reports
 
 
-def numbers_in(column: Any, name: str) -> Any:
+def cast_to_floats(column: Any, name: str) -> Any:
     """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
     try:
-        return decoded(column).combine_chunks().cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+        return (
+            decode_dictionary(column)
+            .combine_chunks()
+            .cast(pa.float64(), safe=False)
+            .to_numpy(zero_copy_only=False)
+        )
     except pa.ArrowException:
-        raise no_numbers(name) from None
+        raise build_non_numeric_column_error(name) from None
 
 
-def _group_codes(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
+def _encode_groups(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
     """The groups by some columns: the index of each row's group, -1 if a value is missing, and the groups' values."""
-    codes, values = _value_codes(table.column(columns[-1]))
-    texts = [_label(value) for value in values.to_pylist()]
+    codes, values = _encode_values(table.column(columns[-1]))
+    texts = [_format_value(value) for value in values.to_pylist()]
     if len(columns) == 1:
         return codes, texts
-    outer, labels = _group_codes(table, columns[:-1])
+    outer, labels = _encode_groups(table, columns[:-1])
     pairs = pa.array(outer * len(texts) + codes, mask=(outer < 0) | (codes < 0))
-    codes, values = _value_codes(pa.chunked_array([pairs]))
+    codes, values = _encode_values(pa.chunked_array([pairs]))
     return codes, [
         f"{labels[pair // len(texts)]} / {texts[pair % len(texts)]}" for pair in values.to_pylist()
     ]
 
 
-def _value_codes(column: Any) -> tuple[Any, Any]:
+def _encode_values(column: Any) -> tuple[Any, Any]:
     """The index of each row's value, -1 for none, and the values in an array."""
-    array = _group_values(column).combine_chunks()
+    array = _to_groupable_values(column).combine_chunks()
     if pa.types.is_null(array.type):
         return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, pa.nulls(0)
     try:
         encoded = array.dictionary_encode()
     except pa.ArrowException:
-        raise unwritable(
+        raise build_unwritable_error(
             "obligation_column_invalid", f"Cannot group rows by a column of type {array.type}."
         ) from None
     return encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64"), encoded.dictionary
 
 
-def _group_values(column: Any) -> Any:
+def _to_groupable_values(column: Any) -> Any:
     """The values by which rows are grouped. A row without a value is in no group."""
-    column = decoded(column)
-    if is_plain_extension(column.type):
+    column = decode_dictionary(column)
+    if is_plain_extension_type(column.type):
         # Arrow cannot group by extension types.
-        parts = split_values(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
+        parts = split_into_primitives(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
         if is_interval(column.type):
             parts = [pc.binary_join_element_wise(*(end.cast(pa.string()) for end in parts), " to ")]
         return pa.chunked_array(parts)
@@ -478,36 +506,39 @@ def _group_values(column: Any) -> Any:
     return column
 
 
-def _group_labels(codes: Any, values: list[str]) -> list[str]:
+def _list_group_labels(codes: Any, values: list[str]) -> list[str]:
     names: set[str] = {values[code] if code >= 0 else "null" for code in codes.tolist()}
     return sorted(names)[:VALUES_MAX]
 
 
-def _label(value: object) -> str:
+def _format_value(value: object) -> str:
     """A value for people: a whole number has no fraction, although missing values made it a float."""
     if isinstance(value, float) and math.isnan(value):
         return "null"
     return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
 
 
-def _without_unused_values(table: Table) -> Table:
+def _drop_unused_dictionary_values(table: Table) -> Table:
     """Drop unused dictionary values, which may be withheld. Refuse unknown extensions and nested dictionaries."""
     for position, field in enumerate(table.schema):
-        if _nests(
-            field.type, lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension(kind)
+        if _contains_type(
+            field.type,
+            lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension_type(kind),
         ):
             # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
-            raise unwritable(
+            raise build_unwritable_error(
                 "column_not_restrictable",
                 f"Column {field.name!r} has an extension type, which may contain withheld values. Cast it to"
                 " a primitive type.",
                 column=field.name,
             )
-        if pa.types.is_dictionary(field.type) and not _nests(field.type.value_type, pa.types.is_dictionary):
-            column = _compacted(table.column(position))
+        if pa.types.is_dictionary(field.type) and not _contains_type(
+            field.type.value_type, pa.types.is_dictionary
+        ):
+            column = _compact_dictionary(table.column(position))
             table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
-        elif _nests(field.type, pa.types.is_dictionary):
-            raise unwritable(
+        elif _contains_type(field.type, pa.types.is_dictionary):
+            raise build_unwritable_error(
                 "column_not_restrictable",
                 f"Column {field.name!r} contains a nested dictionary-encoded type, which may contain"
                 " withheld values.",
@@ -516,7 +547,7 @@ def _without_unused_values(table: Table) -> Table:
     return table
 
 
-def _compacted(column: Any) -> Any:
+def _compact_dictionary(column: Any) -> Any:
     """A dictionary column with the same values, order and flags, without the unused ones."""
     array = unify_categories(column)
     used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
@@ -531,17 +562,19 @@ def _compacted(column: Any) -> Any:
     )
 
 
-def nested_columns(schema: Any) -> Iterator[str]:
+def iter_nested_columns(schema: Any) -> Iterator[str]:
     """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
-    marked = {name for name, marks in marks_in(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)}
-    return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
+    marked = {
+        name for name, marks in read_type_markers(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)
+    }
+    return (field.name for field in schema if field.name in marked or _contains_type(field.type, _has_fields))
 
 
-def _columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator[str]:
-    return chain(nested_columns(table.schema), _columns_with_json_keys(table, withheld))
+def _iter_columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+    return chain(iter_nested_columns(table.schema), _iter_columns_with_json_keys(table, withheld))
 
 
-def _columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
     """Yield the text columns whose JSON has a value under a withheld name. pandas loads a JSON column as text."""
     if not withheld:
         return
@@ -559,8 +592,8 @@ def _has_fields(kind: Any) -> bool:
     return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
 
 
-def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
+def _contains_type(kind: Any, test: Callable[[Any], bool]) -> bool:
     stored = kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
     fields = (stored.field(index).type for index in range(stored.num_fields))
     inner = [kind.value_type] if pa.types.is_dictionary(kind) else fields
-    return test(kind) or any(_nests(inner_kind, test) for inner_kind in inner)
+    return test(kind) or any(_contains_type(inner_kind, test) for inner_kind in inner)

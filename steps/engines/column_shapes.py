@@ -19,7 +19,7 @@ _AS_TEXTS: Final[dict[TypeFamily, ShapeType]] = {
 _NUMBERS: Final[dict[TypeFamily, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
 
 
-def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
+def profile_query_columns(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
     """The shapes of some columns, named as the engine spells them.
 
     Raises:
@@ -27,26 +27,27 @@ def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnSha
     """
     if not names:
         return []
-    with engine.shielded("Cannot sample the rows", hides=True):
-        types = engine.columns(rows)
-        kinds: list[TypeFamily] = [engine.kind(types[name]) for name in names]
-        values = (f"comity_rows.{engine.quote(name)}" for name in names)
+    with engine.translate_errors("Cannot sample the rows", hides=True):
+        types = engine.get_column_types(rows)
+        kinds: list[TypeFamily] = [engine.get_type_family(types[name]) for name in names]
+        values = (f"comity_rows.{engine.quote_identifier(name)}" for name in names)
         listed = ", ".join(
             f"{engine.cast(value, 'text') if kind in _AS_TEXTS else value} as c{place}"
             for place, (value, kind) in enumerate(zip(values, kinds, strict=True))
         )
         records = engine.run(f"select {listed} from {rows} comity_rows limit {SHAPE_ROWS}")
     return [
-        _shape(name, [record[place] for record in records], kinds[place]) for place, name in enumerate(names)
+        _profile_column(name, [record[place] for record in records], kinds[place])
+        for place, name in enumerate(names)
     ]
 
 
-def _shape(name: str, cells: list[Any], kind: TypeFamily) -> ColumnShape:
+def _profile_column(name: str, cells: list[Any], kind: TypeFamily) -> ColumnShape:
     from comity.steps.tables.arrow import pa
-    from comity.steps.tables.column_shapes import shape_of
+    from comity.steps.tables.column_shapes import compute_shape
 
     known = _AS_TEXTS.get(kind) or _NUMBERS.get(kind)
     with suppress(Exception):
-        return shape_of(name, pa.array(cells, pa.string() if kind in _AS_TEXTS else None), known)
+        return compute_shape(name, pa.array(cells, pa.string() if kind in _AS_TEXTS else None), known)
     texts = [str(cell) for cell in cells if cell is not None]
     return ColumnShape(name, "other", len(texts), len(set(texts)))

@@ -15,12 +15,12 @@ from typing import Any, Final, TypeAlias, cast
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import parts_of, with_article
-from comity.steps.enforcement.column_names import as_permitted
+from comity.protocol.serialization.name_escaping import add_indefinite_article, split_asset_name
+from comity.steps.enforcement.column_names import match_known_names
 from comity.steps.engines import adapters
 from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, TypeFamily
 from comity.steps.engines.table import ASSET_NAME, Table, TableName
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
 """The rows of one partition: by column, its key or its window of time. Without an entry, these are all rows."""
@@ -62,61 +62,71 @@ class ConnectedTable:
 
     @property
     def sql(self) -> str:
-        return self.engine.named(self.name)
+        return self.engine.quote_table_name(self.name)
 
-    def dataset(self) -> DatasetLocation | None:
+    def get_dataset(self) -> DatasetLocation | None:
         """The place of the table; None if it does not exist."""
-        with self.engine.reading(f"Cannot inspect {self}"):
+        with self.engine.open_read_transaction(f"Cannot inspect {self}"):
             name = self.engine.find_table(self.name)
-            return self.engine.dataset(name) if name is not None else None
+            return self.engine.get_dataset(name) if name is not None else None
 
-    def has_rows(self, belongs: PartitionFilter) -> bool:
+    def has_partition_rows(self, belongs: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
-        with self.engine.reading(f"Cannot read {self}"):
+        with self.engine.open_read_transaction(f"Cannot read {self}"):
             if not belongs or self.engine.find_table(self.name) is None:
                 return False
-            return self.engine.has_rows(self.rows(belongs))
+            return self.engine.has_rows(self.build_partition_subquery(belongs))
 
-    def among(self, names: Collection[TableName], tables: Mapping[str, Table]) -> dict[str, TableName]:
+    def find_matching_assets(
+        self, names: Collection[TableName], tables: Mapping[str, Table]
+    ) -> dict[str, TableName]:
         """The assets whose tables have one of these whole names in this engine, each with that name."""
         engine, last = self.engine, {name[-1].casefold() for name in names}
-        meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
-        with engine.reading("Cannot look up the assets' tables"):
+        meant = {
+            asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()
+        }
+        with engine.open_read_transaction("Cannot look up the assets' tables"):
             whole = {
                 asset: engine.find_table(name) for asset, name in meant.items() if name[-1].casefold() in last
             }
         return {asset: name for asset, name in whole.items() if name is not None and name in names}
 
-    def rows(self, belongs: PartitionFilter, within: str = "") -> str:
+    def build_partition_subquery(self, belongs: PartitionFilter, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
         rows = within or self.sql
-        return f"(select * from {rows} comity_rows where {self.where(belongs, rows)})" if belongs else rows
+        return (
+            f"(select * from {rows} comity_rows where {self.build_partition_condition(belongs, rows)})"
+            if belongs
+            else rows
+        )
 
-    def outside(self, parts: Iterable[PartitionFilter], rows: str) -> str:
+    def build_other_rows_subquery(self, parts: Iterable[PartitionFilter], rows: str) -> str:
         """Those of some rows that belong to none of these partitions."""
-        inside = " or ".join(f"({self.where(belongs, rows)})" for belongs in parts)
+        inside = " or ".join(f"({self.build_partition_condition(belongs, rows)})" for belongs in parts)
         return f"(select * from {rows} comity_rows where case when {inside} then 0 else 1 end = 1)"
 
-    def where(self, belongs: PartitionFilter, rows: str) -> str:
+    def build_partition_condition(self, belongs: PartitionFilter, rows: str) -> str:
         """The condition that a row is of one partition. A local time counts in the zone of the partitions.
 
         Raises:
             UnwritableError: the rows lack the column.
         """
-        engine, types, tests = self.engine, self.engine.columns(rows), list[str]()
+        engine, types, tests = self.engine, self.engine.get_column_types(rows), list[str]()
         for declared, key in belongs.items():
-            (name,) = as_permitted([declared], list(types), engine.folded)
+            (name,) = match_known_names([declared], list(types), engine.fold_case)
             if name not in types:
                 problem = (
                     f"The partition column {declared!r} is missing from the table or is withheld by the"
                     " permit."
                 )
-                raise unwritable("partitions_not_mapped", problem)
-            column, kind = engine.quote(name), engine.kind(types[name])
-            wanted = period_of(key) if isinstance(key, str) and kind in ("time", "zoned") else key
+                raise build_unwritable_error("partitions_not_mapped", problem)
+            column, kind = engine.quote_identifier(name), engine.get_type_family(types[name])
+            wanted = (
+                parse_partition_period(key) if isinstance(key, str) and kind in ("time", "zoned") else key
+            )
             if isinstance(wanted, str):
                 text = column if kind == "text" else engine.cast(column, "text")
-                tests.append(f"{text} = {engine.literal(wanted)}")
+                tests.append(f"{text} = {engine.quote_literal(wanted)}")
                 continue
             to: TypeFamily = "zoned" if kind == "zoned" else "time"
             times = [
@@ -128,7 +138,7 @@ class ConnectedTable:
         return " and ".join(tests)
 
 
-def period_of(key: str) -> str | tuple[datetime, datetime]:
+def parse_partition_period(key: str) -> str | tuple[datetime, datetime]:
     """The window of time, in UTC, that the key of a day, a month or a year means. Any other key stays a text."""
     for form, days in _PERIODS.items():
         with suppress(ValueError, OverflowError):
@@ -139,24 +149,26 @@ def period_of(key: str) -> str | tuple[datetime, datetime]:
 
 
 @contextmanager
-def opened(table: Table, asset: str) -> Generator[ConnectedTable]:
+def open_table(table: Table, asset: str) -> Generator[ConnectedTable]:
     """Connect to the engine of an asset's table.
 
     Raises:
         ConfigError: the table's connection leads to no engine.
         EngineFailedError: the engine cannot be reached.
     """
-    with connected(table.connection, str(table).replace(ASSET_NAME, parts_of(asset)[-1])) as engine:
-        yield ConnectedTable(engine, table.parts(engine.unquoted, asset), table)
+    with connect_engine(
+        table.connection, str(table).replace(ASSET_NAME, split_asset_name(asset)[-1])
+    ) as engine:
+        yield ConnectedTable(engine, table.split_name(engine.resolve_unquoted_name, asset), table)
 
 
 @contextmanager
-def connected(connection: object, what: str) -> Generator[Engine]:
+def connect_engine(connection: object, what: str) -> Generator[Engine]:
     """The engine behind a connection, a resource or a function. Raises as `opened`."""
     stack, engine, reasons = ExitStack(), None, ""
     try:
         try:
-            engine = _engine(connection, what, stack)
+            engine = _resolve_engine(connection, what, stack)
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -177,7 +189,7 @@ def connected(connection: object, what: str) -> Generator[Engine]:
             stack.close()
 
 
-def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
+def _resolve_engine(source: Any, what: str, stack: ExitStack) -> Engine:
     if isinstance(source, str):
         raise ConfigError(
             f"The connection for {what} refers to the resource {source!r}, but resources are available only"
@@ -188,7 +200,9 @@ def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
             source = stack.enter_context(closing(source.raw_connection())).driver_connection
         elif hasattr(source, "driver_connection"):
             source = source.driver_connection
-        elif adapter := next((engine for engine in all_engines() if engine.takes(source)), None):
+        elif adapter := next(
+            (engine for engine in list_engine_classes() if engine.accepts_connection(source)), None
+        ):
             return adapter(source)
         elif lead := next((name for name in _LEADS if hasattr(source, name)), None):
             source = getattr(source, lead)
@@ -199,14 +213,14 @@ def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
         else:
             break
     raise ConfigError(
-        f"The connection for {what} is {with_article(type(source).__name__)}, which Comity does not support."
+        f"The connection for {what} is {add_indefinite_article(type(source).__name__)}, which Comity does not support."
         " Pass a function that opens a connection, or specify a method of the resource, such as"
         " 'warehouse.open'."
     )
 
 
 @cache
-def all_engines() -> list[type[Engine]]:
+def list_engine_classes() -> list[type[Engine]]:
     """The adapters. The one that takes any connection comes last."""
     names = (f"{adapters.__name__}.{module.name}" for module in pkgutil.iter_modules(adapters.__path__))
     engines: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]

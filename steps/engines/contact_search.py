@@ -9,7 +9,7 @@ from comity.steps.engines.engine_base import Engine
 from comity.steps.tables.contact_patterns import ANY_CANDIDATE
 
 
-def contacts_in(
+def scan_rows_for_pii(
     engine: Engine, rows: str, names: Sequence[str], harmless: Collection[str] = ()
 ) -> dict[str, dict[ContactKind, int]] | None:
     """The findings of `ContactSearch` for each column that has some; None if the adapter cannot search.
@@ -22,24 +22,29 @@ def contacts_in(
     """
     if not engine.can_search:
         return None
-    with engine.shielded("The PII scan failed", hides=True):
-        types = engine.columns(rows)
-        texts = {name: engine.as_text(f"comity_rows.{engine.quote(name)}", types[name]) for name in names}
+    with engine.translate_errors("The PII scan failed", hides=True):
+        types = engine.get_column_types(rows)
+        texts = {
+            name: engine.build_text_extraction_sql(
+                f"comity_rows.{engine.quote_identifier(name)}", types[name]
+            )
+            for name in names
+        }
         searched = {name: text for name, text in texts.items() if text}
         if not searched:
             return {}
         from comity.steps.tables.contact_values import PiiScanner
 
         searches = {name: PiiScanner(harmless) for name in searched}
-        for batch in engine.text_batches(_candidates(engine, rows, list(searched.values()))):
+        for batch in engine.iter_text_batches(_build_candidate_query(engine, rows, list(searched.values()))):
             for search, cells in zip(searches.values(), batch, strict=True):
                 search.add(cells)
-    return {name: findings for name, search in searches.items() if (findings := search.findings())}
+    return {name: findings for name, search in searches.items() if (findings := search.count_findings())}
 
 
-def _candidates(engine: Engine, rows: str, texts: Sequence[str]) -> str:
+def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str]) -> str:
     """A query with a column for each text. Cells that are no candidates are null, and stay in the engine."""
-    conditions = [engine.matches(text, ANY_CANDIDATE) for text in texts]
+    conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE) for text in texts]
     if len(texts) > 1:
         texts = [
             f"case when {condition} then {text} end"

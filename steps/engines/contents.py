@@ -12,21 +12,25 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine, is_only_checked
+from comity.protocol.bodies.engine_media_types import (
+    build_engine_media_type,
+    is_engine_table,
+    is_written_externally,
+)
 from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, ColumnObligation
 from comity.protocol.serialization.encoding import pack
 from comity.steps.enforcement.checking import RowOrigin, TableToCheck
-from comity.steps.enforcement.column_names import as_permitted
-from comity.steps.enforcement.export_checks import ContactFindings, columns_to_search, harmless_in
-from comity.steps.enforcement.nested_fields import NESTED, unrestrictable
-from comity.steps.enforcement.obligations import CountObligation, unfit
+from comity.steps.enforcement.column_names import match_known_names
+from comity.steps.enforcement.export_checks import ContactFindings, get_columns_to_scan, get_harmless_values
+from comity.steps.enforcement.nested_fields import NESTED, find_unrestrictable_columns
+from comity.steps.enforcement.obligations import CountObligation, build_invalid_column_error
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
-from comity.steps.engines.contact_search import contacts_in
+from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.engines.engine_base import Engine
-from comity.steps.engines.restricting import too_few, with_persons
+from comity.steps.engines.restricting import add_person_id_column, count_rows_below_minimum
 from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.node.data_subjects.subject_index import SubjectSet
@@ -40,89 +44,104 @@ class EngineRows(TableToCheck):
     """Rows in an engine, as a result. A column without values only keeps the shape of its table."""
 
     def __init__(self, engine: Engine, rows: str, origin: RowOrigin, what: str = "The table") -> None:
-        self.engine, self.source, self.types = engine, rows, engine.columns(rows)
-        super().__init__(list(self.types), self._distinct, origin, engine.folded, what=what)
+        self.engine, self.source, self.types = engine, rows, engine.get_column_types(rows)
+        super().__init__(list(self.types), self._iter_distinct_values, origin, engine.fold_case, what=what)
 
-    def filled(self, names: Sequence[str]) -> list[str]:
+    def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         """Those of some columns that have a value."""
-        counts = [f"count({self.engine.quote(name)})" for name in names]
-        numbers = self.engine.numbers(self.source, counts) if names else []
+        counts = [f"count({self.engine.quote_identifier(name)})" for name in names]
+        numbers = self.engine.compute_aggregates(self.source, counts) if names else []
         return [name for name, count in zip(names, numbers, strict=True) if count]
 
-    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
-        yield from self.filled([name for name in names if self.engine.kind(self.types[name]) == "nested"])
+    def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
+        yield from self.list_non_empty_columns(
+            [name for name in names if self.engine.get_type_family(self.types[name]) == "nested"]
+        )
 
-    def to_empty(self, permitted: PermittedOutput) -> list[str]:
+    def list_columns_to_clear(self, permitted: PermittedOutput) -> list[str]:
         """The columns that have to lose their values before `require_within` passes."""
-        allowed = self.allowed_columns(permitted)
-        withheld = self.filled([name for name in self.names if name not in allowed])
-        return [*withheld, *unrestrictable(self.nested_among(allowed), permitted), *self.findings(permitted)]
+        allowed = self.get_allowed_columns(permitted)
+        withheld = self.list_non_empty_columns([name for name in self.names if name not in allowed])
+        return [
+            *withheld,
+            *find_unrestrictable_columns(self.find_nested_columns(allowed), permitted),
+            *self.scan_for_pii(permitted),
+        ]
 
-    def findings(self, permitted: PermittedOutput) -> ContactFindings:
+    def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
         """As `Result.findings`, in SQL. Nothing is found if the adapter cannot search."""
-        names = columns_to_search(self.allowed_columns(permitted), permitted)
-        return (contacts_in(self.engine, self.source, names, harmless_in(permitted)) or {}) if names else {}
+        names = get_columns_to_scan(self.get_allowed_columns(permitted), permitted)
+        return (
+            (scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted)) or {})
+            if names
+            else {}
+        )
 
-    def require_without(self, names: Sequence[str]) -> None:
-        if filled := self.filled(sorted(names)):
+    def require_columns_absent(self, names: Sequence[str]) -> None:
+        if filled := self.list_non_empty_columns(sorted(names)):
             why = f"{self.what} contains values in column {filled[0]!r}, which the permit withholds."
-            raise unwritable("staged_column_not_permitted", why, column=filled[0])
-        if names and (labelled := self.engine.without_labels(self.source).keys() & names):
+            raise build_unwritable_error("staged_column_not_permitted", why, column=filled[0])
+        if names and (labelled := self.engine.get_enum_replacement_types(self.source).keys() & names):
             name = min(labelled)
             why = (
                 f"The permit withholds column {name!r}, but the column's type in the table enumerates its"
                 " values."
             )
-            raise unwritable(
+            raise build_unwritable_error(
                 "staged_column_not_permitted", f"{why} Change the column's type to text.", column=name
             )
 
-    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
+    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
         engine, kind = self.engine, self.types[change.column]
         if change.code == FIXED and not change.how:
-            return not self.filled([change.column])
-        if change.code == PSEUDONYM and engine.kind(kind) == "text":
+            return not self.list_non_empty_columns([change.column])
+        if change.code == PSEUDONYM and engine.get_type_family(kind) == "text":
             others = (
-                f"sum(case when not ({engine.is_pseudonym(engine.quote(change.column))}) then 1 else 0 end)"
+                "sum(case when not"
+                f" ({engine.build_pseudonym_test_sql(engine.quote_identifier(change.column))}) then 1 else 0 end)"
             )
-            return not engine.numbers(self.source, [others])[0]
-        if engine.example(self.source, change.column) is None:
-            raise unfit(change, f"its type is {kind}")
-        return super().meets(change, values)
+            return not engine.compute_aggregates(self.source, [others])[0]
+        if engine.build_empty_array(self.source, change.column) is None:
+            raise build_invalid_column_error(change, f"its type is {kind}")
+        return super().satisfies_obligation(change, values)
 
-    def too_few(self, obliged: CountObligation) -> int:
-        rows = with_persons(self.engine, self.source, self.types, obliged)
-        return too_few(self.engine, rows, self.types, [obliged])
+    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
+        rows = add_person_id_column(self.engine, self.source, self.types, obliged)
+        return count_rows_below_minimum(self.engine, rows, self.types, [obliged])
 
-    def subjects(self, column: str) -> SubjectSet:
+    def collect_subjects(self, column: str) -> SubjectSet:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""
-        from comity.steps.tables.subjects import subjects_in
+        from comity.steps.tables.subjects import collect_subjects
 
-        (name,) = as_permitted([column], self.names, self.folded)
-        return replace(subjects_in(name, self.names, self.parts_of), column=column)
+        (name,) = match_known_names([column], self.names, self.folded)
+        return replace(collect_subjects(name, self.names, self.iter_batches), column=column)
 
-    def _distinct(self, names: Sequence[str]) -> Iterator[Table]:
+    def _iter_distinct_values(self, names: Sequence[str]) -> Iterator[Table]:
         from comity.steps.tables.arrow import pa
 
         (name,) = names
-        return (pa.table({name: values}) for values in self.engine.distinct(self.source, name))
+        return (pa.table({name: values}) for values in self.engine.iter_distinct_values(self.source, name))
 
 
-def children_of(engine: Engine, name: TableName) -> dict[str, str]:
+def find_child_tables(engine: Engine, name: TableName) -> dict[str, str]:
     """The quoted names of the tables that hold the nested lists of a table, by the path of each list.
 
     A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
     """
     begins = name[-1] + NESTED
-    paths = sorted(table.removeprefix(begins) for table in engine.beside(name) if table.startswith(begins))
-    tables = {path: engine.named((*name[:-1], begins + path)) for path in paths}
+    paths = sorted(
+        table.removeprefix(begins) for table in engine.list_sibling_tables(name) if table.startswith(begins)
+    )
+    tables = {path: engine.quote_table_name((*name[:-1], begins + path)) for path in paths}
     roots = tuple(
-        path + NESTED for path in paths if _PARENT not in map(str.lower, engine.columns(tables[path]))
+        path + NESTED
+        for path in paths
+        if _PARENT not in map(str.lower, engine.get_column_types(tables[path]))
     )
     return {path: table for path, table in tables.items() if not (path + NESTED).startswith(roots)}
 
 
-def measured(
+def measure_rows(
     engine: Engine,
     rows: str,
     *,
@@ -136,13 +155,16 @@ def measured(
         is_applied: whether Comity has applied the permit to them.
         hashes: whether a digest is wanted. Without one, no more than the rows are counted.
     """
-    media_type, types = engine_type(engine.dialect, is_applied=is_applied), engine.columns(rows)
+    media_type, types = (
+        build_engine_media_type(engine.dialect, is_applied=is_applied),
+        engine.get_column_types(rows),
+    )
     if not (hashes and engine.can_restrict):
-        return replace(UNBOUND, media_type=media_type, rows=engine.count(rows), columns=tuple(types))
+        return replace(UNBOUND, media_type=media_type, rows=engine.count_rows(rows), columns=tuple(types))
     tables = {"": (rows, types)} | {
-        path: (child, engine.columns(child)) for path, child in (children or {}).items()
+        path: (child, engine.get_column_types(child)) for path, child in (children or {}).items()
     }
-    groups = {path: sorted(engine.group_hashes(*table)) for path, table in tables.items()}
+    groups = {path: sorted(engine.compute_group_hashes(*table)) for path, table in tables.items()}
     described = [
         [path, list(map(list, tables[path][1].items())), list(map(list, groups[path]))] for path in tables
     ]
@@ -153,7 +175,9 @@ def measured(
     )
 
 
-def content_as(target: ConnectedTable, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
+def measure_partition_as(
+    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+) -> MeasuredVersion:
     """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
 
     Raises:
@@ -162,18 +186,20 @@ def content_as(target: ConnectedTable, belongs: PartitionFilter, media_type: str
     engine = target.engine
     if (name := engine.find_table(target.name)) is None:
         raise FileMissingError(f"Cannot find {target}.")
-    rows = target.rows(belongs)
-    if not is_in_engine(media_type):
+    rows = target.build_partition_subquery(belongs)
+    if not is_engine_table(media_type):
         # An IO manager has stored a data frame there, or dbt has built a small model.
-        from comity.steps.storage.content_digest import content_digest
+        from comity.steps.storage.content_digest import compute_content_digest
 
-        return content_digest(engine.loaded(rows))
-    is_checked = is_only_checked(media_type)
-    children = children_of(engine, name) if is_checked and not belongs else {}
-    return measured(engine, rows, is_applied=not is_checked, children=children)
+        return compute_content_digest(engine.load_rows(rows))
+    is_checked = is_written_externally(media_type)
+    children = find_child_tables(engine, name) if is_checked and not belongs else {}
+    return measure_rows(engine, rows, is_applied=not is_checked, children=children)
 
 
-def recorded_content(target: ConnectedTable, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
+def measure_for_verification(
+    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+) -> MeasuredVersion:
     """As `content_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
 
     Raises:
@@ -181,15 +207,15 @@ def recorded_content(target: ConnectedTable, belongs: PartitionFilter, media_typ
     """
     if not media_type:
         return UNBOUND
-    with target.engine.reading(f"Cannot read {target}"):
-        return content_as(target, belongs, media_type)
+    with target.engine.open_read_transaction(f"Cannot read {target}"):
+        return measure_partition_as(target, belongs, media_type)
 
 
-def require_hashable(target: ConnectedTable, permitted: PermittedOutput) -> None:
+def require_digest_setting_allowed(target: ConnectedTable, permitted: PermittedOutput) -> None:
     """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
     if not target.table.digest and not permitted.unbound:
         why = (
             f"digest=False is set for {target}, which the policy must allow explicitly. Set `unbound = true`"
             " in the asset's policy entry."
         )
-        raise unwritable("output_not_bound", why, asset=permitted.asset)
+        raise build_unwritable_error("output_not_bound", why, asset=permitted.asset)

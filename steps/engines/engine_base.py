@@ -107,27 +107,27 @@ class Engine(ABC):
         self.temporaries: list[str] = []
 
     @classmethod
-    def takes(cls, given: object) -> bool:
+    def accepts_connection(cls, given: object) -> bool:
         """Whether an object is an open connection to this engine."""
         packages = {base.__module__.partition(".")[0] for base in type(given).__mro__}
         return not packages.isdisjoint(cls.drivers) and hasattr(given, "cursor")
 
     # Names and texts
 
-    def quote(self, name: str) -> str:
+    def quote_identifier(self, name: str) -> str:
         return '"' + name.replace('"', '""') + '"'
 
-    def named(self, name: TableName) -> str:
-        return ".".join(map(self.quote, name))
+    def quote_table_name(self, name: TableName) -> str:
+        return ".".join(map(self.quote_identifier, name))
 
-    def literal(self, text: str) -> str:
+    def quote_literal(self, text: str) -> str:
         return "'" + text.replace("'", "''") + "'"
 
-    def unquoted(self, word: str) -> str:
+    def resolve_unquoted_name(self, word: str) -> str:
         """The name that a word without quotes means."""
         return word
 
-    def folded(self, name: str) -> str:
+    def fold_case(self, name: str) -> str:
         """The form in which the name of a column is compared with the names in a policy."""
         return name.translate(LOWER)
 
@@ -141,23 +141,23 @@ class Engine(ABC):
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         """Run one statement. Returns its rows, if it has any."""
 
-    def first_column(self, sql: str) -> list[Any]:
+    def fetch_first_column(self, sql: str) -> list[Any]:
         return [row[0] for row in self.run(sql)]
 
-    def numbers(self, rows: str, expressions: Iterable[str]) -> list[int]:
+    def compute_aggregates(self, rows: str, expressions: Iterable[str]) -> list[int]:
         """The values of some aggregates over rows. A missing value is 0."""
         row = self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
         return [int(value or 0) for value in row]
 
-    def count(self, rows: str) -> int:
-        return self.numbers(rows, ["count(*)"])[0]
+    def count_rows(self, rows: str) -> int:
+        return self.compute_aggregates(rows, ["count(*)"])[0]
 
     def has_rows(self, rows: str) -> bool:
-        return bool(self.count(f"(select * from {rows} comity_rows limit 1)"))
+        return bool(self.count_rows(f"(select * from {rows} comity_rows limit 1)"))
 
-    def temporary(self, query: str) -> str:
+    def create_temp_table(self, query: str) -> str:
         """Run a query once, into a table that only this connection sees. It ends with the transaction."""
-        name = new_name()
+        name = generate_temp_name()
         self.run(f"create temporary table {name} as {query}")
         self.temporaries.append(name)
         return name
@@ -167,7 +167,7 @@ class Engine(ABC):
             self.run(f"drop table if exists {self.temporaries.pop()}")
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         """Readers see all changes of the block, or none. A block that only reads sees one state of the tables."""
         del writes
         self.run("begin")
@@ -182,7 +182,7 @@ class Engine(ABC):
                 self.run("rollback")
             raise
 
-    def error_text(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hides: bool) -> str:
         """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
         if hides:
             return (
@@ -196,7 +196,7 @@ class Engine(ABC):
         return is_transient(error)
 
     @contextmanager
-    def shielded(self, what: str, *, hides: bool = False) -> Generator[None]:
+    def translate_errors(self, what: str, *, hides: bool = False) -> Generator[None]:
         """Turn the errors of the driver into an `EngineFailedError`. `what` says what has failed."""
         try:
             yield
@@ -204,44 +204,46 @@ class Engine(ABC):
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
             kind = EngineUnavailableError if self.is_transient(exc) else EngineFailedError
-            failure = kind(f"{what}: {self.error_text(exc, hides=hides)}")
+            failure = kind(f"{what}: {self.format_error(exc, hides=hides)}")
             try:
                 raise failure from None
             finally:
                 failure.__context__ = None
 
     @contextmanager
-    def reading(self, what: str, *, hides: bool = False) -> Generator[None]:
+    def open_read_transaction(self, what: str, *, hides: bool = False) -> Generator[None]:
         """A `shielded` transaction that only reads."""
-        with self.shielded(what, hides=hides), self.transaction(writes=False):
+        with self.translate_errors(what, hides=hides), self.open_transaction(writes=False):
             yield
 
     # Columns
 
     @abstractmethod
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         """The columns of some rows, with the engine's names of their types. No row is read."""
 
     @abstractmethod
-    def kind(self, name: str) -> TypeFamily:
+    def get_type_family(self, name: str) -> TypeFamily:
         """The family of a type."""
 
-    def without_labels(self, rows: str) -> dict[str, str]:
+    def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
         """The columns whose type would show values of rows that are left out, each with a type that shows none."""
         del rows
         return {}
 
     # Values. An engine that cannot restrict needs only `distinct`.
 
-    def example(self, rows: str, column: str) -> Any:
+    def build_empty_array(self, rows: str, column: str) -> Any:
         """An empty array of Arrow in the type that a function gets for a column; None if there is no such type."""
         raise NotImplementedError
 
     @abstractmethod
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         """Yield the distinct values of a column, in arrays of bounded size."""
 
-    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
+    def apply_python_function(
+        self, rows: str, column: str, function: ColumnFunction, result: str
+    ) -> ComputedColumn:
         """Apply a function of Python to a column. Neither SQL text, nor a plan, nor a log gets what the function holds.
 
         An `UnwritableError` of the function arrives as itself, from this call or from the statement that uses it.
@@ -251,44 +253,46 @@ class Engine(ABC):
         """
         raise NotImplementedError
 
-    def exact(self, text: str) -> str:
+    def build_exact_match_key_sql(self, text: str) -> str:
         """An expression that tells texts apart, even if their collation takes `ab` and `AB` for one."""
         return f"md5({text})"
 
-    def is_pseudonym(self, text: str) -> str:
+    def build_pseudonym_test_sql(self, text: str) -> str:
         """The condition that an expression has the form `PSEUDONYM_FORM`."""
         raise NotImplementedError
 
-    def as_text(self, value: str, type_name: str) -> str | None:
+    def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         """An expression for all text in a value, without a collation; None if its type holds no text."""
         raise NotImplementedError
 
-    def matches(self, text: str, pattern: str) -> str:
+    def build_regex_match_sql(self, text: str, pattern: str) -> str:
         """The condition that a part of a text matches a regular expression."""
         raise NotImplementedError
 
-    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+    def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
         """Yield the rows of a query, in lists of bounded size if the driver can."""
         if records := self.run(sql):
             yield records
 
-    def text_batches(self, sql: str) -> Iterator[list[Any]]:
+    def iter_text_batches(self, sql: str) -> Iterator[list[Any]]:
         """Yield the rows of a query whose columns are texts. Each batch has an array of Arrow for each column."""
-        for records in self.batches(f"select distinct * from ({sql}) comity_texts"):
+        for records in self.iter_row_batches(f"select distinct * from ({sql}) comity_texts"):
             from comity.steps.tables.arrow import pa
 
             yield [pa.array(cells, pa.large_string()) for cells in zip(*records, strict=True)]
 
-    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+    def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """The SHA-256 (hex) and the number of rows of each group of row hashes, whatever the session has set."""
         raise NotImplementedError
 
-    def loaded(self, rows: str) -> Any:
+    def load_rows(self, rows: str) -> Any:
         """All rows, as a table of Arrow or pandas: the one that the engine's usual IO manager would load."""
         from comity.steps.tables.arrow import pd
 
         records = self.run(f"select * from {rows} comity_rows")
-        return pd.DataFrame.from_records(records, columns=list(self.columns(rows)), coerce_float=True)
+        return pd.DataFrame.from_records(
+            records, columns=list(self.get_column_types(rows)), coerce_float=True
+        )
 
     # Tables
 
@@ -297,29 +301,29 @@ class Engine(ABC):
         """The whole name of a table or view, as the catalogue spells it; None if there is none."""
 
     @abstractmethod
-    def beside(self, name: TableName) -> list[str]:
+    def list_sibling_tables(self, name: TableName) -> list[str]:
         """The tables in the schema of a table that `find_table` has named."""
 
     @abstractmethod
-    def obstacle(self, name: TableName) -> str:
+    def find_replace_blocker(self, name: TableName) -> str:
         """Why the rows of a table cannot be replaced, or not without a change of another table; empty if they can."""
 
-    def required(self, name: TableName) -> set[str]:
+    def get_not_null_columns(self, name: TableName) -> set[str]:
         """The columns of a table that take no missing value."""
         del name
         return set()
 
-    def dataset(self, name: TableName) -> DatasetLocation | None:
+    def get_dataset(self, name: TableName) -> DatasetLocation | None:
         """The name of a table in OpenLineage. It has no user and no password."""
         del name
         return None
 
-    def lacking(self, name: TableName) -> str:
+    def describe_missing_privileges(self, name: TableName) -> str:
         """The rights that a write to a table needs and lacks, if the catalogue tells. The table may not exist yet."""
         del name
         return ""
 
-    def lock(self, name: TableName) -> None:  # noqa: B027  # most engines find a conflict by themselves
+    def lock_table(self, name: TableName) -> None:  # noqa: B027  # most engines find a conflict by themselves
         """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
 
     def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need nothing
@@ -330,15 +334,15 @@ class Engine(ABC):
         del name, query
         return self.stages
 
-    def create(self, name: TableName, query: str) -> None:
+    def create_table(self, name: TableName, query: str) -> None:
         """Make a table of the rows of a query, and its schema if there is none."""
         if len(name) > 1:
-            self.run(f"create schema if not exists {self.named(name[:-1])}")
-        self.run(f"create table {self.named(name)} as {query}")
+            self.run(f"create schema if not exists {self.quote_table_name(name[:-1])}")
+        self.run(f"create table {self.quote_table_name(name)} as {query}")
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """Replace the rows of a table that meet a condition, or all if it is empty, by some other rows."""
-        table, listed = self.named(name), ", ".join(map(self.quote, columns))
+        table, listed = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({listed}) select {listed} from {staged}")
 
@@ -356,12 +360,12 @@ def is_transient(error: Exception) -> bool:
     return _MISTAKES.isdisjoint(base.__name__ for base in type(error).__mro__)
 
 
-def new_name() -> str:
+def generate_temp_name() -> str:
     """A name for something temporary, which no other session uses."""
     return f"comity_{secrets.token_hex(8)}"
 
 
-def kind_among(forms: Mapping[TypeFamily, str], name: str) -> TypeFamily:
+def match_type_family(forms: Mapping[TypeFamily, str], name: str) -> TypeFamily:
     """The first family whose regular expression matches the name of a type."""
     for kind, form in forms.items():
         if re.fullmatch(form, name, re.DOTALL):

@@ -8,15 +8,15 @@ from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.steps.enforcement.export_checks import columns_to_search, name_of
-from comity.steps.enforcement.obligations import is_searched
+from comity.steps.enforcement.export_checks import get_asset_path, get_columns_to_scan
+from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.engine_base import Engine
 
 ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 
 
 @contextlib.contextmanager
-def noting(
+def defer_column_reports(
     permitted: PermittedOutput | None, note: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
     """Give the `note` of `publish` for an export, or None. The node is told afterwards, when the engine is free."""
@@ -25,39 +25,42 @@ def noting(
         return
     notes: list[ReturnedColumns] = []
     try:
-        yield lambda engine, rows: notes.append(returned_by(engine, rows, permitted))
+        yield lambda engine, rows: notes.append(describe_query_columns(engine, rows, permitted))
     finally:
         for returned in notes:
             note(returned)
 
 
-def returned_by(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
+def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
     """The columns of a query. It runs only if the node lacks the shape of a column that nobody has decided on."""
-    from comity.steps.engines.column_shapes import shapes_in
+    from comity.steps.engines.column_shapes import profile_query_columns
 
-    names = list(engine.columns(rows))
-    undecided = permitted.columns_to_describe(names)
-    return ReturnedColumns(permitted.asset, names, shapes_in(engine, rows, undecided) if undecided else [])
-
-
-def has_text(engine: Engine, rows: str, permitted: PermittedOutput) -> bool:
-    """Whether a search of an export would read some column of a query."""
-    if not is_searched(permitted) or not engine.can_search:
-        return False
-    types = engine.columns(rows)
-    return any(
-        engine.as_text(engine.quote(name), types[name]) for name in columns_to_search(types, permitted)
+    names = list(engine.get_column_types(rows))
+    undecided = permitted.find_columns_to_profile(names)
+    return ReturnedColumns(
+        permitted.asset, names, profile_query_columns(engine, rows, undecided) if undecided else []
     )
 
 
-def search_warnings(engine: Engine, names: list[str], permitted: PermittedOutput) -> list[str]:
+def has_text_to_scan(engine: Engine, rows: str, permitted: PermittedOutput) -> bool:
+    """Whether a search of an export would read some column of a query."""
+    if not needs_pii_scan(permitted) or not engine.can_search:
+        return False
+    types = engine.get_column_types(rows)
+    return any(
+        engine.build_text_extraction_sql(engine.quote_identifier(name), types[name])
+        for name in get_columns_to_scan(types, permitted)
+    )
+
+
+def build_skipped_scan_warnings(engine: Engine, names: list[str], permitted: PermittedOutput) -> list[str]:
     """The warning for an export whose kept text an adapter cannot search."""
     if engine.can_search:
         return []
-    if not columns_to_search(names, permitted):
+    if not get_columns_to_scan(names, permitted):
         return []
     what = (
-        f"The exported columns of {name_of(permitted)} were not scanned for PII such as email addresses and"
+        f"The exported columns of {get_asset_path(permitted)} were not scanned for PII such as email addresses and"
         " phone numbers"
     )
     return [f"{what}, because Comity does not support scanning in {engine.dialect}."]

@@ -12,80 +12,92 @@ from functools import cache
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
-from comity.node.sql_tracing.sources import sql_sources
+from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.decision_inputs.column_classes import (
     KEY_BYTES,
     PERSONAL,
-    column_key,
-    exempting_key,
-    keys_of_name,
+    compute_column_key,
+    compute_exemption_key,
+    list_name_and_wildcard_keys,
 )
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS
-from comity.protocol.serialization.name_escaping import column_spelled
-from comity.steps.enforcement.column_names import allowed_names, any_case, named, replaced_names
-from comity.steps.enforcement.export_checks import personal_kept, require_list
-from comity.steps.enforcement.obligations import changes_in, unfit
+from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.steps.enforcement.column_names import (
+    any_case,
+    find_allowed_columns,
+    find_matching_columns,
+    find_replaced_columns,
+)
+from comity.steps.enforcement.export_checks import build_personal_data_error, require_allowlist
+from comity.steps.enforcement.obligations import build_invalid_column_error, parse_column_obligations
 from comity.steps.engines.engine_base import Engine
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 
-def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
+def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
     """The permit of a `Query`, with followed classes. If it lists no columns, no copy of a replaced column passes.
 
     Raises:
         UnwritableError: a column would lose a class, or keep the real values of a replaced column.
     """
-    require_list(permitted, list(engine.columns(rows)) if permitted.has_list else ())
-    earlier = [entry.column for entry in (permitted.values or PermitValues()).of(permitted.asset).replaced()]
+    require_allowlist(permitted, list(engine.get_column_types(rows)) if permitted.has_allowlist else ())
+    earlier = [
+        entry.column
+        for entry in (permitted.values or PermitValues()).for_output(permitted.asset).list_replaced_columns()
+    ]
     changes = [
         change
-        for change in changes_in(() if permitted.columns else permitted.obligations)
-        if change.code not in CONDITIONS and not named(earlier, change.column)
+        for change in parse_column_obligations(() if permitted.columns else permitted.obligations)
+        if change.code not in CONDITIONS and not find_matching_columns(earlier, change.column)
     ]
     if not (permitted.classed or changes):
         return permitted
-    lineage = sources_of(engine, rows[1:-1])
+    lineage = trace_query_sources(engine, rows[1:-1])
     if permitted.classed and not lineage.is_read:
         why = (
             "Comity cannot parse the query, so it cannot determine which columns are derived from"
             " classified columns."
         )
-        raise unwritable(
+        raise build_unwritable_error(
             "columns_undeclared", f"{why} Simplify the SQL, or declare the sources of the output columns."
         )
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
-    permitted = with_followed_classes(lineage, permitted, engine, _class_remedy)
+    permitted = propagate_withheld_classes(lineage, permitted, engine, _format_class_remedy)
     names = [name for name, _ in lineage.columns]
-    real = allowed_names(names, permitted, engine.folded).keys() - replaced_names(names, permitted)
+    real = find_allowed_columns(names, permitted, engine.fold_case).keys() - find_replaced_columns(
+        names, permitted
+    )
     for name, sources in (column for column in lineage.columns if column[0] in real):
         for change in changes:
             if any_case(change.column) in map(any_case, sources):
                 why = f"column {name!r} is derived from it and would expose the original values"
                 cure = f"Drop {name!r}, add it to the rule, or declare the asset's columns."
-                raise unfit(change, f"{why}. {cure}")
+                raise build_invalid_column_error(change, f"{why}. {cure}")
     return permitted
 
 
-def _class_remedy(data_class: str) -> str:
+def _format_class_remedy(data_class: str) -> str:
     return (
         "Declare the column's sources in the asset's definition (`dagster/column_lineage`, or `sources` in"
         f" comity.Asset), or assign it the class {data_class} there."
     )
 
 
-def sources_of(engine: Engine, sql: str) -> SqlSources:
+def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
     """The sources of each column of a query. The engine names the columns, and reads no row."""
 
     @cache
-    def columns_of(_: tuple[str, ...], table: str) -> list[str]:
-        return list(engine.columns(table))
+    def list_table_columns(_: tuple[str, ...], table: str) -> list[str]:
+        return list(engine.get_column_types(table))
 
-    return sql_sources(sql, engine.parser, columns_of, list(engine.columns(f"({sql}\n)")))
+    return trace_column_sources(
+        sql, engine.parser, list_table_columns, list(engine.get_column_types(f"({sql}\n)"))
+    )
 
 
-def with_followed_classes(
+def propagate_withheld_classes(
     lineage: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
 ) -> PermittedOutput:
     """A permit that also withholds the columns that turn out to be made from a withheld class.
@@ -96,45 +108,53 @@ def with_followed_classes(
     Raises:
         UnwritableError: a column is made from another class, or is a declared one, and its record would lose the class.
     """
-    withheld, more = keys_in(permitted.withheld_keys), set[str]()
-    classes = [(entry.column_class, keys_in(entry.read), keys_in(entry.made)) for entry in permitted.classed]
-    allowed = allowed_names([name for name, _ in lineage.columns], permitted, engine.folded)
+    withheld, more = split_column_keys(permitted.withheld_keys), set[str]()
+    classes = [
+        (entry.column_class, split_column_keys(entry.read), split_column_keys(entry.made))
+        for entry in permitted.classed
+    ]
+    allowed = find_allowed_columns([name for name, _ in lineage.columns], permitted, engine.fold_case)
     for name, sources in (column for column in lineage.columns if column[0] in allowed):
         lost: list[tuple[bool, str, str]] = []
         for data_class, read, written in classes:
             if not read:
                 continue
-            if written & {*_all_keys(name), exempting_key(permitted.asset, column_spelled(name)).hex()}:
+            if written & {
+                *_compute_matching_keys(name),
+                compute_exemption_key(permitted.asset, escape_column_name(name)).hex(),
+            }:
                 continue
-            classed = [source for source in sources if source == ALL_COLUMNS or _all_keys(source) & read]
+            classed = [
+                source for source in sources if source == ALL_COLUMNS or _compute_matching_keys(source) & read
+            ]
             if classed:
                 lost.append((written <= withheld, data_class, min(classed)))
         is_withheld, given, source = max(lost, default=(False, "", ""))
         if is_withheld:
-            more.add(key_of(name))
+            more.add(compute_column_key_hex(name))
         elif lost:
             source = "a column" if source == ALL_COLUMNS else f"column {source!r}"
-            if permitted.has_list and given == PERSONAL:
-                raise personal_kept(
+            if permitted.has_allowlist and given == PERSONAL:
+                raise build_personal_data_error(
                     {name: f"may be derived from {source} with the class {PERSONAL}"}, permitted
                 )
             why = f"Column {name!r} may be derived from {source} with the class {given}."
-            raise unwritable(
+            raise build_unwritable_error(
                 "columns_undeclared",
                 f"{why} This could not be detected before the run, so the column would be recorded without"
                 f" that class. {cure(given)}",
             )
-    exempt = [name for name in permitted.exempt if key_of(name) not in more]
+    exempt = [name for name in permitted.exempt if compute_column_key_hex(name) not in more]
     return replace(permitted, withheld_keys="".join(sorted(withheld | more)), exempt=exempt)
 
 
-def key_of(name: str) -> str:
-    return column_key(column_spelled(name)).hex()
+def compute_column_key_hex(name: str) -> str:
+    return compute_column_key(escape_column_name(name)).hex()
 
 
-def keys_in(joined: str) -> set[str]:
+def split_column_keys(joined: str) -> set[str]:
     return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}
 
 
-def _all_keys(name: str) -> set[str]:
-    return {key.hex() for key in keys_of_name(column_spelled(name))}
+def _compute_matching_keys(name: str) -> set[str]:
+    return {key.hex() for key in list_name_and_wildcard_keys(escape_column_name(name))}

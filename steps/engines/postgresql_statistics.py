@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.nested_fields import unrestrictable
+from comity.steps.enforcement.nested_fields import find_unrestrictable_columns
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.tables.formats import as_sentence
@@ -50,18 +50,21 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
 
     Returns warnings if some may stay.
     """
-    engine, allowed = rows.engine, rows.allowed_columns(permitted)
-    nested = unrestrictable(
-        (name for name in allowed if engine.kind(rows.types[name]) == "nested"), permitted
+    engine, allowed = rows.engine, rows.get_allowed_columns(permitted)
+    nested = find_unrestrictable_columns(
+        (name for name in allowed if engine.get_type_family(rows.types[name]) == "nested"), permitted
     )
     harmless = set[str]() if permitted.obligations else allowed.keys() - nested
-    columns = ", ".join(engine.literal(name) for name in rows.names if name not in harmless)
+    columns = ", ".join(engine.quote_literal(name) for name in rows.names if name not in harmless)
     if engine.dialect != "postgresql" or not columns:
         return []
-    query = _SAMPLED.format(table=engine.literal(table), columns=columns)
+    query = _SAMPLED.format(table=engine.quote_literal(table), columns=columns)
     try:
-        with engine.shielded("Comity could not refresh them", hides=True), engine.transaction(writes=True):
-            cures = _renew(engine, query)
+        with (
+            engine.translate_errors("Comity could not refresh them", hides=True),
+            engine.open_transaction(writes=True),
+        ):
+            cures = _refresh_statistics(engine, query)
     except EngineFailedError as exc:
         cures = [f"{as_sentence(exc)} Run: ANALYZE {table}"]
     return [
@@ -71,7 +74,7 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
     ]
 
 
-def _renew(engine: Engine, query: str) -> list[str]:
+def _refresh_statistics(engine: Engine, query: str) -> list[str]:
     """Analyze the tables with samples. Returns what is left for another role to do."""
     engine.run(f"set local lock_timeout = '{LOCK_WAIT}'")
     owned = {table: is_owned for table, _, is_owned, _ in engine.run(query)}

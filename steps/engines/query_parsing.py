@@ -11,7 +11,7 @@ from typing import Any, Final
 from comity.steps.engines.connections import ConnectedTable
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.table import PARTS_MAX, TableName
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _WRITING: Final = (
     "Insert",
@@ -29,7 +29,7 @@ _WRITING: Final = (
 _QUERY_BEGINS: Final = re.compile(r"(^|[()]|\b(union|all|except|intersect))\s*$", re.IGNORECASE)
 
 
-def as_rows(engine: Engine, sql: str) -> str:
+def to_read_only_subquery(engine: Engine, sql: str) -> str:
     """A query in parentheses. Only a query can stand there, so the engine refuses what the parser does not know.
 
     Raises:
@@ -39,34 +39,36 @@ def as_rows(engine: Engine, sql: str) -> str:
     try:
         tokens = sqlglot.tokenize(sql, read=engine.parser or None)
     except sqlglot.errors.SqlglotError:
-        raise _no_query("contains an unterminated string, quoted identifier, or comment") from None
+        raise _build_invalid_query_error(
+            "contains an unterminated string, quoted identifier, or comment"
+        ) from None
     kinds, depth = [token.token_type.name for token in tokens], 0
     while kinds[-1:] == ["SEMICOLON"]:
         sql = sql[: tokens[len(kinds) - 1].start]
         kinds.pop()
     if not kinds or "SEMICOLON" in kinds:
-        raise _no_query("contains several statements" if kinds else "is empty")
+        raise _build_invalid_query_error("contains several statements" if kinds else "is empty")
     for kind in kinds:
         if (depth := depth + (kind == "L_PAREN") - (kind == "R_PAREN")) < 0:
-            raise _no_query("contains an unmatched closing parenthesis")
-    if writing := next((kind for kind, _ in _parts(engine, sql) if kind in _WRITING), ""):
-        raise _no_query(f"writes data with {writing.removesuffix('Table').upper()}")
+            raise _build_invalid_query_error("contains an unmatched closing parenthesis")
+    if writing := next((kind for kind, _ in _list_syntax_nodes(engine, sql) if kind in _WRITING), ""):
+        raise _build_invalid_query_error(f"writes data with {writing.removesuffix('Table').upper()}")
     return f"({sql}\n)"
 
 
-def tables_read(target: ConnectedTable, sql: str) -> set[TableName]:
+def find_referenced_tables(target: ConnectedTable, sql: str) -> set[TableName]:
     """The whole names of the tables and views that a query names. It warns if its SQL cannot be parsed."""
     engine = target.engine
-    parts = _parts(engine, sql)
+    parts = _list_syntax_nodes(engine, sql)
     if not parts:
         target.warn(
             f"Cannot parse the query for {target}, so the tables that it reads are not checked against its"
             " declared inputs."
         )
     tables = [table for kind, table in parts if kind == "Table" and table.name]
-    named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
+    named = {_resolve_identifiers(engine, table.parts) for table in tables if not _is_cte(engine, table)}
     whole_names: set[TableName | None] = set()
-    with engine.reading("Cannot look up the tables that the query reads"):
+    with engine.open_read_transaction("Cannot look up the tables that the query reads"):
         for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
@@ -74,8 +76,10 @@ def tables_read(target: ConnectedTable, sql: str) -> set[TableName]:
     return set(filter(None, whole_names))
 
 
-def _name(engine: Engine, words: list[Any]) -> TableName:
-    return tuple(word.name if word.args.get("quoted") else engine.unquoted(word.name) for word in words)
+def _resolve_identifiers(engine: Engine, words: list[Any]) -> TableName:
+    return tuple(
+        word.name if word.args.get("quoted") else engine.resolve_unquoted_name(word.name) for word in words
+    )
 
 
 def _is_cte(engine: Engine, table: Any) -> bool:
@@ -87,11 +91,13 @@ def _is_cte(engine: Engine, table: Any) -> bool:
         elif inner.key != "with":
             visible += getattr(outer, "ctes", ())
         inner = outer
-    names = _name(engine, [cte.args["alias"].this for cte in visible])
-    return not table.db and engine.folded(_name(engine, table.parts)[-1]) in map(engine.folded, names)
+    names = _resolve_identifiers(engine, [cte.args["alias"].this for cte in visible])
+    return not table.db and engine.fold_case(_resolve_identifiers(engine, table.parts)[-1]) in map(
+        engine.fold_case, names
+    )
 
 
-def _parts(engine: Engine, sql: str) -> list[tuple[str, Any]]:
+def _list_syntax_nodes(engine: Engine, sql: str) -> list[tuple[str, Any]]:
     """The parts of a statement, each with the name of its class in sqlglot; none if it cannot be parsed."""
     sqlglot: Any = importlib.import_module("sqlglot")
     try:
@@ -107,7 +113,7 @@ def _parts(engine: Engine, sql: str) -> list[tuple[str, Any]]:
         return []
 
 
-def _no_query(why: str) -> UnwritableError:
-    return unwritable(
+def _build_invalid_query_error(why: str) -> UnwritableError:
+    return build_unwritable_error(
         "query_invalid", f"A Query must be a single read-only SELECT statement, but this one {why}."
     )

@@ -20,18 +20,18 @@ from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
     PSEUDONYM,
     ColumnObligation,
-    columns_of,
+    resolve_obligation_columns,
 )
 from comity.steps.enforcement.column_names import (
-    allowed_names,
     any_case,
-    changes_for,
-    groups_for,
-    named,
-    require_columns,
+    find_allowed_columns,
+    find_matching_columns,
+    plan_column_obligations,
+    require_count_columns,
+    resolve_count_obligations,
 )
-from comity.steps.enforcement.export_checks import require_decided
-from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.export_checks import validate_export_columns
+from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
@@ -39,14 +39,14 @@ from comity.steps.enforcement.obligations import (
     PASSES_MAX,
     CountObligation,
     RestrictedTable,
-    count_obligations,
-    no_numbers,
-    person_columns,
-    too_many_passes,
-    unfit,
+    build_invalid_column_error,
+    build_non_numeric_column_error,
+    build_too_many_passes_error,
+    map_person_id_columns,
+    parse_count_obligations,
 )
-from comity.steps.engines.engine_base import ComputedColumn, Engine, new_name
-from comity.steps.tables.formats import unwritable
+from comity.steps.engines.engine_base import ComputedColumn, Engine, generate_temp_name
+from comity.steps.tables.formats import build_unwritable_error
 
 PASSES: Final = 8
 """Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
@@ -71,17 +71,17 @@ class RestrictedQuery:
     casts: Mapping[str, str]
     is_staged: bool
 
-    def rows_removed(self, kept: str) -> int:
+    def count_removed_rows(self, kept: str) -> int:
         """The number of the query's rows that the permitted rows lack."""
-        return 0 if self.before is None else self.before - self.engine.count(kept)
+        return 0 if self.before is None else self.before - self.engine.count_rows(kept)
 
-    def select(self, shape: Collection[str] = ()) -> str:
+    def build_select(self, shape: Collection[str] = ()) -> str:
         """The permitted query. Withheld columns that are in `shape` stay, without values."""
-        columns = {name: _column(self.engine, name) for name in self.names}
+        columns = {name: _qualify_column(self.engine, name) for name in self.names}
         columns |= {name: f"cast({columns[name]} as {kind})" for name, kind in self.casts.items()}
-        columns |= {name: _without_value(columns[name]) for name in self.withheld}
+        columns |= {name: _build_typed_null_sql(columns[name]) for name in self.withheld}
         names = [name for name in self.names if name not in self.withheld or name in shape]
-        return _select(self.engine, {name: columns[name] for name in names}, self.rows)
+        return _build_select_sql(self.engine, {name: columns[name] for name in names}, self.rows)
 
 
 def restrict_query(
@@ -97,40 +97,43 @@ def restrict_query(
     Raises:
         UnwritableError: as `withheld_columns`, or an obligation cannot be met.
     """
-    types = engine.columns(rows)
-    names, groups = list(types), groups_for(list(types), permitted)
-    withheld = withheld_columns(engine, types, permitted)
-    require_columns(names, groups)
-    needed = set(names).difference(withheld).union(*(group.grouping for group in groups))
-    changes = changes_for(names, permitted, needed)
+    types = engine.get_column_types(rows)
+    names, groups = list(types), resolve_count_obligations(list(types), permitted)
+    withheld = list_withheld_columns(engine, types, permitted)
+    require_count_columns(names, groups)
+    needed = set(names).difference(withheld).union(*(group.group_columns for group in groups))
+    changes = plan_column_obligations(names, permitted, needed)
     conditions = [change for change in changes if change.code in CONDITIONS]
-    labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
+    labelled = engine.get_enum_replacement_types(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
     is_joined = engine.joins and any(change.code != FIXED for change in changes)
     is_read_again = any((groups, conditions, is_joined))
     is_staged = bool(pseudonyms) and not is_read_again
-    originals = {change: new_name() if is_staged else change.column for change in pseudonyms}
+    originals = {change: generate_temp_name() if is_staged else change.column for change in pseudonyms}
     if not lasts and any((is_read_again, is_staged)):
         # A query may give other rows each time, so it runs once.
-        read = needed.union((change.column for change in changes), person_columns(groups))
-        columns = {name: _column(engine, name) for name in names}
-        columns |= {name: _without_value(columns[name]) for name in names if name not in read}
+        read = needed.union((change.column for change in changes), map_person_id_columns(groups))
+        columns = {name: _qualify_column(engine, name) for name in names}
+        columns |= {name: _build_typed_null_sql(columns[name]) for name in names if name not in read}
         if is_staged:
             # One table takes the new values, and those originals that `_require_real_values` looks at.
-            columns |= {name: _if_pseudonym(engine, change.column) for change, name in originals.items()}
+            columns |= {
+                name: _build_pseudonym_or_null_sql(engine, change.column)
+                for change, name in originals.items()
+            }
             types = types | dict.fromkeys(originals.values(), engine.types["text"])
-        query = _select(engine, columns, rows)
-        rows = f"({query})" if is_staged else engine.temporary(query)
-    before = engine.count(rows) if groups or conditions else None
-    values = (permitted.values or PermitValues()).of(permitted.asset)
-    input_rows, rows = rows, _filtered_and_masked(engine, rows, types, changes, values, groups)
+        query = _build_select_sql(engine, columns, rows)
+        rows = f"({query})" if is_staged else engine.create_temp_table(query)
+    before = engine.count_rows(rows) if groups or conditions else None
+    values = (permitted.values or PermitValues()).for_output(permitted.asset)
+    input_rows, rows = rows, _filter_and_mask_rows(engine, rows, types, changes, values, groups)
     if is_staged:
-        input_rows = rows = engine.temporary(f"select * from {rows} comity_rows")
+        input_rows = rows = engine.create_temp_table(f"select * from {rows} comity_rows")
     if pseudonyms:
-        _require_real_values(engine, input_rows, replaces, originals, values)
+        _reject_double_pseudonymization(engine, input_rows, replaces, originals, values)
     if groups:
-        rows = engine.temporary(f"select * from {rows} comity_rows") if rows != input_rows else rows
-        rows = without_small_groups(engine, rows, engine.columns(rows), groups, lasts=lasts)
+        rows = engine.create_temp_table(f"select * from {rows} comity_rows") if rows != input_rows else rows
+        rows = remove_small_groups(engine, rows, engine.get_column_types(rows), groups, lasts=lasts)
     replaced = {change.column for change in changes if change.code not in CONDITIONS and change.how}
     casts = {
         name: kind
@@ -140,20 +143,24 @@ def restrict_query(
     return RestrictedQuery(engine, rows, names, withheld, before, casts, is_staged)
 
 
-def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
+def list_withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
     """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields.
 
     An export also raises as `require_decided`.
     """
-    require_decided(list(types), permitted)
-    allowed = allowed_names(list(types), permitted, engine.folded)
+    validate_export_columns(list(types), permitted)
+    allowed = find_allowed_columns(list(types), permitted, engine.fold_case)
     if not allowed:
-        raise unwritable("columns_none_permitted", "The permit does not allow any of the table's columns.")
-    require_flat((name for name in allowed if engine.kind(types[name]) == "nested"), permitted)
+        raise build_unwritable_error(
+            "columns_none_permitted", "The permit does not allow any of the table's columns."
+        )
+    require_no_unrestrictable_columns(
+        (name for name in allowed if engine.get_type_family(types[name]) == "nested"), permitted
+    )
     return [name for name in types if name not in allowed]
 
 
-def _require_real_values(
+def _reject_double_pseudonymization(
     engine: Engine, rows: str, table: str, originals: Mapping[ColumnObligation, str], values: PermitValues
 ) -> None:
     """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function.
@@ -161,21 +168,27 @@ def _require_real_values(
     Args:
         originals: for each obligation, the column of the rows that has the values from before it.
     """
-    from comity.steps.enforcement.masking import pseudonyms_stay
+    from comity.steps.enforcement.masking import can_reuse_pseudonyms
 
-    def pseudonyms_in(source: str, column: str) -> str:
-        text = _if_pseudonym(engine, column)
+    def build_pseudonym_subquery(source: str, column: str) -> str:
+        text = _build_pseudonym_or_null_sql(engine, column)
         return f"(select {text} as pseudonym from {source} comity_rows where {text} is not null)"
 
     for change, original in originals.items():
-        new = pseudonyms_in(rows, original)
+        new = build_pseudonym_subquery(rows, original)
         if not engine.has_rows(new):
             continue
-        if pseudonyms_stay(change, values):
+        if can_reuse_pseudonyms(change, values):
             continue
-        stored = [name for other in originals for name in named(engine.columns(table), other.column)]
-        if any(engine.has_rows(f"({new} intersect {pseudonyms_in(table, name)})") for name in stored):
-            raise unwritable(
+        stored = [
+            name
+            for other in originals
+            for name in find_matching_columns(engine.get_column_types(table), other.column)
+        ]
+        if any(
+            engine.has_rows(f"({new} intersect {build_pseudonym_subquery(table, name)})") for name in stored
+        ):
+            raise build_unwritable_error(
                 NOT_ENFORCEABLE,
                 f"The query reads pseudonyms from its own table {table} into column {change.column!r}."
                 " Pseudonymizing them a second time would break joins. Select all rows from the inputs, or"
@@ -184,32 +197,35 @@ def _require_real_values(
             )
 
 
-def _if_pseudonym(engine: Engine, name: str) -> str:
+def _build_pseudonym_or_null_sql(engine: Engine, name: str) -> str:
     """A column's value in lower case if that has the form of a pseudonym, and otherwise a missing value."""
-    text = engine.cast(_column(engine, name), "text")
+    text = engine.cast(_qualify_column(engine, name), "text")
     lower = f"lower({text})"
-    return f"case when length({text}) = {_PSEUDONYM_CHARS} and {engine.is_pseudonym(lower)} then {lower} end"
+    return (
+        f"case when length({text}) = {_PSEUDONYM_CHARS} and {engine.build_pseudonym_test_sql(lower)} then"
+        f" {lower} end"
+    )
 
 
-def withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
+def build_withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
     filters = [
         (term.code, name)
         for term in permitted.obligations
         if term.code in CONDITIONS
-        for name in columns_of(term.parameters) or [f"class {term.parameters['class']}"]
+        for name in resolve_obligation_columns(term.parameters) or [f"class {term.parameters['class']}"]
     ]
     filters += [
         (obliged.code, name)
-        for obliged in count_obligations(permitted.obligations)
-        for name in obliged.grouping
+        for obliged in parse_count_obligations(permitted.obligations)
+        for name in obliged.group_columns
     ]
     codes = ", ".join(dict.fromkeys(code for code, _ in filters))
     names = ", ".join(dict.fromkeys(name for _, name in filters))
     return RestrictedTable(None, tuple(sorted(columns)), (WithheldData(codes, names, rows),) if rows else ())
 
 
-def _filtered_and_masked(
+def _filter_and_mask_rows(
     engine: Engine,
     rows: str,
     types: Mapping[str, str],
@@ -221,72 +237,80 @@ def _filtered_and_masked(
 
     They get a further column for each of the `person_columns` of some groups, from the original values.
     """
-    persons = person_columns(groups)
+    persons = map_person_id_columns(groups)
     if not changes and not persons:
         return rows
-    columns = {name: _column(engine, name) for name in types}
+    columns = {name: _qualify_column(engine, name) for name in types}
     for number, change in enumerate(change for change in changes if change.code in CONDITIONS):
         if number and not engine.joins:
             # An optimizer may test two conditions in any order, and a function may refuse a value.
-            rows = engine.temporary(f"select * from {rows} comity_rows")
-        stays = _computed(engine, rows, types[change.column], change, values)
-        rows = f"({_select(engine, columns, rows)} {stays.join} where {stays.expression})"
+            rows = engine.create_temp_table(f"select * from {rows} comity_rows")
+        stays = _build_obligation_expression(engine, rows, types[change.column], change, values)
+        rows = f"({_build_select_sql(engine, columns, rows)} {stays.join} where {stays.expression})"
     new = {
-        change.column: _computed(engine, rows, types[change.column], change, values)
+        change.column: _build_obligation_expression(engine, rows, types[change.column], change, values)
         for change in changes
         if change.code not in CONDITIONS
     }
-    new |= {counted: _persons(engine, rows, types[name], name) for name, counted in persons.items()}
+    new |= {
+        counted: _build_person_id_column(engine, rows, types[name], name) for name, counted in persons.items()
+    }
     columns |= {name: value.expression for name, value in new.items()}
-    return f"({_select(engine, columns, rows)} {' '.join(value.join for value in new.values())})"
+    return f"({_build_select_sql(engine, columns, rows)} {' '.join(value.join for value in new.values())})"
 
 
-def _persons(engine: Engine, rows: str, kind: str, name: str) -> ComputedColumn:
+def _build_person_id_column(engine: Engine, rows: str, kind: str, name: str) -> ComputedColumn:
     """The person of each row, in one spelling. A whole number has only one."""
-    if engine.kind(kind) == "whole":
-        return ComputedColumn(_column(engine, name))
-    from comity.steps.enforcement.masking import persons
-    from comity.steps.tables.arrow import shows_no_value
+    if engine.get_type_family(kind) == "whole":
+        return ComputedColumn(_qualify_column(engine, name))
+    from comity.steps.enforcement.masking import normalize_person_ids
+    from comity.steps.tables.arrow import redact_errors
 
-    if engine.example(rows, name) is None:
-        raise unfit(ColumnObligation(MIN_GROUP_ROWS, name), f"its type is {kind}")
-    return engine.computed(rows, name, shows_no_value(partial(persons, column=name)), engine.types["text"])
+    if engine.build_empty_array(rows, name) is None:
+        raise build_invalid_column_error(ColumnObligation(MIN_GROUP_ROWS, name), f"its type is {kind}")
+    return engine.apply_python_function(
+        rows, name, redact_errors(partial(normalize_person_ids, column=name)), engine.types["text"]
+    )
 
 
-def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: CountObligation) -> str:
+def add_person_id_column(
+    engine: Engine, rows: str, types: Mapping[str, str], obliged: CountObligation
+) -> str:
     """The rows as `too_few` needs them for one obligation."""
-    return _filtered_and_masked(engine, rows, types, (), PermitValues(), [obliged])
+    return _filter_and_mask_rows(engine, rows, types, (), PermitValues(), [obliged])
 
 
-def _computed(
+def _build_obligation_expression(
     engine: Engine, rows: str, kind: str, change: ColumnObligation, values: PermitValues
 ) -> ComputedColumn:
     """Whether each row stays under a condition, or its new value under a replacement."""
     if change.code == FIXED and not change.how:
-        return ComputedColumn(_without_value(_column(engine, change.column)))
-    from comity.steps.enforcement.masking import fixed_value, replaced, row_test
-    from comity.steps.tables.arrow import shows_no_value
+        return ComputedColumn(_build_typed_null_sql(_qualify_column(engine, change.column)))
+    from comity.steps.enforcement.masking import build_row_filter, get_mask_value, replace_values
+    from comity.steps.tables.arrow import redact_errors
     from comity.steps.tables.pandas_types import TEXTS
 
-    example = engine.example(rows, change.column)
+    example = engine.build_empty_array(rows, change.column)
     if example is None:
-        raise unfit(change, f"its type is {kind}")
+        raise build_invalid_column_error(change, f"its type is {kind}")
     if change.code in CONDITIONS:
-        return engine.computed(rows, change.column, shows_no_value(row_test(change, values)), "boolean")
-    if change.code == FIXED:
-        is_text = fixed_value(example.type, change).type in TEXTS
-        return ComputedColumn(
-            f"cast({engine.literal(str(change.amount))} as {engine.types['text'] if is_text else kind})"
+        return engine.apply_python_function(
+            rows, change.column, redact_errors(build_row_filter(change, values)), "boolean"
         )
-    function = shows_no_value(partial(replaced, change=change, values=values))
+    if change.code == FIXED:
+        is_text = get_mask_value(example.type, change).type in TEXTS
+        return ComputedColumn(
+            f"cast({engine.quote_literal(str(change.amount))} as {engine.types['text'] if is_text else kind})"
+        )
+    function = redact_errors(partial(replace_values, change=change, values=values))
     if function(example).type in TEXTS or change.code == PSEUDONYM:
         kind = engine.types["text"]
     elif change.how == "to":
         kind = engine.types["whole"]
-    return engine.computed(rows, change.column, function, kind)
+    return engine.apply_python_function(rows, change.column, function, kind)
 
 
-def without_small_groups(
+def remove_small_groups(
     engine: Engine,
     rows: str,
     types: Mapping[str, str],
@@ -299,89 +323,93 @@ def without_small_groups(
     Raises:
         UnwritableError: the rows lack a column, or the passes do not end.
     """
-    require_columns(types, obligations)
-    _require_numbers(engine, rows, types, obligations)
+    require_count_columns(types, obligations)
+    _require_numeric_counts(engine, rows, types, obligations)
     groups = [obliged for obliged in obligations if obliged.code != MIN_COUNT]
     if len(groups) <= 1:
-        return within_obligations(engine, rows, types, obligations)
+        return filter_by_count_obligations(engine, rows, types, obligations)
     passes = PASSES if lasts else 1
     for _ in range(PASSES_MAX // passes):
-        rows = within_obligations(engine, rows, types, [*obligations, *groups * (passes - 1)])
-        rows = rows if lasts else engine.temporary(f"select * from {rows} comity_rows")
-        if not too_few(engine, rows, types, groups):
+        rows = filter_by_count_obligations(engine, rows, types, [*obligations, *groups * (passes - 1)])
+        rows = rows if lasts else engine.create_temp_table(f"select * from {rows} comity_rows")
+        if not count_rows_below_minimum(engine, rows, types, groups):
             return rows
-    raise too_many_passes()
+    raise build_too_many_passes_error()
 
 
-def within_obligations(
+def filter_by_count_obligations(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> str:
     """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
-    require_columns(types, obligations)
-    names, stays = ", ".join(map(engine.quote, types)), "comity_stays"
+    require_count_columns(types, obligations)
+    names, stays = ", ".join(map(engine.quote_identifier, types)), "comity_stays"
     while stays in map(any_case, types):
         stays += "_"
-    persons = person_columns(obligations)
+    persons = map_person_id_columns(obligations)
     for obligation in sorted(obligations, key=lambda obligation: obligation.code != MIN_COUNT):
         judged = (
-            f"select comity_rows.*, {_meets_count_sql(engine, types, obligation, persons)} as {stays} from"
+            f"select comity_rows.*, {_build_count_test_sql(engine, types, obligation, persons)} as {stays} from"
             f" {rows} comity_rows"
         )
         rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
     return rows
 
 
-def too_few(
+def count_rows_below_minimum(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> int:
     """The number of rows in small groups, or with low counts."""
-    _require_numbers(engine, rows, types, obligations)
+    _require_numeric_counts(engine, rows, types, obligations)
     stays = " * ".join(
-        _meets_count_sql(engine, types, obliged, person_columns(obligations)) for obliged in obligations
+        _build_count_test_sql(engine, types, obliged, map_person_id_columns(obligations))
+        for obliged in obligations
     )
     judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
-    return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
+    return engine.compute_aggregates(judged, ["sum(1 - comity_stays)"])[0]
 
 
-def _require_numbers(
+def _require_numeric_counts(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
     """Refuse counts that are not numbers. Engines differ in the texts and times that they take for a number."""
     for name in (obliged.column for obliged in obligations if obliged.code == MIN_COUNT):
-        if (kind := engine.kind(types[name])) == "text":
-            from comity.steps.enforcement.restriction import numbers_in
+        if (kind := engine.get_type_family(types[name])) == "text":
+            from comity.steps.enforcement.restriction import cast_to_floats
             from comity.steps.tables.arrow import pa
 
-            for values in engine.distinct(rows, name):
-                numbers_in(pa.chunked_array([values]), name)
+            for values in engine.iter_distinct_values(rows, name):
+                cast_to_floats(pa.chunked_array([values]), name)
         elif kind in ("time", "zoned", "nested"):
-            raise no_numbers(name)
+            raise build_non_numeric_column_error(name)
 
 
-def _meets_count_sql(
+def _build_count_test_sql(
     engine: Engine, types: Mapping[str, str], obliged: CountObligation, persons: Mapping[str, str]
 ) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
     if obliged.code == MIN_COUNT:
-        column = _column(engine, obliged.column)
+        column = _qualify_column(engine, obliged.column)
         number = f"cast({column} as integer)" if types[obliged.column].lower() == "boolean" else column
         # A missing number is no proof that it is enough. Engines take NaN for the largest number.
         most = engine.cast("'infinity'", "fraction")
         test = f"{engine.cast(number, 'fraction')} between {obliged.least} and {most}"
     else:
         keys, tests = list[str](), list[str]()
-        for name in obliged.grouping:
-            column, kind = _column(engine, name), engine.kind(types[name])
+        for name in obliged.group_columns:
+            column, kind = _qualify_column(engine, name), engine.get_type_family(types[name])
             text = engine.cast(column, "text")
-            keys.append(f"{engine.exact(text)}, {column}" if kind == "text" else column)
+            keys.append(f"{engine.build_exact_match_key_sql(text)}, {column}" if kind == "text" else column)
             # A row without a value is in no group. NaN counts as a missing value.
             tests += [f"lower({text}) <> 'nan'"] if kind == "fraction" else []
         group = ", ".join(keys)
-        counts = (f"count({_column(engine, name)}) over (partition by {group})" for name in obliged.grouping)
+        counts = (
+            f"count({_qualify_column(engine, name)}) over (partition by {group})"
+            for name in obliged.group_columns
+        )
         test = " and ".join([*(f"{count} >= {obliged.least}" for count in counts), *tests])
         if obliged.distinct:
             # Few engines count distinct values in a window. A value's ranks from both ends add up to one more.
-            person, over = _column(engine, persons[obliged.distinct]), f"over (partition by {group}"
+            person, over = _qualify_column(engine, persons[obliged.distinct]), f"over (partition by {group}"
             ranks = (
                 f"dense_rank() {over} order by {person} {way})"
                 for way in ("asc nulls first", "desc nulls last")
@@ -391,15 +419,15 @@ def _meets_count_sql(
     return f"(case when {test} then 1 else 0 end)"
 
 
-def _column(engine: Engine, name: str) -> str:
-    return f"comity_rows.{engine.quote(name)}"
+def _qualify_column(engine: Engine, name: str) -> str:
+    return f"comity_rows.{engine.quote_identifier(name)}"
 
 
-def _without_value(column: str) -> str:
+def _build_typed_null_sql(column: str) -> str:
     """A missing value of a column's type. The engine never computes the column."""
     return f"case when 1 = 0 then {column} end"
 
 
-def _select(engine: Engine, columns: Mapping[str, str], rows: str) -> str:
-    listed = ", ".join(f"{column} as {engine.quote(name)}" for name, column in columns.items())
+def _build_select_sql(engine: Engine, columns: Mapping[str, str], rows: str) -> str:
+    listed = ", ".join(f"{column} as {engine.quote_identifier(name)}" for name, column in columns.items())
     return f"select {listed} from {rows} comity_rows"

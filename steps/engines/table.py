@@ -8,7 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 
 TableName: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
@@ -49,7 +49,7 @@ class Table:
     digest: bool = True
 
     def __post_init__(self) -> None:
-        parts = self.parts(str)
+        parts = self.split_name(str)
         if not 0 < len(parts) <= PARTS_MAX or not all(part and "\0" not in part for part in parts):
             raise ConfigError(
                 f"Invalid table name {self.name!r:.80}. Write it as in SQL, such as 'analytics.export', or"
@@ -66,19 +66,19 @@ class Table:
     def __str__(self) -> str:
         return f"the table {self.name if isinstance(self.name, str) else '.'.join(self.name)}"
 
-    def is_named(self, text: str, asset: str) -> bool:
+    def matches_name(self, text: str, asset: str) -> bool:
         """Whether a text is the name of this table, with or without its schema."""
-        parts = self.parts(str, asset)
+        parts = self.split_name(str, asset)
         return any(text.lower() == ".".join(parts[begin:]).lower() for begin in range(len(parts)))
 
-    def parts(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> TableName:
+    def split_name(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> TableName:
         """The exact parts of the name; none if it is malformed.
 
         Args:
             unquoted: gives the name that the engine means by a word without quotes.
             asset: the name of the asset.
         """
-        last = parts_of(asset)[-1]
+        last = split_asset_name(asset)[-1]
         if not isinstance(self.name, str):
             parts = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
             return tuple(part.replace(ASSET_NAME, last) if isinstance(part, str) else "" for part in parts)
@@ -88,6 +88,10 @@ class Table:
             else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(ASSET_NAME, last)
             for quoted, ticked, word in (_PART.findall(self.name) if _DOTTED.fullmatch(self.name) else ())
         )
+
+    # Aliases for the names in earlier releases.
+    is_named = matches_name
+    parts = split_name
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,17 +17,17 @@ from typing import Any, Final, cast
 
 from comity.node.client import StepRequest
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.loaded_files import digest_of, is_installed, with_own_modules
+from comity.steps.evidence.loaded_files import add_project_modules, is_installed, try_hash_file
 from comity.steps.evidence.measurement import (
     CELLS,
     CodeMeasurement,
-    code_root,
-    is_touched,
+    find_code_root,
+    is_changed_since,
     measure_code,
-    real_place,
+    resolve_parent_symlinks,
 )
-from comity.steps.evidence.source_scanner import text_of
-from comity.steps.evidence.sources import ProjectCode, with_sources
+from comity.steps.evidence.source_scanner import scan_file
+from comity.steps.evidence.sources import ProjectCode, attach_sources
 
 _LIBRARY: Final = sysconfig.get_path("stdlib")
 _FORKED_WITHOUT_EXEC: Final = 0x40
@@ -53,24 +53,26 @@ def measure_caller(
         cells = list(map(str, cast("list[object]", ran)))
     elif main is None and root is None:
         return None
-    code = measure_code(Path(root) if root is not None else code_root(main or Path(CELLS)), cells, main)
-    code = with_own_modules(code, loaded, cells or [])
-    for module in _modules_in(_edited_since_start(code.paths().union(code.outside))):
+    code = measure_code(Path(root) if root is not None else find_code_root(main or Path(CELLS)), cells, main)
+    code = add_project_modules(code, loaded, cells or [])
+    for module in _iter_module_globals(
+        _find_files_edited_since_start(code.get_runnable_paths().union(code.outside))
+    ):
         path = str(module["__file__"])
-        is_checked = _first_seen.get(path) == (module.get("__spec__"), digest_of(path))
+        is_checked = _first_seen.get(path) == (module.get("__spec__"), try_hash_file(path))
         if not is_checked and _is_stale(module, if_in_doubt=False):
-            raise _changed_after_loading(path)
+            raise _build_stale_code_error(path)
     return code
 
 
-def _changed_after_loading(file: str) -> ConfigError:
+def _build_stale_code_error(file: str) -> ConfigError:
     return ConfigError(
         f"{file} was modified after this process loaded it, so the recorded code would differ from the code"
         " that is running. Restart the process, or reload the module."
     )
 
 
-def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
+def measure_running_code(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
     """As `measure_caller`, in a process that may run many steps. Code without a file counts by its byte code."""
     names: Mapping[str, object] = caller.f_globals
     file = names.get("__file__")
@@ -79,25 +81,29 @@ def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasureme
         outermost = caller
         while outermost.f_back is not None and outermost.f_back.f_globals is names:
             outermost = outermost.f_back
-        names = {CELLS: [_byte_code_text(outermost.f_code), _byte_code_text(caller.f_code)]}
-    code = cast("CodeMeasurement", measure_caller(names, root, _running_files(caller)))
-    _require_as_loaded(code)
+        names = {CELLS: [_serialize_bytecode(outermost.f_code), _serialize_bytecode(caller.f_code)]}
+    code = cast("CodeMeasurement", measure_caller(names, root, _list_running_files(caller)))
+    _require_modules_unchanged(code)
     return code
 
 
-def _running_files(caller: FrameType) -> set[str]:
+def _list_running_files(caller: FrameType) -> set[str]:
     """The files of all modules and callers. Any of them may have passed a function to the step, as a DAG does."""
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(caller)]
-    return {file for names in _loaded_names() + callers if isinstance(file := names.get("__file__"), str)}
+    return {
+        file
+        for names in _list_loaded_module_globals() + callers
+        if isinstance(file := names.get("__file__"), str)
+    }
 
 
-def calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
+def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
     """The file of a caller, and those of the project that have called it, up to the top level of a module.
 
     None stands for code without a file.
     """
     files: list[Path | None] = []
-    package = code_root(Path(str(caller.f_globals.get("__file__"))))
+    package = find_code_root(Path(str(caller.f_globals.get("__file__"))))
     for frame, _ in traceback.walk_stack(caller):
         file = str(frame.f_globals.get("__file__"))
         if not Path(file).is_file():
@@ -112,41 +118,46 @@ def calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Pa
     return files
 
 
-def with_source(
+def attach_step_source(
     form: StepRequest, measured: CodeMeasurement, caller: FrameType
 ) -> tuple[StepRequest, CodeMeasurement]:
     """Add the source of a step. Its entry is the nearest calling file that names all outputs, or else the outermost.
 
     There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
     """
-    files, outputs = calling_files(caller, past_libraries=True), {out.asset for out in form.outputs}
+    files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in form.outputs}
     with contextlib.suppress(ConfigError, OSError):
-        entry = next((f for f in files if f and outputs.issubset(text_of(str(f)).strings)), files[-1])
+        entry = next((f for f in files if f and outputs.issubset(scan_file(str(f)).strings)), files[-1])
         if entry is not None:
             code, inner = ProjectCode(entry), map(str, files[: files.index(entry)])
-            own = code.own([code.entry, *(file for file in inner if not is_installed(file))])
-            if not _may_be_stale(own | code.shared):
-                return with_sources(form, measured, dict.fromkeys(outputs, code.source(own)))
+            own = code.collect_dependencies([code.entry, *(file for file in inner if not is_installed(file))])
+            if not _may_be_stale(own | code.shared_files):
+                return attach_sources(form, measured, dict.fromkeys(outputs, code.build_source(own)))
     return form, measured
 
 
 def _may_be_stale(files: Iterable[str]) -> bool:
     """Whether there is any sign that the process runs an older text of one of these files."""
-    return any(_is_stale(names, if_in_doubt=True) for names in _modules_in(_edited_since_start(files)))
+    return any(
+        _is_stale(names, if_in_doubt=True)
+        for names in _iter_module_globals(_find_files_edited_since_start(files))
+    )
 
 
-def _edited_since_start(files: Iterable[str]) -> list[str]:
-    return [file for file in files if file.endswith(".py") and is_touched(file, _interpreter_start_ns())]
+def _find_files_edited_since_start(files: Iterable[str]) -> list[str]:
+    return [
+        file for file in files if file.endswith(".py") and is_changed_since(file, _get_interpreter_start_ns())
+    ]
 
 
 def _is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
-    from comity.steps.evidence.stale_modules import is_stale
+    from comity.steps.evidence.stale_modules import is_module_stale
 
-    return is_stale(names, if_in_doubt=if_in_doubt)
+    return is_module_stale(names, if_in_doubt=if_in_doubt)
 
 
 @functools.cache
-def _interpreter_start_ns() -> int:
+def _get_interpreter_start_ns() -> int:
     """When Python was started; 0 if unknown. A forked worker has modules that are older than its process."""
     process = "self"
     with contextlib.suppress(OSError):
@@ -159,14 +170,14 @@ def _interpreter_start_ns() -> int:
     return 0
 
 
-def _modules_in(files: list[str]) -> Iterator[Mapping[str, object]]:
+def _iter_module_globals(files: list[str]) -> Iterator[Mapping[str, object]]:
     """The global names of the modules and callers that were loaded from some files."""
     places = set(map(os.path.realpath, files))
     if not places:
         return
     file_names = {place.rpartition(os.sep)[2] for place in files}
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(inspect.currentframe())]
-    for names in _loaded_names() + callers:
+    for names in _list_loaded_module_globals() + callers:
         file = names.get("__file__")
         if not isinstance(file, str) or file.rpartition(os.sep)[2] not in file_names:
             continue
@@ -174,38 +185,38 @@ def _modules_in(files: list[str]) -> Iterator[Mapping[str, object]]:
             yield names
 
 
-def _loaded_names() -> list[Mapping[str, object]]:
+def _list_loaded_module_globals() -> list[Mapping[str, object]]:
     """The global names of each loaded module. Reading an attribute of a module that is loaded lazily would load it."""
     entries: list[object] = list(sys.modules.values())
     modules = (entry for entry in entries if issubclass(type(entry), ModuleType))
     return [object.__getattribute__(module, "__dict__") for module in modules]
 
 
-def _byte_code_text(code: CodeType) -> str:
+def _serialize_bytecode(code: CodeType) -> str:
     """A text that differs if the code does. It has the names that the code mentions."""
-    return " ".join([code.co_code.hex(), *code.co_names, *map(_stable_repr, code.co_consts)])
+    return " ".join([code.co_code.hex(), *code.co_names, *map(_format_constant, code.co_consts)])
 
 
-def _stable_repr(value: Any) -> str:
+def _format_constant(value: Any) -> str:
     if isinstance(value, CodeType):
-        return _byte_code_text(value)
+        return _serialize_bytecode(value)
     # The order of a set differs from one process to the next.
     return repr(
         sorted(map(repr, cast("frozenset[object]", value))) if isinstance(value, frozenset) else value
     )
 
 
-def _require_as_loaded(code: CodeMeasurement) -> None:
+def _require_modules_unchanged(code: CodeMeasurement) -> None:
     """Check that no loaded module of the code was edited since an earlier step, unless it was loaded again."""
     below = f"{code.root.resolve()}{os.sep}"
-    for names in _loaded_names():
+    for names in _list_loaded_module_globals():
         file = names.get("__file__")
         if not isinstance(file, str) or is_installed(file):
             continue
-        if real_place(file) not in code.outside and not os.path.realpath(file).startswith(below):
+        if resolve_parent_symlinks(file) not in code.outside and not os.path.realpath(file).startswith(below):
             continue
-        spec, digest = names.get("__spec__"), digest_of(file)
+        spec, digest = names.get("__spec__"), try_hash_file(file)
         spec_before, digest_before = _first_seen.get(file, (spec, digest))
         if spec is spec_before and digest != digest_before:
-            raise _changed_after_loading(file)
+            raise _build_stale_code_error(file)
         _first_seen[file] = spec, digest

@@ -40,14 +40,14 @@ _GENERATED: Final = re.compile(r".*=.*|(?=[0-9]|.{8})[-0-9a-fTZ_.:+ ]+")
 _T = TypeVar("_T")
 
 
-def until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
+def cache_until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
     """Remember the result of reading a file or folder, until the file system says that anything was done to it."""
 
     @functools.lru_cache(maxsize=16_384)
-    def remembered(path: str, *_state: int) -> _T:
+    def read_cached(path: str, *_state: int) -> _T:
         return read(path)
 
-    def current(path: str) -> _T:
+    def read_current(path: str) -> _T:
         # A network file system asks its server for the times only when the file is opened.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         try:
@@ -56,21 +56,21 @@ def until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
             os.close(descriptor)
         if time.time_ns() - status.st_ctime_ns < _SETTLED_NS:
             return read(path)
-        return remembered(path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        return read_cached(path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
-    return current
+    return read_current
 
 
-def code_files(
+def find_code_files(
     root: Path, in_use: Collection[str], suffixes: tuple[str, ...] = (PYTHON_SUFFIX,)
 ) -> dict[str, Path]:
     """The code below `root`, by relative path. A folder with a path of `in_use` is never taken for data."""
     files: dict[str, Path] = {}
-    _walk(root, "", in_use, files, suffixes, in_dbt=False)
+    _collect_code_files(root, "", in_use, files, suffixes, in_dbt=False)
     return files
 
 
-def _walk(
+def _collect_code_files(
     folder: Path,
     prefix: str,
     in_use: Collection[str],
@@ -98,7 +98,7 @@ def _walk(
         if without_code >= WITHOUT_CODE_MAX and name not in used:
             continue
         known = len(files)
-        below = _walk(
+        below = _collect_code_files(
             folder / name, f"{prefix}{name}{os.sep}", used.get(name, ()), files, suffixes, in_dbt=in_dbt
         )
         read += below
@@ -108,7 +108,7 @@ def _walk(
     return read
 
 
-def _entries(folder: str, runs_max: int | None = None) -> tuple[list[str], list[str]]:
+def _scan_folder(folder: str, runs_max: int | None = None) -> tuple[list[str], list[str]]:
     """The names in a folder that may be code, and its folders. Names that a person may have chosen come first."""
     names: list[str] = []
     folders: list[str] = []
@@ -128,10 +128,10 @@ def _entries(folder: str, runs_max: int | None = None) -> tuple[list[str], list[
     return names, folders
 
 
-_entries_of_code: Final = until_changed(_entries)
-_entries_of_any: Final = until_changed(functools.partial(_entries, runs_max=RUNS_MAX))
+_entries_of_code: Final = cache_until_changed(_scan_folder)
+_entries_of_any: Final = cache_until_changed(functools.partial(_scan_folder, runs_max=RUNS_MAX))
 
 
-def text_digest(path: Path) -> str:
+def hash_text_file(path: Path) -> str:
     """The digest (hex) of a file in a source. Git may change the ends of lines."""
     return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Hardware, HardwareEvidence
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
-from comity.steps.evidence.tpm import Tpm, read_by
+from comity.steps.evidence.tpm import Tpm, read_with_deadline
 
 PROGRAM_S: Final = 60.0
 REPORTS: Final = "/sys/kernel/config/tsm/report"
@@ -37,16 +37,16 @@ DIGEST_BYTES: Final = {0x4: 20, 0xB: 32, 0xC: 48, 0xD: 64, 0x12: 32}
 class AttestationDevice(Protocol):
     kind: Hardware
 
-    def identity(self) -> tuple[bytes, bytes]:
+    def get_identity(self) -> tuple[bytes, bytes]:
         """Return a TPM's endorsement certificate and the `TPMT_PUBLIC` of its attestation key. Either may be empty."""
         ...
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
+    def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
         """Return evidence that contains the nonce. A TPM adds the secrets of `wrapped` that it can unwrap."""
         ...
 
 
-def device_of(text: str, certificate: str = "") -> AttestationDevice:
+def parse_attester(text: str, certificate: str = "") -> AttestationDevice:
     """The device that COMITY_ATTESTER names, unopened. `certificate` is the file of `COMITY_TPM_CERTIFICATE`."""
     kind, colon, place = text.strip().partition(":")
     if kind == "tpm2" and (place or not colon):
@@ -70,10 +70,10 @@ class ConfigfsTsmDevice:
     kind: Hardware
     folder: Path
 
-    def identity(self) -> tuple[bytes, bytes]:
+    def get_identity(self) -> tuple[bytes, bytes]:
         return b"", b""
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
+    def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
         try:
             entry = Path(tempfile.mkdtemp(prefix="comity-", dir=self.folder))
             try:
@@ -88,37 +88,43 @@ class ConfigfsTsmDevice:
                 f" {PROVIDERS[self.kind]} module, a mounted configfs, and root privileges. To run as another"
                 f" user, specify a privileged helper program with COMITY_ATTESTER={self.kind}:PROGRAM."
             ) from error
-        logged = replace(quoted, event_log=_event_log()) if self.kind == "tdx" else quoted
-        return _bounded(logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder)
+        logged = replace(quoted, event_log=_read_event_log()) if self.kind == "tdx" else quoted
+        return _validate_evidence_size(
+            logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder
+        )
 
     def _request_report(self, entry: Path, nonce: bytes) -> HardwareEvidence:
-        provider = _read(entry / "provider").decode(errors="replace").strip()
+        provider = _read_limited(entry / "provider").decode(errors="replace").strip()
         if provider != PROVIDERS[self.kind]:
             raise OSError(
                 errno.ENODEV,
                 f"the kernel reports an unexpected provider {provider[:40]!r} for attestation reports",
             )
         # Below an SVSM, a guest may ask only for its own level or a higher one.
-        floor = _read(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
+        floor = (
+            _read_limited(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
+        )
         if floor != b"0":
             (entry / "privlevel").write_bytes(floor)
         (entry / "inblob").write_bytes(nonce.ljust(64, b"\0"))
-        report = _read(entry / "outblob")
-        table = _read(entry / "auxblob") if self.kind == "snp" and (entry / "auxblob").exists() else b""
-        if _read(entry / "generation").strip() != (b"1" if floor == b"0" else b"2"):
+        report = _read_limited(entry / "outblob")
+        table = (
+            _read_limited(entry / "auxblob") if self.kind == "snp" and (entry / "auxblob").exists() else b""
+        )
+        if _read_limited(entry / "generation").strip() != (b"1" if floor == b"0" else b"2"):
             raise ConfigError(
                 f"Another process wrote to {entry} while the attestation report was being generated. Stop"
                 " that process."
             )
-        return HardwareEvidence(report=report, certificates=_certificates(table))
+        return HardwareEvidence(report=report, certificates=_parse_certificate_table(table))
 
 
-def _read(path: Path) -> bytes:
+def _read_limited(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(QUOTED_BYTES_MAX + 1)
 
 
-def _certificates(table: bytes) -> tuple[bytes, ...]:
+def _parse_certificate_table(table: bytes) -> tuple[bytes, ...]:
     """Return the files of AMD's certificate table. Each row has a GUID, an offset and a size; zeros end the rows."""
     certificates: list[bytes] = []
     for row in range(min(16, len(table) // 24)):
@@ -130,10 +136,10 @@ def _certificates(table: bytes) -> tuple[bytes, ...]:
     return tuple(certificates)
 
 
-def _event_log() -> bytes:
+def _read_event_log() -> bytes:
     """Return the events of the boot, or nothing if they cannot be read. An event may end like the padding."""
     with suppress(OSError, KeyError, struct.error):
-        log = _read(EVENT_LOG)
+        log = _read_limited(EVENT_LOG)
         end = 32 + struct.unpack_from("<I", log, 28)[0]
         while log[end : end + 8].strip(b"\xff") and any(log[end : end + 8]):
             (digests,) = struct.unpack_from("<I", log, end + 8)
@@ -152,12 +158,12 @@ class ProgramDevice:
     kind: Hardware
     program: str
 
-    def identity(self) -> tuple[bytes, bytes]:
+    def get_identity(self) -> tuple[bytes, bytes]:
         return b"", b""
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
+    def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:  # noqa: ARG002
         try:
-            return _bounded(HardwareEvidence(report=self._run(nonce)), self.program)
+            return _validate_evidence_size(HardwareEvidence(report=self._run_program(nonce)), self.program)
         except (OSError, subprocess.TimeoutExpired) as error:
             reason = error.strerror if isinstance(error, OSError) else "it timed out"
             raise ConfigError(
@@ -166,12 +172,14 @@ class ProgramDevice:
                 f" status 0 within {PROGRAM_S:g} s."
             ) from error
 
-    def _run(self, nonce: bytes) -> bytes:
+    def _run_program(self, nonce: bytes) -> bytes:
         deadline, printed, words = time.monotonic() + PROGRAM_S, b"", [self.program, nonce.hex()]
         child = subprocess.Popen(words, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
         with child:
             try:
-                while child.stdout and (more := read_by(deadline, child.stdout.fileno(), QUOTED_BYTES_MAX)):
+                while child.stdout and (
+                    more := read_with_deadline(deadline, child.stdout.fileno(), QUOTED_BYTES_MAX)
+                ):
                     if len(printed := printed + more) > QUOTED_BYTES_MAX:
                         return printed
                 if status := child.wait(deadline - time.monotonic()):
@@ -182,7 +190,7 @@ class ProgramDevice:
                     os.killpg(child.pid, signal.SIGKILL)
 
 
-def _bounded(quoted: HardwareEvidence, source: Path | str) -> HardwareEvidence:
+def _validate_evidence_size(quoted: HardwareEvidence, source: Path | str) -> HardwareEvidence:
     if not quoted.report or len(encode(quoted)) > QUOTED_BYTES_MAX:
         problem = f"exceeds {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
         raise ConfigError(

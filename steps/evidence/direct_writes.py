@@ -19,8 +19,8 @@ from types import FrameType, FunctionType
 from typing import Any, Final
 
 from comity.steps.evidence.loaded_files import is_installed
-from comity.steps.evidence.name_resolution import NameResolver, functions_in, is_class
-from comity.steps.evidence.write_call_patterns import copies_to_file, writing_name
+from comity.steps.evidence.name_resolution import NameResolver, is_class, iter_wrapped_functions
+from comity.steps.evidence.write_call_patterns import identify_write_call, is_file_export_sql
 
 FUNCTIONS_MAX: Final = 200
 """Functions that one scan reads, nearest first. Each takes a fraction of a millisecond."""
@@ -38,36 +38,36 @@ class DirectWrite:
     """0 if the line is unknown."""
 
 
-def own_writes(function: Callable[..., object]) -> list[DirectWrite]:
+def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
     """The writing calls in a function, and in the project's code that it uses. It is empty if there is no source."""
     scan = _WriteScanner()
     with suppress(Exception):
         # The innermost function is the project's, also if the project is an installed package.
-        *_, (innermost, _) = functions_in(function, None)
-        scan.package = _package_of(innermost.__globals__)
-        scan.follow(function, None)
-    return scan.finished()
+        *_, (innermost, _) = iter_wrapped_functions(function, None)
+        scan.package = _get_top_level_package(innermost.__globals__)
+        scan.enqueue_project_functions(function, None)
+    return scan.finish_scan()
 
 
-def own_writes_in_block(frame: FrameType) -> list[DirectWrite]:
+def find_direct_writes_in_block(frame: FrameType) -> list[DirectWrite]:
     """The same for the body of the `with` statement that a frame is entering."""
-    scan = _WriteScanner(_package_of(frame.f_globals))
+    scan = _WriteScanner(_get_top_level_package(frame.f_globals))
     with suppress(Exception):
         path, line = frame.f_code.co_filename, frame.f_lineno
-        for node in _nodes_around(path, line, frame.f_globals):
+        for node in _find_enclosing_nodes(path, line, frame.f_globals):
             if not isinstance(node, ast.With | ast.AsyncWith):
                 continue
             if line <= (node.items[-1].context_expr.end_lineno or 0):
-                scan.read(path, [*node.items, *node.body], {**frame.f_globals, **frame.f_locals})
-    return scan.finished()
+                scan.scan_nodes(path, [*node.items, *node.body], {**frame.f_globals, **frame.f_locals})
+    return scan.finish_scan()
 
 
 def find_writes_in_source(source: str, path: str) -> list[DirectWrite]:
     """Return the writing calls in code that is not imported, such as a dbt Python model."""
     scan = _WriteScanner()
     with suppress(Exception):
-        scan.read(path, ast.parse(source).body, {})
-    return scan.finished()
+        scan.scan_nodes(path, ast.parse(source).body, {})
+    return scan.finish_scan()
 
 
 class _WriteScanner:
@@ -77,15 +77,15 @@ class _WriteScanner:
         self._seen: set[tuple[FunctionType, int]] = set()
         self._waiting: deque[tuple[FunctionType, object]] = deque()
 
-    def finished(self) -> list[DirectWrite]:
+    def finish_scan(self) -> list[DirectWrite]:
         while self._waiting:
             with suppress(Exception):
-                self._read_function(*self._waiting.popleft())
+                self._scan_function(*self._waiting.popleft())
         return list(self._writes)
 
-    def follow(self, value: object, owner: object) -> bool:
+    def enqueue_project_functions(self, value: object, owner: object) -> bool:
         """Read the project's functions in a value later. Returns whether it has any."""
-        own = [pair for pair in functions_in(value, owner) if self._is_own(pair[0])]
+        own = [pair for pair in iter_wrapped_functions(value, owner) if self._is_project_function(pair[0])]
         for function, receiver in own:
             if len(self._seen) >= FUNCTIONS_MAX:
                 break
@@ -94,81 +94,90 @@ class _WriteScanner:
                 self._waiting.append((function, receiver))
         return bool(own)
 
-    def _is_own(self, function: FunctionType) -> bool:
-        package, path = _package_of(function.__globals__), function.__code__.co_filename
+    def _is_project_function(self, function: FunctionType) -> bool:
+        package, path = _get_top_level_package(function.__globals__), function.__code__.co_filename
         if package == "comity":
             return False
         if is_installed(path):
             return package == self.package
         return not path.startswith(_STANDARD_LIBRARY)
 
-    def _read_function(self, function: FunctionType, owner: object) -> None:
+    def _scan_function(self, function: FunctionType, owner: object) -> None:
         code, values = function.__code__, dict(function.__globals__)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):
                 values[name] = cell.cell_contents
-        for node in _nodes_around(code.co_filename, code.co_firstlineno, values):
+        for node in _find_enclosing_nodes(code.co_filename, code.co_firstlineno, values):
             if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
                 continue
-            if (getattr(node, "name", "<lambda>"), _first_line(node)) != (code.co_name, code.co_firstlineno):
+            if (getattr(node, "name", "<lambda>"), _get_first_line(node)) != (
+                code.co_name,
+                code.co_firstlineno,
+            ):
                 continue
             known = {name: value for name, value in values.items() if name not in code.co_varnames}
             if owner is not None and code.co_argcount:
                 known[code.co_varnames[0]] = owner
             body: list[ast.AST] = [node.body] if isinstance(node, ast.Lambda) else [*node.body]
-            self.read(code.co_filename, [node.args, *body], known)
+            self.scan_nodes(code.co_filename, [node.args, *body], known)
 
-    def read(self, path: str, parts: Sequence[ast.AST], values: dict[str, Any]) -> None:
+    def scan_nodes(self, path: str, parts: Sequence[ast.AST], values: dict[str, Any]) -> None:
         nodes = [node for part in parts for node in ast.walk(part)]
         names = NameResolver(values, nodes)
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         writes: list[DirectWrite] = []
         for node in nodes:
             if isinstance(node, ast.Call):
-                writes.append(DirectWrite(self._writing_name(node, names), path, node.func.end_lineno or 0))
+                writes.append(
+                    DirectWrite(self._identify_write_call(node, names), path, node.func.end_lineno or 0)
+                )
             elif isinstance(node, ast.Name | ast.Attribute):
                 # A function may be passed on, as to a pool of threads.
-                self.follow(names.value(node), names.owner(node))
-            if isinstance(node, ast.expr) and node not in docstrings and copies_to_file(names.text(node)):
+                self.enqueue_project_functions(names.resolve_value(node), names.resolve_owner(node))
+            if (
+                isinstance(node, ast.expr)
+                and node not in docstrings
+                and is_file_export_sql(names.resolve_string(node))
+            ):
                 writes.append(DirectWrite("COPY", path, node.lineno))
         self._writes |= {write: None for write in sorted(writes, key=lambda write: write.line) if write.call}
 
-    def _writing_name(self, call: ast.Call, names: NameResolver) -> str:
-        callee = names.value(call.func)
+    def _identify_write_call(self, call: ast.Call, names: NameResolver) -> str:
+        callee = names.resolve_value(call.func)
         if is_class(callee):
-            self.follow(inspect.getattr_static(callee, "__init__"), callee)
-        if self.follow(callee, names.owner(call.func)):
+            self.enqueue_project_functions(inspect.getattr_static(callee, "__init__"), callee)
+        if self.enqueue_project_functions(callee, names.resolve_owner(call.func)):
             return ""
         name = getattr(call.func, "attr", getattr(call.func, "id", ""))
         if isinstance(call.func, ast.Name) and type(callee) is FunctionType:
             # It may be imported under another name.
             name = callee.__name__
-        return writing_name(call, name, names.origin)
+        return identify_write_call(call, name, names.describe_origin)
 
 
-def _package_of(values: Mapping[str, object]) -> str:
+def _get_top_level_package(values: Mapping[str, object]) -> str:
     return str(values.get("__name__")).partition(".")[0]
 
 
-def _nodes_around(path: str, line: int, values: dict[str, Any]) -> list[ast.AST]:
+def _find_enclosing_nodes(path: str, line: int, values: dict[str, Any]) -> list[ast.AST]:
     """The nodes of a file that may include a line."""
-    nodes: list[ast.AST] = [_parsed("".join(linecache.getlines(path, values)))]
+    nodes: list[ast.AST] = [_parse_source("".join(linecache.getlines(path, values)))]
     for node in nodes:
         nodes += [
             child
             for child in ast.iter_child_nodes(node)
-            if _first_line(child) <= line <= getattr(child, "end_lineno", line)
+            if _get_first_line(child) <= line <= getattr(child, "end_lineno", line)
         ]
     return nodes
 
 
-def _first_line(node: ast.AST) -> int:
+def _get_first_line(node: ast.AST) -> int:
     """The code of a function begins at its first decorator."""
     return min(getattr(part, "lineno", 0) for part in (node, *getattr(node, "decorator_list", ())))
 
 
 @lru_cache(maxsize=_FILES_KEPT)
-def _parsed(source: str) -> ast.Module:
+def _parse_source(source: str) -> ast.Module:
     with warnings.catch_warnings():
         # Python has warned of the file's invalid escapes when it loaded the file.
         warnings.simplefilter("ignore")

@@ -16,19 +16,19 @@ from typing import Final
 
 from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.code_files import until_changed
+from comity.steps.evidence.code_files import cache_until_changed
 from comity.steps.evidence.measurement import (
     COARSE_NS,
     FILES_MAX,
     CodeMeasurement,
-    file_digest,
-    is_touched,
+    get_loaded_module_files,
+    get_process_distributions,
+    hash_file,
+    is_changed_since,
     measure_distributions,
-    module_files,
-    own_distributions,
-    real_place,
+    resolve_parent_symlinks,
 )
-from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, ScannedFile, text_of, text_of_cells
+from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, ScannedFile, scan_file, scan_notebook_cells
 from comity.steps.tables.formats import UnwritableError
 
 AGAIN_S: Final = 1.0
@@ -39,7 +39,7 @@ _LIBRARIES: Final = tuple(
     for folder in (sysconfig.get_path("stdlib"), Path(os.__file__).parent, Path(__file__).parents[2])
 )
 """The standard library, and Comity if it runs from a clone."""
-_remembered_digest: Final = until_changed(file_digest)
+_remembered_digest: Final = cache_until_changed(hash_file)
 
 
 class LoadedFileMonitor:
@@ -50,33 +50,33 @@ class LoadedFileMonitor:
     """
 
     def __init__(self) -> None:
-        self._since_ns = own_distributions().taken_from_ns or time.time_ns() - COARSE_NS
+        self._since_ns = get_process_distributions().taken_from_ns or time.time_ns() - COARSE_NS
         self._looked_at, self._found = -AGAIN_S, ""
-        _, others = _installed_and_others(module_files())
-        self._digests = {path: digest for path in others if (digest := digest_of(path))}
+        _, others = _split_installed_files(get_loaded_module_files())
+        self._digests = {path: digest for path in others if (digest := try_hash_file(path))}
 
-    def changed(self) -> str:
+    def find_changed_file(self) -> str:
         """A loaded file that was changed or removed since the beginning, or "". Raises as `measure_distributions`."""
         if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
-            self._found, self._looked_at = min(self._changed_files(), default=""), time.monotonic()
+            self._found, self._looked_at = min(self._iter_changed_files(), default=""), time.monotonic()
         return self._found
 
-    def _changed_files(self) -> Iterator[str]:
-        yield from (path for path, digest in self._digests.items() if digest_of(path) != digest)
-        installed, _ = _installed_and_others(module_files())
-        touched = [path for path in installed if is_touched(path, self._since_ns)]
+    def _iter_changed_files(self) -> Iterator[str]:
+        yield from (path for path, digest in self._digests.items() if try_hash_file(path) != digest)
+        installed, _ = _split_installed_files(get_loaded_module_files())
+        touched = [path for path in installed if is_changed_since(path, self._since_ns)]
         suspects = {os.path.realpath(path) for path in touched}
         yield from (path for path in touched if not Path(path).exists())
-        if touched and measure_distributions(sys.path, suspects) != own_distributions():
+        if touched and measure_distributions(sys.path, suspects) != get_process_distributions():
             yield from touched
 
 
-def require_unchanged(code: CodeMeasurement, loaded: LoadedFileMonitor | None) -> None:
+def require_code_unchanged(code: CodeMeasurement, loaded: LoadedFileMonitor | None) -> None:
     """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
     try:
-        if changed := code.changed(ran=loaded is not None):
+        if changed := code.find_changed_file(ran=loaded is not None):
             raise ConfigError(f"{changed} was modified after the definitions were loaded from {code.root}.")
-        if loaded is not None and (changed := loaded.changed()):
+        if loaded is not None and (changed := loaded.find_changed_file()):
             raise ConfigError(
                 f"{changed}, which this process had loaded, was modified while the step was running."
             )
@@ -85,7 +85,7 @@ def require_unchanged(code: CodeMeasurement, loaded: LoadedFileMonitor | None) -
 
 
 @functools.lru_cache(maxsize=1)
-def _installed_and_others(paths: frozenset[str]) -> tuple[list[str], list[str]]:
+def _split_installed_files(paths: frozenset[str]) -> tuple[list[str], list[str]]:
     """The files of installed packages, and the other files without those of the standard library."""
     installed, library = list(filter(is_installed, paths)), f"{sysconfig.get_path('stdlib')}{os.sep}"
     return installed, [path for path in paths.difference(installed) if not path.startswith(library)]
@@ -95,7 +95,7 @@ def is_installed(path: str) -> bool:
     return _INSTALLED[0] in path or _INSTALLED[1] in path
 
 
-def digest_of(path: str) -> bytes:
+def try_hash_file(path: str) -> bytes:
     """The digest of a file; empty if it cannot be read."""
     try:
         return _remembered_digest(path)
@@ -103,7 +103,7 @@ def digest_of(path: str) -> bytes:
         return b""
 
 
-def with_own_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[str]) -> CodeMeasurement:
+def add_project_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[str]) -> CodeMeasurement:
     """Add the project's modules among some loaded files, and all that the code imports, wherever they lie.
 
     Imports are read from the text. So a module that a function imports counts before and after its first call.
@@ -111,24 +111,30 @@ def with_own_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[s
     Raises:
         ConfigError: a file cannot be read, or there are too many.
     """
-    files, inside = set[str](), code.paths()
+    files, inside = set[str](), code.get_runnable_paths()
     try:
-        new = inside | _own_files(loaded) | _own_files(_imports(text_of_cells(cells), code.root / "cells"))
+        new = (
+            inside
+            | _filter_project_files(loaded)
+            | _filter_project_files(_iter_imported_files(scan_notebook_cells(cells), code.root / "cells"))
+        )
         while new and len(files) <= FILES_MAX:
             files |= new
-            new = {file for path in new if path.endswith(".py") for file in _imported_by(path)} - files
+            new = {
+                file for path in new if path.endswith(".py") for file in _find_project_imports(path)
+            } - files
     except OSError as exc:
         raise ConfigError(f"Cannot hash the code imported by {code.root}: {exc}") from exc
-    return code.with_outside(files - inside) if files != inside else code
+    return code.with_external_files(files - inside) if files != inside else code
 
 
-def _imported_by(path: str) -> set[str]:
+def _find_project_imports(path: str) -> set[str]:
     if Path(path).stat().st_size > FILE_BYTES_MAX:
         return set()
-    return _own_files(_imports(text_of(path), Path(path)))
+    return _filter_project_files(_iter_imported_files(scan_file(path), Path(path)))
 
 
-def _imports(text: ScannedFile, file: Path) -> Iterator[str]:
+def _iter_imported_files(text: ScannedFile, file: Path) -> Iterator[str]:
     """The files that a text imports. If it computes imports or changes `sys.path`, its strings are tried too."""
     names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in text.imports}
     is_computed, places = "*.py" in text.paths, list[str]()
@@ -142,14 +148,18 @@ def _imports(text: ScannedFile, file: Path) -> Iterator[str]:
     for name in names:
         parts, dots = name.strip(".").split("."), len(name) - len(name.lstrip("."))
         if dots:
-            yield from _files_below([os.path.normpath(str(file) + "/.." * dots)], parts)
+            yield from _iter_module_path_files([os.path.normpath(str(file) + "/.." * dots)], parts)
         elif parts[0] not in ("comity", "__main__"):
-            origin, folders = _top_module(parts[0])
-            if not _is_library(origin):
-                yield from (origin, *_files_below(folders, parts[1:]), *_files_below(added, parts))
+            origin, folders = _locate_top_level_module(parts[0])
+            if not _is_library_file(origin):
+                yield from (
+                    origin,
+                    *_iter_module_path_files(folders, parts[1:]),
+                    *_iter_module_path_files(added, parts),
+                )
 
 
-def _top_module(name: str) -> tuple[str, list[str]]:
+def _locate_top_level_module(name: str) -> tuple[str, list[str]]:
     """The file of a module, and its folders if it is a package. Nothing is imported."""
     with contextlib.suppress(AttributeError, ImportError, TypeError, ValueError):
         if name in sys.modules:
@@ -160,7 +170,7 @@ def _top_module(name: str) -> tuple[str, list[str]]:
     return "", []
 
 
-def _files_below(folders: list[str], parts: list[str]) -> Iterator[str]:
+def _iter_module_path_files(folders: list[str], parts: list[str]) -> Iterator[str]:
     """The files that Python loads from some folders for the parts of a module's name."""
     for part in parts:
         if (spec := PathFinder.find_spec(part, folders)) is None:
@@ -169,23 +179,29 @@ def _files_below(folders: list[str], parts: list[str]) -> Iterator[str]:
         folders = list(spec.submodule_search_locations or ())
 
 
-def _own_files(modules: Iterable[str]) -> set[str]:
+def _filter_project_files(modules: Iterable[str]) -> set[str]:
     """The files of the modules that belong to no library. An archive stands for the modules in it."""
     own = (
-        Path(file) for file in set(modules) if file.endswith((".py", ".pyc", ".so")) and not _is_library(file)
+        Path(file)
+        for file in set(modules)
+        if file.endswith((".py", ".pyc", ".so")) and not _is_library_file(file)
     )
     files = (file if file.is_file() else next(filter(Path.is_file, file.parents), None) for file in own)
-    return {real_place(str(file)) for file in files if file is not None}
+    return {resolve_parent_symlinks(str(file)) for file in files if file is not None}
 
 
-def _is_library(file: str) -> bool:
+def _is_library_file(file: str) -> bool:
     if is_installed(file) or file.startswith(_LIBRARIES):
         return True
-    return any(file in _recorded_in(folder) for folder in map(str, sys.path) if file.startswith(f"{folder}/"))
+    return any(
+        file in _list_installed_files(folder)
+        for folder in map(str, sys.path)
+        if file.startswith(f"{folder}/")
+    )
 
 
 @functools.cache
-def _recorded_in(folder: str) -> frozenset[str]:
+def _list_installed_files(folder: str) -> frozenset[str]:
     """The files that an installer has put into a folder, as with `pip install --target`."""
     records = (record.read_text("utf-8", "replace") for record in Path(folder).glob("*.dist-info/RECORD"))
     return frozenset(f"{folder}/{row.partition(',')[0]}" for text in records for row in text.splitlines())

@@ -29,7 +29,12 @@ from comity.node.client import StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.code_files import PYTHON_SUFFIX, code_files, text_digest, until_changed
+from comity.steps.evidence.code_files import (
+    PYTHON_SUFFIX,
+    cache_until_changed,
+    find_code_files,
+    hash_text_file,
+)
 
 CODE_DOMAIN: Final = "comity code v1"
 DISTRIBUTIONS_DOMAIN: Final = "comity distributions v1"
@@ -100,43 +105,43 @@ class CodeMeasurement:
     _outside_later: frozenset[str] = field(default=frozenset(), compare=False)
     """Those of them that may be read later."""
 
-    def paths(self) -> set[str]:
+    def get_runnable_paths(self) -> set[str]:
         """The files below the root that may run."""
         root = os.path.realpath(self.root).rstrip(os.sep)
         return {f"{root}/{name}" for name in self._loaded.union(self._later)}
 
-    def with_outside(self, paths: set[str]) -> CodeMeasurement:
+    def with_external_files(self, paths: set[str]) -> CodeMeasurement:
         """Add further files. The digest names no file's place, which differs between hosts."""
-        rows = _hashed(Path(os.sep), map(Path, paths | self.paths()), set())
+        rows = _hash_files(Path(os.sep), map(Path, paths | self.get_runnable_paths()), set())
         digests = {os.sep + name: digest for name, digest in rows.items()}
-        named = {(_name_in_package(Path(path)), digest) for path, digest in digests.items()}
+        named = {(_get_package_relative_path(Path(path)), digest) for path, digest in digests.items()}
         listed = sorted(named | {(CELLS, bytes.fromhex(self.cells))})
         return replace(
             self,
-            digest=_digest(CODE_DOMAIN, "modules", [[name, digest] for name, digest in listed]),
+            digest=_hash_rows(CODE_DOMAIN, "modules", [[name, digest] for name, digest in listed]),
             files=self.files + len(paths),
             outside={path: digests[path] for path in paths},
-            _outside_later=frozenset(paths - _loaded_among(paths)),
+            _outside_later=frozenset(paths - _filter_loaded_files(paths)),
         )
 
-    def changed(self, *, ran: bool = False) -> str:
+    def find_changed_file(self, *, ran: bool = False) -> str:
         """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
 
         With `ran`, only files count that may have run since the measurement. Raises as `measure_code`.
         """
-        words, loaded = set(self._words), _loaded(self.root, None)
+        words, loaded = set(self._words), _find_loaded_files(self.root, None)
         now = _hash_mentioned_files(
-            self.root, code_files(self.root, loaded.union(self._later)), self._loaded, words
+            self.root, find_code_files(self.root, loaded.union(self._later)), self._loaded, words
         )
         changed = {name for name, _ in now.items() ^ self._later.items()}
         if ran and not words & (_COMPUTED | _NEW_PROCESSES):
             changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
-        for path in _loaded_among(self._outside_later) if ran else self._outside_later:
-            if self.outside[path] not in _hashed(self.root, [Path(path)], set()).values():
+        for path in _filter_loaded_files(self._outside_later) if ran else self._outside_later:
+            if self.outside[path] not in _hash_files(self.root, [Path(path)], set()).values():
                 changed.add(path)
-        return min(changed, default="") or self.changed_source()
+        return min(changed, default="") or self.find_changed_source_file()
 
-    def changed_source(self) -> str:
+    def find_changed_source_file(self) -> str:
         """A file of the outputs' sources that was changed, added or removed; else empty."""
         return max((changed_file() for changed_file in self.sources), default="")
 
@@ -157,7 +162,7 @@ _last_modules: tuple[list[object], frozenset[str]] = [], frozenset()
 """The modules that `module_files` saw last, and their files."""
 
 
-def code_root(definitions: Path) -> Path:
+def find_code_root(definitions: Path) -> Path:
     """The directory that is measured for a file of definitions.
 
     It is the topmost package that the file lies in; for a file outside of any package, its directory.
@@ -168,32 +173,32 @@ def code_root(definitions: Path) -> Path:
     return root
 
 
-def _name_in_package(file: Path) -> str:
+def _get_package_relative_path(file: Path) -> str:
     packages = itertools.takewhile(lambda folder: (folder / "__init__.py").is_file(), file.parents)
     return "/".join(file.parts[-1 - len(list(packages)) :])
 
 
-def _loaded_among(paths: Collection[str]) -> frozenset[str]:
-    return _real_places(module_files()).intersection(paths)
+def _filter_loaded_files(paths: Collection[str]) -> frozenset[str]:
+    return _resolve_module_paths(get_loaded_module_files()).intersection(paths)
 
 
 @functools.lru_cache(maxsize=1)
-def _real_places(files: frozenset[str]) -> frozenset[str]:
-    return frozenset(map(real_place, files))
+def _resolve_module_paths(files: frozenset[str]) -> frozenset[str]:
+    return frozenset(map(resolve_parent_symlinks, files))
 
 
-def real_place(file: str) -> str:
+def resolve_parent_symlinks(file: str) -> str:
     """The path of a file, without links among its folders."""
     if file.startswith(os.sep):
-        return _real_file(file)
+        return _resolve_absolute_file(file)
     folder, _, name = file.rpartition(os.sep)
     return f"{os.path.realpath(folder).rstrip(os.sep)}{os.sep}{name}"
 
 
 @functools.cache
-def _real_file(file: str) -> str:
+def _resolve_absolute_file(file: str) -> str:
     folder, _, name = file.rpartition(os.sep)
-    return f"{_real_folder(folder or os.sep).rstrip(os.sep)}{os.sep}{name}"
+    return f"{_resolve_folder(folder or os.sep).rstrip(os.sep)}{os.sep}{name}"
 
 
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:
@@ -212,33 +217,33 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
     """
     if not root.is_dir():
         raise ConfigError(f"code_root {root} is not a directory.")
-    loaded = _loaded(root, main)
-    files = code_files(root, loaded)
+    loaded = _find_loaded_files(root, main)
+    files = find_code_files(root, loaded)
     loaded = loaded.intersection(files)
-    words = set(_COMPUTED) if not loaded and not cells else _words_of("\n".join(cells or ()).encode())
-    digests = _hashed(root, [files[name] for name in loaded], words)
+    words = set(_COMPUTED) if not loaded and not cells else _tokenize("\n".join(cells or ()).encode())
+    digests = _hash_files(root, [files[name] for name in loaded], words)
     if words & _NEW_PROCESSES:
-        words.update(*(_name_words(root, files[name]) for name in loaded))
+        words.update(*(_tokenize_file_name(root, files[name]) for name in loaded))
         loaded = frozenset[str]()
     known = frozenset(words)
     later = _hash_mentioned_files(root, files, loaded, words)
     cells_digest = measure_cells(cells) if cells is not None else ""
     beside = {CELLS: bytes.fromhex(cells_digest)} if cells_digest else {}
-    used = _digest_and_count({**digests, **later, **beside})
-    whole = _digest_and_count({**_hashed(root, files.values(), None), **beside})
+    used = _compute_digest_and_count({**digests, **later, **beside})
+    whole = _compute_digest_and_count({**_hash_files(root, files.values(), None), **beside})
     return CodeMeasurement(root, *used, cells_digest, whole, loaded, known, later)
 
 
-def _digest_and_count(files: Mapping[str, bytes]) -> tuple[str, int]:
-    return _digest(CODE_DOMAIN, "files", [[name, digest] for name, digest in files.items()]), len(files)
+def _compute_digest_and_count(files: Mapping[str, bytes]) -> tuple[str, int]:
+    return _hash_rows(CODE_DOMAIN, "files", [[name, digest] for name, digest in files.items()]), len(files)
 
 
 def measure_cells(cells: Iterable[str]) -> str:
     """The digest (hex) of the cells that a notebook has run. A cell that ran again unchanged counts once."""
-    return _digest(CODE_DOMAIN, "cells", [[cell] for cell in dict.fromkeys(cells)])
+    return _hash_rows(CODE_DOMAIN, "cells", [[cell] for cell in dict.fromkeys(cells)])
 
 
-def hashed_files(
+def hash_code_files(
     paths: Iterable[Path], root: Path, what: str, advice: str, words: set[bytes] | None = None
 ) -> list[list[str | bytes]]:
     """Hash files of code. Returns the path from `root` and the digest of each, sorted by path. Adds to `words`.
@@ -266,9 +271,9 @@ def hashed_files(
                     f"Cannot hash {what}, because a file name contains non-printable characters: {name!r}"
                 )
             if words is None:
-                listed[name] = file_digest(str(path))
+                listed[name] = hash_file(str(path))
             else:
-                listed[name], own_words = _digest_and_words(str(path))
+                listed[name], own_words = _hash_and_tokenize_file(str(path))
                 words |= own_words
     except OSError as exc:
         raise ConfigError(f"Cannot hash {what}: {exc}") from exc
@@ -295,16 +300,16 @@ def measure_distributions(
             installed = _InstallDirectory(place, suspects)
             for entry in os.scandir(place):
                 if entry.name.endswith(".dist-info") and entry.is_dir():
-                    recorded.add(_distribution(Path(entry.path), installed))
+                    recorded.add(_measure_distribution(Path(entry.path), installed))
                     if len(recorded) > DISTRIBUTIONS_MAX:
                         raise ConfigError(
                             f"The import path exceeds the limit of {DISTRIBUTIONS_MAX} installed packages."
                         )
-            edited.update(installed.edited())
+            edited.update(installed.iter_edited_files())
     except OSError as exc:
         raise ConfigError(f"Cannot hash the installed packages: {exc}") from exc
     listed: list[list[str | bytes]] = [list(row) for row in sorted(recorded | edited)]
-    return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(recorded))
+    return DistributionsMeasurement(_hash_rows(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(recorded))
 
 
 @dataclass(slots=True)
@@ -316,7 +321,7 @@ class _InstallDirectory:
     doubted: set[str] = field(default_factory=set[str])
     rows: list[str] = field(default_factory=list[str])
 
-    def look_at(self, name: str, size: str, recorded_ns: int) -> None:
+    def flag_if_modified(self, name: str, size: str, recorded_ns: int) -> None:
         path = f"{self.place}/{name}"
         try:
             status = os.stat(path)  # noqa: PTH116  # ten thousand files
@@ -326,17 +331,17 @@ class _InstallDirectory:
         if status.st_mtime_ns > recorded_ns or size != str(status.st_size) or path in self.suspects:
             self.doubted.add(name)
 
-    def edited(self) -> Iterator[tuple[str, str, bytes]]:
+    def iter_edited_files(self) -> Iterator[tuple[str, str, bytes]]:
         """The files that no installer has recorded so. Two distributions may both own a file."""
         recorded = set(self.rows) if self.doubted else set[str]()
         for name in filter(str.isprintable, self.doubted):
             with contextlib.suppress(OSError):
-                digest = file_digest(f"{self.place}/{name}")
+                digest = hash_file(f"{self.place}/{name}")
                 if f"{name},sha256={urlsafe_b64encode(digest).decode()[:-1]}\n" not in recorded:
                     yield "", name, digest
 
 
-def file_digest(path: str) -> bytes:
+def hash_file(path: str) -> bytes:
     # `hashlib.file_digest` clears a large buffer for each file, and most files are small.
     digest = hashlib.sha256()
     with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # hundreds
@@ -346,31 +351,31 @@ def file_digest(path: str) -> bytes:
 
 
 @functools.cache
-def own_distributions() -> DistributionsMeasurement:
+def get_process_distributions() -> DistributionsMeasurement:
     """The distributions, measured once per process: imported modules do not change with the disk."""
     return _taken_over[0] if _taken_over else measure_distributions(sys.path)
 
 
-def pass_on_distributions() -> None:
+def export_distributions_to_env() -> None:
     """Measure as `measure_distributions`, and leave the result in the environment for `take_over_distributions`."""
-    if not own_distributions.cache_info().currsize:
-        at_ns, records = time.time_ns() - COARSE_NS, _state_of_records()
-        measured = own_distributions()
+    if not get_process_distributions.cache_info().currsize:
+        at_ns, records = time.time_ns() - COARSE_NS, _hash_record_timestamps()
+        measured = get_process_distributions()
         os.environ[MEASURED_VARIABLE] = f"{records} {at_ns} {measured.digest} {measured.count}"
 
 
-def take_over_distributions() -> None:
+def inherit_distributions_from_env() -> None:
     """In a step's process: reuse the run's measurement if it is recent, and no RECORD or loaded file was touched."""
     with contextlib.suppress(ValueError):
         records, at_ns, digest, count = os.environ.get(MEASURED_VARIABLE, "").split()
         since_ns = int(at_ns)
-        if not 0 < time.time_ns() - since_ns < MEASURED_NS_MAX or records != _state_of_records():
+        if not 0 < time.time_ns() - since_ns < MEASURED_NS_MAX or records != _hash_record_timestamps():
             return
-        if not any(is_touched(path, since_ns) for path in module_files()):
+        if not any(is_changed_since(path, since_ns) for path in get_loaded_module_files()):
             _taken_over.append(DistributionsMeasurement(digest, int(count), since_ns))
 
 
-def _state_of_records() -> str:
+def _hash_record_timestamps() -> str:
     """A digest of the places and times of the RECORD files. Each installation and each removal changes it."""
     times: dict[str, int] = {}
     for place in {os.path.realpath(entry or ".") for entry in sys.path}:
@@ -381,7 +386,7 @@ def _state_of_records() -> str:
     return sha256(ascii(sorted(times.items())).encode()).hex()
 
 
-def is_touched(path: str, since_ns: int) -> bool:
+def is_changed_since(path: str, since_ns: int) -> bool:
     """Whether anything was done to a file since a time. This time cannot be set back."""
     try:
         return os.stat(path).st_ctime_ns >= since_ns  # noqa: PTH116  # thousands of files
@@ -397,7 +402,7 @@ def measure_context(code: CodeMeasurement) -> StepMeasurement:
     Raises:
         ConfigError: as `measure_distributions`, or the image is named without its digest.
     """
-    distributions = own_distributions()
+    distributions = get_process_distributions()
     digest, files = code.whole or (code.digest, code.files)
     return StepMeasurement(
         python=f"{platform.python_implementation()} {platform.python_version()}",
@@ -406,13 +411,13 @@ def measure_context(code: CodeMeasurement) -> StepMeasurement:
         distributions_count=distributions.count,
         code=digest,
         code_files=files,
-        lock=_lock_of(code.root),
-        image=_image_digest(),
+        lock=_hash_lock_file(code.root),
+        image=_read_image_digest(),
     )
 
 
 @functools.cache
-def _lock_of(root: Path) -> str:
+def _hash_lock_file(root: Path) -> str:
     """The digest of the nearest lock file, up to the top of the project; empty if there is none."""
     folders = [root.resolve(), *root.resolve().parents]
     repository = [i for i, folder in enumerate(folders) if os.path.lexists(folder / ".git")]
@@ -421,11 +426,11 @@ def _lock_of(root: Path) -> str:
     for path in (folder / name for folder in folders[: top + 1] for name in LOCK_FILES):
         with contextlib.suppress(OSError):
             if path.is_file():
-                return text_digest(path)
+                return hash_text_file(path)
     return ""
 
 
-def _image_digest() -> str:
+def _read_image_digest() -> str:
     """The digest of the container image that the operator or Dagster names, or "". The operator must name a digest."""
     named = os.environ.get(IMAGE_VARIABLE, "").strip()
     match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
@@ -437,11 +442,11 @@ def _image_digest() -> str:
     return match[1] if match is not None else ""
 
 
-def _digest(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
+def _hash_rows(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
     return sha256(encode({"domain": domain, name: sorted(listed, key=lambda row: row[0])})).hex()
 
 
-def module_files() -> frozenset[str]:
+def get_loaded_module_files() -> frozenset[str]:
     """The files of the modules that this process has loaded."""
     global _last_modules  # noqa: PLW0603  # a step asks four times, and there are thousands of modules
     (known, files), present = _last_modules, list[object](sys.modules.values())
@@ -458,25 +463,29 @@ def module_files() -> frozenset[str]:
     return files
 
 
-def _loaded(root: Path, main: Path | None) -> frozenset[str]:
+def _find_loaded_files(root: Path, main: Path | None) -> frozenset[str]:
     """The files below a directory that this process has loaded as modules, by their path from there."""
-    base = f"{_real_folder(str(root.absolute()))}{os.sep}"
-    loaded = _below(base, _real_places(module_files()))
-    return loaded | _below.__wrapped__(base, frozenset({real_place(str(main))})) if main else loaded
+    base = f"{_resolve_folder(str(root.absolute()))}{os.sep}"
+    loaded = _relativize_paths(base, _resolve_module_paths(get_loaded_module_files()))
+    return (
+        loaded | _relativize_paths.__wrapped__(base, frozenset({resolve_parent_symlinks(str(main))}))
+        if main
+        else loaded
+    )
 
 
 @functools.lru_cache(maxsize=1)
-def _below(base: str, places: frozenset[str]) -> frozenset[str]:
+def _relativize_paths(base: str, places: frozenset[str]) -> frozenset[str]:
     return frozenset(place.removeprefix(base) for place in places if place.startswith(base))
 
 
 @functools.cache
-def _real_folder(folder: str) -> str:
+def _resolve_folder(folder: str) -> str:
     """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
     parent, _, name = folder.rpartition(os.sep)
     if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # hundreds
         return os.path.realpath(folder)
-    return f"{_real_folder(parent).rstrip(os.sep)}{os.sep}{name}"
+    return f"{_resolve_folder(parent).rstrip(os.sep)}{os.sep}{name}"
 
 
 def _hash_mentioned_files(
@@ -489,45 +498,45 @@ def _hash_mentioned_files(
     left = {name: path for name, path in files.items() if name not in loaded}
     digests: dict[str, bytes] = {}
     while now := [
-        name for name, path in left.items() if words & _COMPUTED or _name_words(root, path) <= words
+        name for name, path in left.items() if words & _COMPUTED or _tokenize_file_name(root, path) <= words
     ]:
-        digests |= _hashed(root, [left.pop(name) for name in now], words)
+        digests |= _hash_files(root, [left.pop(name) for name in now], words)
     return digests
 
 
-def _hashed(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
+def _hash_files(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
     advice = "Specify the package that contains the definitions with govern(defs, code_root=...)."
-    rows: Any = hashed_files(paths, root, f"the code location {root}", advice, words)
+    rows: Any = hash_code_files(paths, root, f"the code location {root}", advice, words)
     return dict(rows)
 
 
-def _name_words(root: Path, path: Path) -> set[bytes]:
+def _tokenize_file_name(root: Path, path: Path) -> set[bytes]:
     """The words by which code mentions a file. A package is mentioned by the name of its folder."""
     if path.suffix != PYTHON_SUFFIX:
         return set()
     named = path.parent if path.stem == "__init__" else path
-    return _words_of((named if named != root else root.resolve()).stem.encode("utf-8", "surrogateescape"))
+    return _tokenize((named if named != root else root.resolve()).stem.encode("utf-8", "surrogateescape"))
 
 
-@until_changed
-def _digest_and_words(path: str) -> tuple[bytes, set[bytes]]:
+@cache_until_changed
+def _hash_and_tokenize_file(path: str) -> tuple[bytes, set[bytes]]:
     data = Path(path).read_bytes()
-    return sha256(data), _words_of(data)
+    return sha256(data), _tokenize(data)
 
 
-def _words_of(text: bytes) -> set[bytes]:
+def _tokenize(text: bytes) -> set[bytes]:
     return set(text.translate(_TO_SPACES).split())
 
 
-def _distribution(info: Path, installed: _InstallDirectory) -> tuple[str, str, bytes]:
+def _measure_distribution(info: Path, installed: _InstallDirectory) -> tuple[str, str, bytes]:
     """The name and version in a `.dist-info` directory, and the digest of its RECORD."""
     name, _, version = info.name.removesuffix(".dist-info").partition("-")
     record = info / "RECORD"
-    digest = _record_digest(record, info.name, installed) if record.is_file() else b""
+    digest = _hash_record_file(record, info.name, installed) if record.is_file() else b""
     return re.sub(r"[-_.]+", "-", name).lower(), version, digest
 
 
-def _record_digest(record: Path, info_name: str, installed: _InstallDirectory) -> bytes:
+def _hash_record_file(record: Path, info_name: str, installed: _InstallDirectory) -> bytes:
     """SHA-256 over the rows of a RECORD that depend neither on the place nor on the installer.
 
     Rows outside of the site directory are scripts, which name their interpreter; byte code has no digest; and
@@ -549,6 +558,6 @@ def _record_digest(record: Path, info_name: str, installed: _InstallDirectory) -
             continue
         rows.append(f"{path},{rest}\n")
         if path.endswith(_INSTALLED_CODE) and rest.startswith("sha256="):
-            installed.look_at(path, length, written_ns)
+            installed.flag_if_modified(path, length, written_ns)
     installed.rows += rows
     return hashlib.sha256("".join(sorted(rows)).encode("utf-8", errors="surrogateescape")).digest()

@@ -33,48 +33,54 @@ class NameResolver:
                     self._assigned.setdefault(name, value)
                 case ast.Import() | ast.ImportFrom():
                     with suppress(ImportError):
-                        self._values |= _imported(node, values.get("__package__"))
+                        self._values |= _resolve_import(node, values.get("__package__"))
                 case _:
                     pass
 
-    def owner(self, node: ast.expr) -> object:
+    def resolve_owner(self, node: ast.expr) -> object:
         """The object or class whose method a node may name."""
-        owner = self.value(node.value) if isinstance(node, ast.Attribute) else None
+        owner = self.resolve_value(node.value) if isinstance(node, ast.Attribute) else None
         return None if type(owner) is ModuleType else owner
 
-    def value(self, node: ast.expr, depth: int = 0) -> Any:
+    def resolve_value(self, node: ast.expr, depth: int = 0) -> Any:
         """None if it is unknown."""
         if depth > _DEPTH_MAX:
             return None
         match node:
             case ast.Name(id=name):
-                assigned = self.value(self._assigned[name], depth + 1) if name in self._assigned else None
+                assigned = (
+                    self.resolve_value(self._assigned[name], depth + 1) if name in self._assigned else None
+                )
                 return self._values.get(name) if assigned is None else assigned
             case ast.Attribute(value=inner, attr=name):
-                return _attribute(self.value(inner, depth + 1), name)
+                return _get_static_attribute(self.resolve_value(inner, depth + 1), name)
             case ast.Call(func=inner):
-                callee = self.value(inner, depth + 1)
+                callee = self.resolve_value(inner, depth + 1)
                 if is_class(callee):
                     return callee
-                functions = [function for function, _ in functions_in(callee, None)]
-                return _annotated(functions[-1], "return", functions[-1].__globals__) if functions else None
+                functions = [function for function, _ in iter_wrapped_functions(callee, None)]
+                return (
+                    _resolve_annotation(functions[-1], "return", functions[-1].__globals__)
+                    if functions
+                    else None
+                )
             case ast.Subscript(slice=ast.Tuple(elts=[inner, *_]) | inner) | ast.BinOp(left=inner):
                 # Such as `ResourceParam[Store]` and `Store | None`.
-                return self.value(inner, depth + 1)
+                return self.resolve_value(inner, depth + 1)
             case ast.Constant(value=str(name)):
                 return self._values.get(name) if is_class(self._values.get(name)) else None
             case _:
                 return None
 
-    def origin(self, node: ast.expr) -> str:
+    def describe_origin(self, node: ast.expr) -> str:
         """Words about a value: its name, the call or annotation behind it, and its type."""
         written = [node, self._assigned.get(getattr(node, "id", ""), node)]
         words = [ast.unparse(part.func if isinstance(part, ast.Call) else part) for part in written]
-        value = self.value(node)
-        kind = value if type(value) is FunctionType or is_class(value) else _type_of(value)
+        value = self.resolve_value(node)
+        kind = value if type(value) is FunctionType or is_class(value) else _get_type(value)
         return " ".join([*words, kind.__module__, kind.__name__])
 
-    def text(self, node: ast.expr) -> str:
+    def resolve_string(self, node: ast.expr) -> str:
         """The text of a literal, or of a constant outside of the function; empty for other nodes."""
         if isinstance(node, ast.JoinedStr):
             return "".join(
@@ -83,34 +89,36 @@ class NameResolver:
             )
         if isinstance(node, ast.Constant):
             return node.value if isinstance(node.value, str) else ""
-        value = self.value(node) if isinstance(node, ast.Name | ast.Attribute) else None
+        value = self.resolve_value(node) if isinstance(node, ast.Name | ast.Attribute) else None
         return value if type(value) is str else ""
 
 
-def _attribute(owner: Any, name: str) -> Any:
+def _get_static_attribute(owner: Any, name: str) -> Any:
     """An attribute, without running a property. The fields of a resource are known by their annotations."""
     if owner is None:
         return None
     if (value := inspect.getattr_static(owner, name, None)) is not None:
         return value
-    for kind in inspect.getmro(owner if is_class(owner) else _type_of(owner)):
+    for kind in inspect.getmro(owner if is_class(owner) else _get_type(owner)):
         module = sys.modules.get(kind.__module__)
-        if (value := _annotated(kind, name, vars(module) if module else {})) is not None:
+        if (value := _resolve_annotation(kind, name, vars(module) if module else {})) is not None:
             return value
     return None
 
 
-def _annotated(holder: Any, name: str, values: dict[str, Any]) -> Any:
+def _resolve_annotation(holder: Any, name: str, values: dict[str, Any]) -> Any:
     """The class in an annotation of a function or class."""
     with suppress(Exception):
         annotation = inspect.get_annotations(holder).get(name)
         if isinstance(annotation, str):
-            return NameResolver(values).value(ast.parse(annotation, mode="eval").body, _DEPTH_MAX // 2)
+            return NameResolver(values).resolve_value(
+                ast.parse(annotation, mode="eval").body, _DEPTH_MAX // 2
+            )
         return next(iter(getattr(annotation, "__args__", ())), annotation)
     return None
 
 
-def _imported(node: ast.Import | ast.ImportFrom, package: str | None) -> dict[str, Any]:
+def _resolve_import(node: ast.Import | ast.ImportFrom, package: str | None) -> dict[str, Any]:
     """The names that an import within a function gives, if their module is loaded."""
     if isinstance(node, ast.Import):
         modules = {alias.asname or alias.name.partition(".")[0]: alias for alias in node.names}
@@ -118,13 +126,13 @@ def _imported(node: ast.Import | ast.ImportFrom, package: str | None) -> dict[st
             name: sys.modules.get(alias.name if alias.asname else name) for name, alias in modules.items()
         }
     module = sys.modules.get(resolve_name("." * node.level + (node.module or ""), package))
-    return {alias.asname or alias.name: _attribute(module, alias.name) for alias in node.names}
+    return {alias.asname or alias.name: _get_static_attribute(module, alias.name) for alias in node.names}
 
 
-def functions_in(value: Any, owner: object) -> Iterator[tuple[FunctionType, object]]:
+def iter_wrapped_functions(value: Any, owner: object) -> Iterator[tuple[FunctionType, object]]:
     """A function and those that it wraps, the innermost last. Each comes with the object of which it is a method."""
     for _ in range(_DEPTH_MAX):
-        kind: Any = _type_of(value)
+        kind: Any = _get_type(value)
         if value is None or is_class(value) or kind is ModuleType:
             return
         if kind is FunctionType:
@@ -151,5 +159,5 @@ def is_class(value: object) -> bool:
     return issubclass(type(value), type)
 
 
-def _type_of(value: object) -> Any:
+def _get_type(value: object) -> Any:
     return type(value)

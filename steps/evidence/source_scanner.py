@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.code_files import SUFFIXES, until_changed
+from comity.steps.evidence.code_files import SUFFIXES, cache_until_changed
 
 FILE_BYTES_MAX: Final = 16 * 1_048_576
 """One file of code. A larger file is a dump of data, which nobody reviews."""
@@ -80,13 +80,13 @@ class ScannedFile:
     """The words of its decorators, base classes and assigned calls. Importing the file may register code with them."""
 
     @property
-    def keeps(self) -> bool:
+    def may_store_arguments(self) -> bool:
         """Whether the code may keep what it is handed, as a registry does."""
         return _KEEPS.search(self.code) is not None
 
 
-@until_changed
-def text_of(path: str) -> ScannedFile:
+@cache_until_changed
+def scan_file(path: str) -> ScannedFile:
     """Raises: OSError: the file cannot be read, or is too large."""
     if Path(path).stat().st_size > FILE_BYTES_MAX:
         raise OSError(f"{path} exceeds {FILE_BYTES_MAX:,} bytes")
@@ -94,7 +94,7 @@ def text_of(path: str) -> ScannedFile:
     text, whole = ScannedFile(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
     if not path.endswith(".py"):
         text.paths.update(_FILE.findall(whole))
-        text.runs = _modules_run(whole)
+        text.runs = _find_executed_modules(whole)
         text.strings = re.findall(r"[\w.]+", whole) if path.endswith((".yaml", ".yml")) else []
         return text
 
@@ -104,49 +104,49 @@ def text_of(path: str) -> ScannedFile:
     for at in [at for at, name in enumerate(text.strings) if "." in name and _WHOLE_FILE.fullmatch(name)]:
         parts[2 * at + 1] = f'"{at}f"'
     text.code = "".join(parts).replace("\\\n", " ")
-    _read_imports(text)
-    _read_paths(text)
-    _read_statements(text)
+    _scan_imports(text)
+    _scan_paths(text)
+    _scan_statements(text)
     return text
 
 
-def strings_in(text: ScannedFile, code: str) -> list[str]:
+def extract_strings(text: ScannedFile, code: str) -> list[str]:
     """The strings in a part of a file's code."""
     return [text.strings[int(at)] for at in re.findall(r'"(\d+)f?"', code) if int(at) < len(text.strings)]
 
 
-def text_of_cells(cells: list[str]) -> ScannedFile:
+def scan_notebook_cells(cells: list[str]) -> ScannedFile:
     """The imports of a notebook."""
     text = ScannedFile("", code=_ASIDE.sub("", "\n".join(cells)))
-    _read_imports(text)
+    _scan_imports(text)
     return text
 
 
-def _modules_run(words: str) -> list[str]:
+def _find_executed_modules(words: str) -> list[str]:
     names = _RUNS_MODULE.findall(words) if "-m" in words else []
     return [name + ending for name in names for ending in ("", ".__main__")]
 
 
-def _read_imports(text: ScannedFile) -> None:
+def _scan_imports(text: ScannedFile) -> None:
     code = text.code
-    text.runs = _modules_run(" ".join(text.strings))
+    text.runs = _find_executed_modules(" ".join(text.strings))
     for match in _IMPORT.finditer(code):
         if head := _FROM.search(code[code.rfind("\n", 0, match.start()) + 1 : match.start()]):
             for name, alias in re.findall(r"([\w.]+|\*)(?:\s+as\s+(\w+))?", match[1]):
                 text.imports.append((head[1], name, alias) if head[1] else (name, "", alias))
     if any(word in code for word in ("import_", "spec_from", "runpy", "pkgutil", "exec(")):
         fixed = r'import_module\("\d+"\)'
-        text.imports += [(name, "", "") for name in strings_in(text, "".join(re.findall(fixed, code)))]
+        text.imports += [(name, "", "") for name in extract_strings(text, "".join(re.findall(fixed, code)))]
         if _LOADS.search(_IMPORT.sub(lambda m: m[0].replace("import_module", ""), re.sub(fixed, "", code))):
             text.paths.add("*.py")
 
 
-def _read_paths(text: ScannedFile) -> None:
+def _scan_paths(text: ScannedFile) -> None:
     strings = set(text.strings)
     if 'f"' in text.code:
         # In `here / "sql" / "a.sql"`, the first string does not stand for the whole folder.
-        strings = set(strings_in(text, _JOINED.sub("", text.code)))
-        strings.update("/".join(strings_in(text, joined)) for joined in _JOINED.findall(text.code))
+        strings = set(extract_strings(text, _JOINED.sub("", text.code)))
+        strings.update("/".join(extract_strings(text, joined)) for joined in _JOINED.findall(text.code))
     for string in strings:
         if "." in string:
             # Sentences in docstrings and messages name Python files that never run.
@@ -157,7 +157,7 @@ def _read_paths(text: ScannedFile) -> None:
             text.paths.add(string)
 
 
-def _read_statements(text: ScannedFile) -> None:
+def _scan_statements(text: ScannedFile) -> None:
     text.acts = "Definitions" in text.code and ("resources" in text.code or "executor" in text.code)
     decorators: list[str] = []
     for statement in _STATEMENT.split(text.code):

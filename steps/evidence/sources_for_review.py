@@ -15,11 +15,11 @@ from typing import Final
 
 from comity.node.client import SourceManifest
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import parts_of
-from comity.steps.evidence.code_files import code_files
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import split_asset_name
+from comity.steps.evidence.code_files import find_code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
-from comity.steps.evidence.source_scanner import ScannedFile, strings_in, text_of
+from comity.steps.evidence.source_scanner import ScannedFile, extract_strings, scan_file
 from comity.steps.evidence.sources import ProjectCode
 from comity.steps.tables.formats import as_sentence
 
@@ -47,14 +47,16 @@ class CheckoutSource:
 
     @property
     def digest(self) -> bytes:
-        return SourceManifest(self.lists, {"": list(range(len(self.lists)))}).digests([""])[""]
+        return SourceManifest(self.lists, {"": list(range(len(self.lists)))}).compute_digests([""])[""]
 
     @property
     def files(self) -> dict[str, str]:
         return dict(sorted(pair for files in self.lists for pair in files.items()))
 
 
-def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()) -> list[CheckoutSource]:
+def find_asset_sources(
+    checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()
+) -> list[CheckoutSource]:
     """The sources that may make some assets, each once.
 
     Args:
@@ -66,17 +68,17 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
     """
     hinted = {f"{file.parent.resolve()}/{file.name}" for file in files}
     try:
-        makers = list(_candidates(checkout.resolve(), hinted))
+        makers = list(_iter_asset_producers(checkout.resolve(), hinted))
         candidates = [maker for maker in makers if not hinted or hinted & maker.files]
     except OSError as exc:
         raise ConfigError(f"Cannot read the code in {checkout}: {exc}") from exc
     sources, faults = dict[bytes, CheckoutSource](), list[str]()
-    in_dbt = list(_models(checkout.resolve(), makers, faults))
+    in_dbt = list(_iter_dbt_models(checkout.resolve(), makers, faults))
     hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted}
     for pattern in patterns:
-        matching = _models_named(in_dbt, pattern, hinted_paths)
+        matching = _find_matching_models(in_dbt, pattern, hinted_paths)
         others = [maker for maker in candidates if maker.names - {""} or not (matching and maker.runs_dbt)]
-        chosen = _makers_of(others, pattern) or (others if hinted else [])
+        chosen = _find_producers(others, pattern) or (others if hinted else [])
         if not chosen and not matching:
             raise ConfigError(
                 (
@@ -89,8 +91,12 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
             )
         for candidate in chosen:
             entry = os.path.relpath(candidate.file, checkout.resolve())
-            lists = candidate.code.source(candidate.roots).lists
-            names = {pattern} if "*" not in pattern else {n for n in candidate.names if _can_end(pattern, n)}
+            lists = candidate.code.build_source(candidate.roots).lists
+            names = (
+                {pattern}
+                if "*" not in pattern
+                else {n for n in candidate.names if _matches_last_segment(pattern, n)}
+            )
             matching.append(CheckoutSource(entry, tuple(names), lists, Path(candidate.code.root)))
         for source in matching:
             first = sources.get(digest := source.digest, source)
@@ -109,18 +115,26 @@ class _AssetProducer:
 
     @property
     def files(self) -> set[str]:
-        return self.code.own(self.roots) | (self.code.shared if self.file == self.code.entry else set())
+        return self.code.collect_dependencies(self.roots) | (
+            self.code.shared_files if self.file == self.code.entry else set()
+        )
 
     @property
     def runs_dbt(self) -> bool:
-        if self.roots is not self.code.makers:
-            return any("dbt_assets" in decorators for decorators in self.code.text(self.file).assets.values())
-        texts = map(self.code.text, self.roots | self.code.shared)
+        if self.roots is not self.code.asset_factory_files:
+            return any(
+                "dbt_assets" in decorators
+                for decorators in self.code.get_scanned_file(self.file).assets.values()
+            )
+        texts = map(self.code.get_scanned_file, self.roots | self.code.shared_files)
         return any(_MAKES_DBT.search(" ".join([text.code, *text.strings])) for text in texts)
 
-    def mentions(self, part: str) -> bool:
+    def mentions_name_part(self, part: str) -> bool:
         """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
-        texts = [self.code.text(path) for path in self.code.own(self.roots) | self.code.shared]
+        texts = [
+            self.code.get_scanned_file(path)
+            for path in self.code.collect_dependencies(self.roots) | self.code.shared_files
+        ]
         strings = {piece for text in texts for string in text.strings for piece in string.split("/")}
         forms = (re.sub(r"{[^}]*}|%s", "*", piece) for piece in strings)
         return any(part in text.others or part in text.definitions for text in texts) or any(
@@ -128,14 +142,14 @@ class _AssetProducer:
         )
 
 
-def _models(
+def _iter_dbt_models(
     checkout: Path, candidates: Sequence[_AssetProducer], faults: list[str]
 ) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
-    ops = [maker.code.source(maker.roots).lists for maker in candidates if maker.runs_dbt]
+    ops = [maker.code.build_source(maker.roots).lists for maker in candidates if maker.runs_dbt]
     if not ops:
         return
-    for path, file in code_files(checkout, ()).items():
+    for path, file in find_code_files(checkout, ()).items():
         if file.name == PROJECT and "dbt_packages/" not in path:
             try:
                 project = DbtSources(file.parent)
@@ -143,91 +157,100 @@ def _models(
                 faults.append(str(exc))
                 continue
             for name, entry in project.entries.items():
-                assets, lists = (project.asset(name) or "*",), project.lists(name)
+                assets, lists = (project.get_default_asset_name(name) or "*",), project.get_file_lists(name)
                 place = path.removesuffix(PROJECT) + entry
                 yield from ((name, CheckoutSource(place, assets, op + lists, file.parent)) for op in ops)
 
 
-def _models_named(
+def _find_matching_models(
     models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted: set[str]
 ) -> list[CheckoutSource]:
     """The models with a name, or in the files that are given. A translator may give a model any other name."""
-    last = parts_of(pattern)[-1]
+    last = split_asset_name(pattern)[-1]
     names = {last, re.sub(r"_v\d+$", "", last)}
     return [
         model if "*" in pattern else replace(model, assets=(pattern,))
         for name, model in models
         if name in names
-        or pattern_matches(f"*/{pattern}", f"/{model.assets[0]}")
+        or matches_pattern(f"*/{pattern}", f"/{model.assets[0]}")
         or model.entry in hinted
         or ("*" in pattern and any(model.entry.startswith(file.removesuffix(PROJECT)) for file in hinted))
     ]
 
 
-def _makers_of(candidates: Sequence[_AssetProducer], pattern: str) -> list[_AssetProducer]:
+def _find_producers(candidates: Sequence[_AssetProducer], pattern: str) -> list[_AssetProducer]:
     """The code that declares a name; if none does, the code that may compute it."""
-    parts = [part for part in parts_of(pattern) if "*" not in part]
-    declaring = [maker for maker in candidates if any(_can_end(pattern, name) for name in maker.names)]
-    sure = [maker for maker in declaring if all(map(maker.mentions, parts[: pattern.count("/")]))]
+    parts = [part for part in split_asset_name(pattern) if "*" not in part]
+    declaring = [
+        maker for maker in candidates if any(_matches_last_segment(pattern, name) for name in maker.names)
+    ]
+    sure = [maker for maker in declaring if all(map(maker.mentions_name_part, parts[: pattern.count("/")]))]
     if sure and "*" not in pattern:
         return sure
     mentioning = [maker for maker in candidates if "" in maker.names or not maker.names]
-    mentioning = [maker for maker in mentioning if all(map(maker.mentions, parts))]
+    mentioning = [maker for maker in mentioning if all(map(maker.mentions_name_part, parts))]
     # Without a factory in the project, only an installed package can make the asset.
     return sure + [maker for maker in mentioning if maker.names] or declaring + mentioning
 
 
-def _can_end(pattern: str, name: str) -> bool:
+def _matches_last_segment(pattern: str, name: str) -> bool:
     """Whether a name can be the end of an asset that a pattern matches."""
-    return bool(name) and parts_of(pattern)[-1] in ("*", "**", parts_of(name)[-1])
+    return bool(name) and split_asset_name(pattern)[-1] in ("*", "**", split_asset_name(name)[-1])
 
 
-def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_AssetProducer]:
+def _iter_asset_producers(checkout: Path, hinted: set[str]) -> Iterator[_AssetProducer]:
     paths = hinted.union(
-        str(path) for name, path in code_files(checkout, ()).items() if not _TEST.search(name)
+        str(path) for name, path in find_code_files(checkout, ()).items() if not _TEST.search(name)
     )
-    texts = {path: text_of(path) for path in sorted(paths) if path.endswith(".py")}
-    for entry in _files_calling(texts, "govern"):
+    texts = {path: scan_file(path) for path in sorted(paths) if path.endswith(".py")}
+    for entry in _find_calling_files(texts, "govern"):
         code = ProjectCode(Path(entry))
         for path in sorted(code.reachable):
-            if (text := code.text(path)).assets:
+            if (text := code.get_scanned_file(path)).assets:
                 yield _AssetProducer(
-                    code, path, {path}, {n for func in text.assets for n in _names(text, func)}
+                    code,
+                    path,
+                    {path},
+                    {n for func in text.assets for n in _get_declared_asset_names(text, func)},
                 )
-        has_factory = any(code.text(path).factories for path in code.reachable)
-        computes_names = has_factory or code.makers & code.discovered - texts.keys()
-        yield _AssetProducer(code, entry, code.makers, {""} if computes_names else set())
-    for entry in _files_calling(texts, "step"):
+        has_factory = any(code.get_scanned_file(path).factories for path in code.reachable)
+        computes_names = has_factory or code.asset_factory_files & code.discovered - texts.keys()
+        yield _AssetProducer(code, entry, code.asset_factory_files, {""} if computes_names else set())
+    for entry in _find_calling_files(texts, "step"):
         text = texts[entry]
-        names = set(strings_in(text, "".join(_OUTPUTS.findall(text.code))))
+        names = set(extract_strings(text, "".join(_OUTPUTS.findall(text.code))))
         is_computed = not names or any("{" in name for name in names) or _COMPUTED.search(text.code)
         yield _AssetProducer(
             ProjectCode(Path(entry)), entry, {entry}, names | ({""} if is_computed else set())
         )
 
 
-def _names(text: ScannedFile, function: str) -> set[str]:
+def _get_declared_asset_names(text: ScannedFile, function: str) -> set[str]:
     """The names that the decorators of a function give."""
     decorators = text.assets[function]
     if not re.search(r"multi_asset|_assets\b|\b(?:name|key)\s*=", decorators):
         return {function}
-    names = {name for name in strings_in(text, "".join(_DECLARED.findall(decorators))) if "{" not in name}
+    names = {
+        name for name in extract_strings(text, "".join(_DECLARED.findall(decorators))) if "{" not in name
+    }
     return names | {""} if not names or "multi_asset" in decorators else names
 
 
-def _files_calling(texts: Mapping[str, ScannedFile], function: str) -> list[str]:
+def _find_calling_files(texts: Mapping[str, ScannedFile], function: str) -> list[str]:
     """The files that call a function of Comity: by themselves, or through a function of another file."""
 
-    def calls(text: ScannedFile, package: str, names: Collection[str]) -> bool:
+    def has_call(text: ScannedFile, package: str, names: Collection[str]) -> bool:
         bound = [entry for entry in text.imports if package in f"{entry[0]}.{entry[1]}".split(".")]
         aliases = [alias for _, name, alias in bound if name in names and alias]
         return bool(bound) and any(
             re.search(rf"\b{name}\(|@{name}\b", text.code) for name in [*names, *aliases]
         )
 
-    callers = [path for path, text in texts.items() if calls(text, "comity", [function])]
+    callers = [path for path, text in texts.items() if has_call(text, "comity", [function])]
     for path in callers:
         module = Path(path.removesuffix("/__init__.py")).stem
         functions = [name for name, value in texts[path].others.items() if not value]
-        callers += [file for file in texts if file not in callers and calls(texts[file], module, functions)]
+        callers += [
+            file for file in texts if file not in callers and has_call(texts[file], module, functions)
+        ]
     return callers

@@ -26,7 +26,7 @@ _WRAPPED: Final = ("__wrapped__", "function", "fn")
 _READING_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", "values"})
 
 
-def is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
+def is_module_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
     """Whether the module with these global names was loaded from another text than its file has.
 
     A difference that may have another cause, such as a tool that rewrites code, gives `if_in_doubt`.
@@ -39,19 +39,19 @@ def is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
         tree, module = ast.parse(text), compile(text, file, "exec", dont_inherit=True)
     except (OSError, SyntaxError, ValueError):
         return True
-    return any(if_in_doubt or is_certain for is_certain in _differences(names, tree, module))
+    return any(if_in_doubt or is_certain for is_certain in _iter_differences(names, tree, module))
 
 
-def _differences(names: Mapping[str, object], tree: ast.Module, module: CodeType) -> Iterator[bool]:
+def _iter_differences(names: Mapping[str, object], tree: ast.Module, module: CodeType) -> Iterator[bool]:
     """For each difference between a loaded module and a text: whether an edit is its only usual cause."""
     written = [module]
     for code in written:
         written += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    for code in _loaded_code(names).difference(written):
+    for code in _collect_loaded_code(names).difference(written):
         # After a reload, a module still has the functions that were removed from its text.
         yield any(code.co_qualname == other.co_qualname for other in written)
-    variables = _variables(tree)
-    for name, literal in _literals(tree).items():
+    variables = _find_mutable_names(tree)
+    for name, literal in _find_top_level_literals(tree).items():
         value = names.get(name, literal)
         if type(literal).__name__ in ("list", "dict", "set", "tuple") and name in variables:
             continue
@@ -64,7 +64,7 @@ def _differences(names: Mapping[str, object], tree: ast.Module, module: CodeType
             yield not sys.dont_write_bytecode and os.access(cache.parent, os.W_OK)
 
 
-def _loaded_code(names: Mapping[str, object]) -> set[CodeType]:
+def _collect_loaded_code(names: Mapping[str, object]) -> set[CodeType]:
     """The code of a module's running frames, functions and methods."""
     frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
     loaded = {frame.f_code for frame in frames if frame.f_globals is names}
@@ -75,11 +75,11 @@ def _loaded_code(names: Mapping[str, object]) -> set[CodeType]:
         visited.add(id(value))
         if type(value) is FunctionType and value.__globals__ is names:
             loaded.add(value.__code__)
-        values += _inner_values(value, names.get("__name__"))
+        values += _get_nested_values(value, names.get("__name__"))
     return {code for code in loaded if code.co_filename == names["__file__"]}
 
 
-def _inner_values(value: object, module_name: object) -> Iterable[object]:
+def _get_nested_values(value: object, module_name: object) -> Iterable[object]:
     """The members of a class of this module, or the function behind a decorator. No code of the value runs."""
     if issubclass(type(value), type):
         return vars(value).values() if vars(value).get("__module__") == module_name else ()
@@ -88,7 +88,7 @@ def _inner_values(value: object, module_name: object) -> Iterable[object]:
     return [getattr_static(value, name, None) for name in _WRAPPED]
 
 
-def _literals(tree: ast.Module) -> dict[str, object]:
+def _find_top_level_literals(tree: ast.Module) -> dict[str, object]:
     """The literals that a text assigns last at its top level, without those that wait to be filled."""
     expressions: dict[str, ast.expr] = {}
     for statement in tree.body:
@@ -102,7 +102,7 @@ def _literals(tree: ast.Module) -> dict[str, object]:
     return {name: literal for name, literal in literals.items() if literal not in (None, [], {}, set[str]())}
 
 
-def _variables(tree: ast.Module) -> set[str]:
+def _find_mutable_names(tree: ast.Module) -> set[str]:
     """The names that a text assigns twice, or whose lists and dictionaries it may change."""
     changes = Counter[str]()
     for node in ast.walk(tree):

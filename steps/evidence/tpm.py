@@ -89,16 +89,16 @@ class TpmCommandError(ConfigError):
         self.code = code
 
 
-def sized(data: bytes) -> bytes:
+def encode_sized_buffer(data: bytes) -> bytes:
     return struct.pack(">H", len(data)) + data
 
 
-def first_of(data: bytes) -> bytes:
+def parse_sized_buffer(data: bytes) -> bytes:
     """Return the content of the sized field at the start of the data."""
     return bytes(struct.unpack_from(f">H{int.from_bytes(data[:2])}s", data)[1])
 
 
-def read_by(deadline: float, descriptor: int, size: int) -> bytes:
+def read_with_deadline(deadline: float, descriptor: int, size: int) -> bytes:
     """Return the next bytes of a device, socket or pipe. Raise TimeoutError at the deadline."""
     waiting = select.poll()
     waiting.register(descriptor, select.POLLIN)
@@ -116,7 +116,7 @@ class TpmConnection:
         self.handles: set[int] = set()
         self.waiting = False
 
-    def exchange(self, request: bytes, deadline: float) -> bytes:
+    def send_request(self, request: bytes, deadline: float) -> bytes:
         if self.waiting:
             raise OSError(errno.EIO, "an earlier command is still waiting for a response")
         self.waiting = True
@@ -125,57 +125,63 @@ class TpmConnection:
         while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
             if size > MESSAGE_BYTES_MAX:
                 raise malformed
-            more = read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
+            more = read_with_deadline(deadline, self.descriptor, MESSAGE_BYTES_MAX)
             if not more:
                 raise malformed
             answer += more
         self.waiting = False
         return answer
 
-    def call(self, command: int, handles: Sequence[int], body: bytes = b"", *sessions: int) -> bytes:
+    def execute_command(
+        self, command: int, handles: Sequence[int], body: bytes = b"", *sessions: int
+    ) -> bytes:
         """Return the answer after its header. With sessions, the size of the parameters precedes them."""
         proofs = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
         proofs = struct.pack(">I", len(proofs)) + proofs if sessions else b""
         body = struct.pack(f">I{len(handles)}I", command, *handles) + proofs + body
         request = struct.pack(">HI", 0x8002 if sessions else 0x8001, 6 + len(body)) + body
         deadline = time.monotonic() + PATIENCE_S
-        while code := int.from_bytes((answer := self.exchange(request, deadline))[6:10]):
-            if time.monotonic() > deadline or not (code in BUSY or self.freed(code)):
+        while code := int.from_bytes((answer := self.send_request(request, deadline))[6:10]):
+            if time.monotonic() > deadline or not (code in BUSY or self.flush_orphaned_handles(code)):
                 raise TpmCommandError(self.path, command, code)
             time.sleep(PAUSE_S)
         return answer[10:]
 
-    def freed(self, code: int) -> bool:
+    def flush_orphaned_handles(self, code: int) -> bool:
         """Flush the handles that a killed process has left in swtpm, which serves only this connection now."""
         if code not in FULL or not self.path.is_socket():
             return False
-        listed = self.call(TpmCommandCode.GetCapability, (), struct.pack(">III", 1, FULL[code], 64))[9:]
+        listed = self.execute_command(
+            TpmCommandCode.GetCapability, (), struct.pack(">III", 1, FULL[code], 64)
+        )[9:]
         left = {handle for (handle,) in struct.iter_unpack(">I", listed)} - self.handles
         for handle in left:
-            self.flush(handle)
+            self.flush_handle(handle)
         return bool(left)
 
-    def flush(self, handle: int) -> None:
+    def flush_handle(self, handle: int) -> None:
         self.handles.discard(handle)
         with suppress(OSError, TpmCommandError):
-            self.call(TpmCommandCode.FlushContext, [handle])
+            self.execute_command(TpmCommandCode.FlushContext, [handle])
 
-    def held(self, answer: bytes, until: ExitStack) -> int:
+    def track_handle(self, answer: bytes, until: ExitStack) -> int:
         handle = int.from_bytes(answer[:4])
         self.handles.add(handle)
-        until.callback(self.flush, handle)
+        until.callback(self.flush_handle, handle)
         return handle
 
-    def primary(self, template: bytes) -> tuple[int, bytes]:
+    def create_primary_key(self, template: bytes) -> tuple[int, bytes]:
         """Derive a key in the endorsement hierarchy. Return its handle and its `TPMT_PUBLIC`."""
-        body = sized(bytes(4)) + sized(template) + bytes(6)
-        answer = self.call(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
-        return self.held(answer, self.loaded), first_of(answer[8:])
+        body = encode_sized_buffer(bytes(4)) + encode_sized_buffer(template) + bytes(6)
+        answer = self.execute_command(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
+        return self.track_handle(answer, self.loaded), parse_sized_buffer(answer[8:])
 
-    def stored(self, index: int) -> bytes:
+    def read_nv_index(self, index: int) -> bytes:
         """Return the content of an index, or nothing if there is none."""
         try:
-            size = int.from_bytes(first_of(self.call(TpmCommandCode.NV_ReadPublic, [index]))[-2:])
+            size = int.from_bytes(
+                parse_sized_buffer(self.execute_command(TpmCommandCode.NV_ReadPublic, [index]))[-2:]
+            )
         except TpmCommandError as refused:
             if refused.code != NO_SUCH_HANDLE:
                 raise
@@ -183,51 +189,57 @@ class TpmConnection:
         data = b""
         for offset in range(0, min(size, MESSAGE_BYTES_MAX), 512):
             part = struct.pack(">HH", min(512, size - offset), offset)
-            data += first_of(self.call(TpmCommandCode.NV_Read, [index, index], part, PASSWORD)[4:])
+            data += parse_sized_buffer(
+                self.execute_command(TpmCommandCode.NV_Read, [index, index], part, PASSWORD)[4:]
+            )
         return data
 
-    def certificate(self) -> tuple[int, bytes]:
+    def read_endorsement_certificate(self) -> tuple[int, bytes]:
         """Return the index of the first endorsement certificate, and the certificate without its padding."""
         for index in ENDORSEMENT_KEYS:
-            if (data := self.stored(index)).startswith(b"\x30\x82"):
+            if (data := self.read_nv_index(index)).startswith(b"\x30\x82"):
                 return index, data[: 4 + int.from_bytes(data[2:4])]
         return 0, b""
 
-    def authorities(self) -> bytes:
+    def read_ca_certificates(self) -> bytes:
         """Return the certificates of authorities that the TPM holds. Nobody else may have them."""
         with suppress(TpmCommandError):
-            return b"".join(takewhile(bool, map(self.stored, CHAIN_INDEXES)))
+            return b"".join(takewhile(bool, map(self.read_nv_index, CHAIN_INDEXES)))
         return b""
 
-    def endorsement_key(self, index: int, certificate: bytes) -> int:
+    def load_endorsement_key(self, index: int, certificate: bytes) -> int:
         handle, template, sizes = ENDORSEMENT_KEYS[index]
         with suppress(TpmCommandError):
-            public = first_of(self.call(TpmCommandCode.ReadPublic, [handle]))
+            public = parse_sized_buffer(self.execute_command(TpmCommandCode.ReadPublic, [handle]))
             if public.startswith(template) and public[-32:] in certificate:
                 return handle
-        return self.primary(template + b"".join(sized(bytes(size)) for size in sizes))[0]
+        return self.create_primary_key(
+            template + b"".join(encode_sized_buffer(bytes(size)) for size in sizes)
+        )[0]
 
-    def unwrapped(self, key: int, endorsement_key: int, wrapped: bytes, *, is_high: bool) -> bytes | None:
+    def unwrap_secret(self, key: int, endorsement_key: int, wrapped: bytes, *, is_high: bool) -> bytes | None:
         """A key of the high indexes serves with an empty password. The others need a session with their policy."""
         with ExitStack() as session_ends:
             session = PASSWORD
             if not is_high:
-                policy = sized(os.urandom(16)) + bytes.fromhex("0000 01 0010 000b")
-                session = self.held(
-                    self.call(TpmCommandCode.StartAuthSession, [NULL, NULL], policy), session_ends
+                policy = encode_sized_buffer(os.urandom(16)) + bytes.fromhex("0000 01 0010 000b")
+                session = self.track_handle(
+                    self.execute_command(TpmCommandCode.StartAuthSession, [NULL, NULL], policy), session_ends
                 )
-                self.call(TpmCommandCode.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
+                self.execute_command(TpmCommandCode.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
             with suppress(TpmCommandError):
                 keys = [key, endorsement_key]
-                return first_of(
-                    self.call(TpmCommandCode.ActivateCredential, keys, wrapped, PASSWORD, session)[4:]
+                return parse_sized_buffer(
+                    self.execute_command(TpmCommandCode.ActivateCredential, keys, wrapped, PASSWORD, session)[
+                        4:
+                    ]
                 )
         return None
 
-    def registers(self) -> bytes:
+    def read_pcrs(self) -> bytes:
         values = b""
         for some in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
-            listed = self.call(TpmCommandCode.PCR_Read, (), _selection(some))[18:]
+            listed = self.execute_command(TpmCommandCode.PCR_Read, (), _encode_pcr_selection(some))[18:]
             values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
         if len(values) != 32 * len(PCRS):
             raise ConfigError(
@@ -237,11 +249,11 @@ class TpmConnection:
         return values
 
 
-def _selection(registers: Sequence[int]) -> bytes:
+def _encode_pcr_selection(registers: Sequence[int]) -> bytes:
     return bytes.fromhex("00000001 000b 03") + sum(1 << number for number in registers).to_bytes(3, "little")
 
 
-def _opened(path: Path) -> int:
+def _open_device(path: Path) -> int:
     """Open the TPM, and wait while other processes have it."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
@@ -261,9 +273,9 @@ def _opened(path: Path) -> int:
 
 
 @contextmanager
-def connected(path: Path) -> Generator[TpmConnection]:
+def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
     try:
-        connection = TpmConnection(path, _opened(path))
+        connection = TpmConnection(path, _open_device(path))
         connection.loaded.callback(os.close, connection.descriptor)
         with connection.loaded:
             yield connection
@@ -302,29 +314,40 @@ class Tpm:
     kind: Hardware = "tpm2"
     certificate_file: Path | None = None
 
-    def _certificate(self, tpm: TpmConnection) -> tuple[int, bytes]:
-        return _read_certificate(self.certificate_file) if self.certificate_file else tpm.certificate()
+    def _get_endorsement_certificate(self, tpm: TpmConnection) -> tuple[int, bytes]:
+        return (
+            _read_certificate(self.certificate_file)
+            if self.certificate_file
+            else tpm.read_endorsement_certificate()
+        )
 
-    def identity(self) -> tuple[bytes, bytes]:
-        with connected(self.path) as tpm:
-            return self._certificate(tpm)[1], tpm.primary(ATTESTATION_KEY)[1]
+    def get_identity(self) -> tuple[bytes, bytes]:
+        with connect_to_tpm(self.path) as tpm:
+            return self._get_endorsement_certificate(tpm)[1], tpm.create_primary_key(ATTESTATION_KEY)[1]
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
-        with connected(self.path) as tpm:
-            index, certificate = self._certificate(tpm)
-            key, public = tpm.primary(ATTESTATION_KEY)
+    def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
+        with connect_to_tpm(self.path) as tpm:
+            index, certificate = self._get_endorsement_certificate(tpm)
+            key, public = tpm.create_primary_key(ATTESTATION_KEY)
             opened: list[bytes | None] = []
             if certificate and wrapped:
-                parent = tpm.endorsement_key(index, certificate)
+                parent = tpm.load_endorsement_key(index, certificate)
                 fitting = (blob for blob in wrapped if len(blob) <= WRAPPED_BYTES_MAX)
-                opened = [tpm.unwrapped(key, parent, blob, is_high=index >= HIGH_FROM) for blob in fitting]
-            certificates = tuple(filter(None, (certificate, tpm.authorities()))) if certificate else ()
+                opened = [
+                    tpm.unwrap_secret(key, parent, blob, is_high=index >= HIGH_FROM) for blob in fitting
+                ]
+            certificates = (
+                tuple(filter(None, (certificate, tpm.read_ca_certificates()))) if certificate else ()
+            )
             for _ in range(QUOTES_MAX):
-                registers = tpm.registers()
-                answer = tpm.call(
-                    TpmCommandCode.Quote, [key], sized(nonce) + b"\x00\x10" + _selection(PCRS), PASSWORD
+                registers = tpm.read_pcrs()
+                answer = tpm.execute_command(
+                    TpmCommandCode.Quote,
+                    [key],
+                    encode_sized_buffer(nonce) + b"\x00\x10" + _encode_pcr_selection(PCRS),
+                    PASSWORD,
                 )
-                report = first_of(answer[4:])
+                report = parse_sized_buffer(answer[4:])
                 if report.endswith(hashlib.sha256(registers).digest()):
                     return HardwareEvidence(
                         report=report,

@@ -37,7 +37,7 @@ _COPY_TO: Final = re.compile(
 """In lower case, a file has to follow: "copy the rows to the partner" is a message."""
 
 
-def writing_name(call: ast.Call, name: str, origin: Callable[[ast.expr], str]) -> str:
+def identify_write_call(call: ast.Call, name: str, origin: Callable[[ast.expr], str]) -> str:
     """The name under which a call is reported; empty if it writes nothing.
 
     Args:
@@ -46,7 +46,7 @@ def writing_name(call: ast.Call, name: str, origin: Callable[[ast.expr], str]) -
     """
     receiver = call.func.value if isinstance(call.func, ast.Attribute) else call.func
     if name == "open":
-        return name if _opens_to_write(call) else ""
+        return name if _is_opened_for_writing(call) else ""
     if name in _SENDERS:
         return name if _REMOTE.search(origin(receiver)) else ""
     if isinstance(receiver, ast.Attribute) and receiver.attr in ("write", "writeStream"):
@@ -67,12 +67,12 @@ def writing_name(call: ast.Call, name: str, origin: Callable[[ast.expr], str]) -
     return "" if any(_BUFFER.search(origin(target)) for target in targets) else name
 
 
-def copies_to_file(text: str) -> bool:
+def is_file_export_sql(text: str) -> bool:
     """Whether a text is SQL that writes a file."""
     return bool(_COPY_TO.search(text))
 
 
-def _opens_to_write(call: ast.Call) -> bool:
+def _is_opened_for_writing(call: ast.Call) -> bool:
     """The mode comes second, or first in a method of a path."""
     places = call.args[:2] if isinstance(call.func, ast.Attribute) else call.args[1:2]
     modes = [*places, *(word.value for word in call.keywords if word.arg == "mode")]

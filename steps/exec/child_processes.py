@@ -75,23 +75,23 @@ def run_command(
         say: gets a line if this waits for processes that are left.
         output: file descriptor for the standard output of the command, if it is not that of this process.
     """
-    adopts = _adopts()
-    with _passing_on() as signals, _leftover_check(adopts=adopts) as (inherited, is_left):
+    adopts = _try_become_subreaper()
+    with _forward_signals() as signals, _track_leftover_processes(adopts=adopts) as (inherited, is_left):
         process = subprocess.Popen(  # noqa: S603  the command is what the caller asks for
             list(command), env={**os.environ, **variables}, stdout=output, pass_fds=inherited
         )
-        signals.begun(process)
+        signals.attach_process(process)
         status = _wait_for_exit(process, signals, adopts=adopts)
         if status != 0:
             return CommandExit(SIGNALLED - status if status < 0 else status)
-        left = _remain_after(is_left, signals, _UNSAID_S)
+        left = _has_leftovers_after_wait(is_left, signals, _UNSAID_S)
         if left and not signals.late:
             say(f"waiting up to {LEFT_WAIT_S:g} s for the command's child processes to exit")
-            left = _remain_after(is_left, signals, LEFT_WAIT_S)
+            left = _has_leftovers_after_wait(is_left, signals, LEFT_WAIT_S)
         return CommandExit(0, left)
 
 
-def _remain_after(is_left: Callable[[], bool], signals: _SignalForwarder, wait_s: float) -> bool:
+def _has_leftovers_after_wait(is_left: Callable[[], bool], signals: _SignalForwarder, wait_s: float) -> bool:
     """Whether processes are still left when the time is up, or when a signal ends the wait."""
     deadline = time.monotonic() + wait_s
     while is_left():
@@ -102,14 +102,16 @@ def _remain_after(is_left: Callable[[], bool], signals: _SignalForwarder, wait_s
 
 
 @contextmanager
-def _leftover_check(*, adopts: bool) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
+def _track_leftover_processes(
+    *, adopts: bool
+) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
     """The file descriptors that the command must inherit, and a check whether it left processes running."""
     if adopts:
         yield (), _has_children
         return
     ours, theirs = os.pipe()
 
-    def is_held() -> bool:
+    def is_pipe_still_open() -> bool:
         nonlocal theirs
         if theirs >= 0:
             os.close(theirs)
@@ -118,14 +120,14 @@ def _leftover_check(*, adopts: bool) -> Generator[tuple[tuple[int, ...], Callabl
         return not select.select([ours], [], [], 0)[0]
 
     try:
-        yield (theirs,), is_held
+        yield (theirs,), is_pipe_still_open
     finally:
         for handle in (ours, theirs):
             if handle >= 0:
                 os.close(handle)
 
 
-def _adopts() -> bool:
+def _try_become_subreaper() -> bool:
     """Have this process adopt descendants whose parent ends. Returns whether it does, and has no other children."""
     if sys.platform != "linux" or not _CHILDREN.exists() or _has_children():
         return False
@@ -144,7 +146,7 @@ def _wait_for_exit(process: subprocess.Popen[bytes], signals: _SignalForwarder, 
             for child in _CHILDREN.read_text().split():
                 if int(child) != process.pid:
                     os.waitpid(int(child), os.WNOHANG)
-        signals.wait()
+        signals.wait_for_signal()
     return process.returncode
 
 
@@ -172,12 +174,12 @@ class _SignalForwarder:
     _process: subprocess.Popen[bytes] | None = None
     _waiting: list[int] = field(default_factory=list[int])
 
-    def begun(self, process: subprocess.Popen[bytes]) -> None:
+    def attach_process(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
         for number in self._waiting:
-            self._pass(process, number)
+            self._forward_signal(process, number)
 
-    def wait(self) -> None:
+    def wait_for_signal(self) -> None:
         """Wait for a signal that has arrived since the last call.
 
         This does not wait for a child: a signal that arrives just before such a call would be noticed only after it.
@@ -185,7 +187,7 @@ class _SignalForwarder:
         select.select([self.woken], [], [])
         os.read(self.woken, _WOKEN_BYTES)
 
-    def passed(self, number: int, _frame: FrameType | None) -> None:
+    def handle_signal(self, number: int, _frame: FrameType | None) -> None:
         process = self._process
         if process is not None and process.returncode is not None:
             self.late = True
@@ -194,9 +196,9 @@ class _SignalForwarder:
         elif process is None:
             self._waiting.append(number)
         else:
-            self._pass(process, number)
+            self._forward_signal(process, number)
 
-    def _pass(self, process: subprocess.Popen[bytes], number: int) -> None:
+    def _forward_signal(self, process: subprocess.Popen[bytes], number: int) -> None:
         try:
             os.kill(process.pid, number)
         except ProcessLookupError:
@@ -207,20 +209,20 @@ class _SignalForwarder:
             return
 
 
-def _wake(_number: int, _frame: FrameType | None) -> None:
+def _handle_sigchld(_number: int, _frame: FrameType | None) -> None:
     """Do nothing: `woken` becomes readable when the signal arrives."""
 
 
 @contextmanager
-def _passing_on() -> Generator[_SignalForwarder, None, None]:
+def _forward_signals() -> Generator[_SignalForwarder, None, None]:
     woken, wakes = os.pipe()
     os.set_blocking(wakes, False)
     signals = _SignalForwarder(woken)
     # Signals that are ignored, as under nohup, stay ignored in the command.
     heard = [number for number in _PASSED_ON if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, signals.passed) for number in heard}
+    before = {number: signal.signal(number, signals.handle_signal) for number in heard}
     # Some programs start others with SIGCHLD ignored. Then the system would report no exit status of the command.
-    before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _wake)
+    before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _handle_sigchld)
     wakeup_before = signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
     try:
         yield signals

@@ -21,8 +21,8 @@ from comity.node.client import StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.code_files import text_digest
-from comity.steps.evidence.measurement import CodeMeasurement, hashed_files, measure_context
+from comity.steps.evidence.code_files import hash_text_file
+from comity.steps.evidence.measurement import CodeMeasurement, hash_code_files, measure_context
 
 PROCESS_DOMAIN: Final = "comity process v1"
 
@@ -38,7 +38,7 @@ class ProcessMeasurement:
     """As `command_source` gives it."""
 
 
-def program_of(command: Sequence[str]) -> Path:
+def resolve_executable(command: Sequence[str]) -> Path:
     """The file that a command starts. Raises `ConfigError` if there is none."""
     program = shutil.which(command[0])
     if program is None:
@@ -48,30 +48,30 @@ def program_of(command: Sequence[str]) -> Path:
 
 def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
     """Measure a command and the files and folders that are named as its code. Raises as `hashed_files`."""
-    paths = (path for name in names for path in _files(folder / name))
-    listed = hashed_files(
+    paths = (path for name in names for path in _iter_code_files(folder / name))
+    listed = hash_code_files(
         paths, folder, f"the code ({', '.join(names)})", "List only source files in `code`."
     )
     words = [word.encode("utf-8", "surrogateescape") for word in command]
     digest = sha256(encode({"domain": PROCESS_DOMAIN, "command": words, "files": listed})).hex()
     context = None
-    if is_this_python(program_of(command)):
+    if is_current_interpreter(resolve_executable(command)):
         context = measure_context(CodeMeasurement(folder, digest, len(listed)))
-    return ProcessMeasurement(digest, len(listed), context, command_source(command, folder, names))
+    return ProcessMeasurement(digest, len(listed), context, hash_command_source(command, folder, names))
 
 
-def command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -> list[dict[str, str]]:
+def hash_command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -> list[dict[str, str]]:
     """The lists that reviews name: the digest of a command's words, and the files of its code. Raises `ConfigError`."""
     words = sha256(encode([word.encode("utf-8", "surrogateescape") for word in command]))
     try:
-        paths = (path for name in names for path in _files(folder / name))
-        files = {os.path.relpath(path, folder): text_digest(path) for path in paths}
+        paths = (path for name in names for path in _iter_code_files(folder / name))
+        files = {os.path.relpath(path, folder): hash_text_file(path) for path in paths}
     except OSError as exc:
         raise ConfigError(f"Cannot hash the code ({', '.join(names)}): {exc}") from exc
     return [{"(command)": words.hex()}, files]
 
 
-def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
+def explain_unreviewable_source(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
     """Why a source evidently lacks the script that its command runs; otherwise an empty text."""
     words = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
     scripts = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
@@ -81,7 +81,7 @@ def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, st
     return ""
 
 
-def reviewed_source(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
+def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
     """As `command_source`, for a reviewer. An intent file that names no code raises `ConfigError`."""
     try:
         names = msgspec.convert(tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str])
@@ -89,10 +89,10 @@ def reviewed_source(intent_file: Path, command: Sequence[str]) -> list[dict[str,
         raise ConfigError(f"{intent_file} is not a valid intent file: {exc}") from exc
     if not names:
         raise ConfigError(f"{intent_file} lists no code to review. Add the command's source files to `code`.")
-    return command_source(command, intent_file.resolve().parent, names)
+    return hash_command_source(command, intent_file.resolve().parent, names)
 
 
-def is_this_python(program: Path) -> bool:
+def is_current_interpreter(program: Path) -> bool:
     """Whether a program is the Python that runs this, so that both can import the same distributions.
 
     The folder counts, because the interpreter of an environment is a link to one that other environments use, too.
@@ -103,7 +103,7 @@ def is_this_python(program: Path) -> bool:
     return all(its.resolve() == own.resolve() for its, own in pairs)
 
 
-def _files(path: Path) -> Iterator[Path]:
+def _iter_code_files(path: Path) -> Iterator[Path]:
     """The file with this name, or all regular files below this folder, without hidden folders and caches."""
     if path.is_file():
         yield path

@@ -34,33 +34,41 @@ from comity.node.client.version_responses import ExecReport, OutputState
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import asset_word
+from comity.protocol.serialization.name_escaping import quote_asset_for_shell
 from comity.protocol.serialization.toml_document import TomlDocument
-from comity.steps.enforcement.column_names import changes_of_columns
-from comity.steps.enforcement.export_checks import undecided_among
-from comity.steps.enforcement.obligations import require_met_by_work
-from comity.steps.evidence.measurement import measure_distributions, own_distributions
+from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.enforcement.export_checks import find_undecided_columns
+from comity.steps.enforcement.obligations import require_direct_write_verifiable
+from comity.steps.evidence.measurement import get_process_distributions, measure_distributions
 from comity.steps.exec.child_processes import run_command
-from comity.steps.exec.command_measurement import ProcessMeasurement, measure_process, unreviewable
+from comity.steps.exec.command_measurement import (
+    ProcessMeasurement,
+    explain_unreviewable_source,
+    measure_process,
+)
 from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
-from comity.steps.exec.work_folder import prepare_file, work_folder
+from comity.steps.exec.work_folder import open_work_folder, prepare_file
 from comity.steps.lifecycle.errors import StepDeferred, StepError
-from comity.steps.lifecycle.exports import observe
-from comity.steps.lifecycle.permit_requests import GOES_AHEAD, WAIT_SLICE_S, decided
+from comity.steps.lifecycle.exports import report_audit_mode_output
+from comity.steps.lifecycle.permit_requests import GOES_AHEAD, WAIT_SLICE_S, request_decision
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
+from comity.steps.node_access.asset_names import (
+    explain_file_asset_mismatch,
+    explain_invalid_asset_name,
+    find_foreign_output_causes,
+)
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.node_location import client_of, node_place
-from comity.steps.node_access.preview_selection import preview_of
+from comity.steps.node_access.launch_tickets import select_credential_or_ticket
+from comity.steps.node_access.node_location import create_node_client, find_configured_node
+from comity.steps.node_access.preview_selection import detect_preview
 from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
-from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
-from comity.steps.storage.files.named_file import NamedFileStore, require_whole
+from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_version_into_memory
+from comity.steps.storage.files.named_file import NamedFileStore, require_unrestricted_permit
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.input_asset import finish_recorded
+from comity.steps.storage.input_asset import recover_interrupted_writes
 from comity.steps.storage.interfaces import (
     AssetPartition,
     FileError,
@@ -68,7 +76,7 @@ from comity.steps.storage.interfaces import (
     MeasuredVersion,
     WrittenFile,
 )
-from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.samples_and_previews import get_output_folder
 from comity.steps.tables.formats import FileFormatError, UnwritableError
 
 if TYPE_CHECKING:
@@ -122,22 +130,26 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
         NodeError: the node gives no usable answer.
     """
     plan = read_plan(intent)
-    require_assets(plan, intent)
-    client = RetryingClient(client_of(node_place(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN))
+    validate_plan_assets(plan, intent)
+    client = RetryingClient(
+        create_node_client(find_configured_node(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN)
+    )
     report: ExecReport = msgspec.to_builtins(_ProcessRunner(plan, client, say).run())
     return report
 
 
-def require_assets(plan: ProcessPlan, document: TomlDocument) -> None:
+def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
     """Raises: ConfigError: the name of an asset is wrong, or its file is another asset according to its records."""
-    governed = read_governed_assets(node_place(plan.home))
+    governed = read_governed_assets(find_configured_node(plan.home))
     for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
         for name, entry in files.items():
-            if problem := name_problem(entry.asset, governed):
-                raise document.error((kind, name, "asset"), problem)
-            file, is_input = plan.path(entry.file), kind == "inputs"
-            if problem := file_problem(entry.asset, entry.partition, file, governed, is_input=is_input):
-                raise document.error((kind, name, "file"), problem)
+            if problem := explain_invalid_asset_name(entry.asset, governed):
+                raise document.build_error((kind, name, "asset"), problem)
+            file, is_input = plan.resolve_path(entry.file), kind == "inputs"
+            if problem := explain_file_asset_mismatch(
+                entry.asset, entry.partition, file, governed, is_input=is_input
+            ):
+                raise document.build_error((kind, name, "file"), problem)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -148,7 +160,7 @@ class _CommandLifecycle(StepLifecycle):
     measured: ProcessMeasurement
     _is_same: bool | None = None
 
-    def require_same_code(self) -> None:
+    def require_code_unchanged(self) -> None:
         """Check once that code and packages are as in the intent. Code that cannot be measured counts as changed."""
         if self._is_same is None:
             self._is_same = False
@@ -156,7 +168,9 @@ class _CommandLifecycle(StepLifecycle):
                 again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
                 if (again.digest, again.source) == (self.measured.digest, self.measured.source):
                     has_packages = self.measured.context is not None
-                    self._is_same = not has_packages or measure_distributions(sys.path) == own_distributions()
+                    self._is_same = (
+                        not has_packages or measure_distributions(sys.path) == get_process_distributions()
+                    )
         if not self._is_same:
             message = "The command's source files or installed packages changed while it was running."
             raise UnwritableError(CodedReason("context_drifted", message=message))
@@ -172,22 +186,24 @@ class _ProcessRunner:
 
     def run(self) -> ProcessReport:
         plan = self.plan
-        governed = read_governed_assets(node_place(plan.home))
-        if causes := foreign_output_causes([output.asset for output in plan.outputs.values()], governed):
-            return self._report(StepResponse(intent="", outcome="refuse", causes=causes))
+        governed = read_governed_assets(find_configured_node(plan.home))
+        if causes := find_foreign_output_causes([output.asset for output in plan.outputs.values()], governed):
+            return self._build_initial_report(StepResponse(intent="", outcome="refuse", causes=causes))
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
-            store = plan.store(output)
-            store.in_place.place.finish(store.file)
-            finish_recorded(self.client, store.own(output.asset, (output.asset,)), output.partition)
-        form = self._form(measured)
-        if not (lacking := unreviewable(plan.command, Path(plan.folder), measured.source)):
+            store = plan.create_store(output)
+            store.primary_storage.place.commit_pending(store.file)
+            recover_interrupted_writes(
+                self.client, store.get_own_asset(output.asset, (output.asset,)), output.partition
+            )
+        form = self._build_step_request(measured)
+        if not (lacking := explain_unreviewable_source(plan.command, Path(plan.folder), measured.source)):
             lists = {output.asset: [0, 1] for output in form.outputs}
             form = replace(form, sources=SourceManifest(measured.source, lists))
-        answer = decided(self.client, form, plan.wait_s, self._say_waiting, Path(plan.folder))
+        answer = request_decision(self.client, form, plan.wait_s, self._notify_waiting, Path(plan.folder))
         if lacking and any(need.code == "code_review" for need in answer.needs):
             self.say(f"no code review can apply to this command, because {lacking}")
-        report = self._report(answer)
+        report = self._build_initial_report(answer)
         if answer.outcome not in GOES_AHEAD:
             return report
         course = _CommandLifecycle(
@@ -200,75 +216,81 @@ class _ProcessRunner:
             measured=measured,
         )
         try:
-            self._work(course, report)
+            self._run_and_commit(course, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
-            course.say_stopped(exc.cause.in_words(), [exc.cause.code])
+            course.report_stop(exc.cause.describe(), [exc.cause.code])
         except StepError as exc:
             if exc.is_local:
-                course.say_stopped(str(exc), exc.codes)
+                course.report_stop(str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
             report.intent, report.needs = exc.intent or report.intent, exc.needs
-        course.exports.note_stop(cause for output in report.outputs.values() for cause in output.causes)
+        course.exports.report_blocking_personal_columns(
+            cause for output in report.outputs.values() for cause in output.causes
+        )
         return report
 
-    def _work(self, course: StepLifecycle, report: ProcessReport) -> None:
+    def _run_and_commit(self, course: StepLifecycle, report: ProcessReport) -> None:
         """Run the command, and settle its outputs.
 
         Raises:
             StepError, UnwritableError: the command is not started, or a copy of a column stops all outputs.
         """
-        plan, permitted = self.plan, self._all_permitted(course)
+        plan, permitted = self.plan, self._get_permitted_outputs(course)
         course.sealable.update(output.asset for output in permitted.values())
-        near = plan.path(next(iter(plan.outputs.values())).file)
+        near = plan.resolve_path(next(iter(plan.outputs.values())).file)
         with contextlib.ExitStack() as folders:
 
             @cache
-            def folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
-                return folders.enter_context(work_folder(None if is_sealed else near))
+            def get_work_folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
+                return folders.enter_context(open_work_folder(None if is_sealed else near))
 
-            variables = self._copy_inputs(folder, course, report)
+            variables = self._copy_inputs(get_work_folder, course, report)
             places = {
-                name: prepare_file(folder(course.has_sealed), "outputs", name, plan.path(planned.file))
+                name: prepare_file(
+                    get_work_folder(course.has_sealed_data), "outputs", name, plan.resolve_path(planned.file)
+                )
                 for name, planned in plan.outputs.items()
             }
-            variables |= {_variable_of(name): str(place) for name, place in places.items()}
+            variables |= {_get_output_variable_name(name): str(place) for name, place in places.items()}
             course.start(list(permitted.values()), has_read=bool(report.inputs))
             report.intent, report.permit = course.answer.intent, course.answer.permit
-            self.client.work_begins(self.say)
-            variables |= self._permit_variables(course.answer, permitted)
+            self.client.enable_retries(self.say)
+            variables |= self._build_permit_variables(course.answer, permitted)
             descriptor = sys.stderr.fileno() if plan.quiet_output else None
             ended = run_command(plan.command, variables, self.say, descriptor)
             report.status = ended.status
             if report.status != 0:
-                course.say_failed()
+                course.report_failure()
                 return
             outputs = [
-                _CommandOutput(name, plan.outputs[name], plan.store(plan.outputs[name]), place, ended.left)
+                _CommandOutput(
+                    name, plan.outputs[name], plan.create_store(plan.outputs[name]), place, ended.left
+                )
                 for name, place in places.items()
             ]
             # A copy of a column needs its decision before anything is stored.
             for output in outputs:
-                output.compare(course)
+                output.check_for_copied_columns(course)
             report.outcome, report.causes = course.answer.outcome, list(course.answer.causes)
             report.intent, report.permit = course.answer.intent, course.answer.permit
             for output in outputs:
                 entry = report.outputs[output.name]
                 try:
                     if output.name in permitted:
-                        output.settle(course, entry)
+                        output.commit_or_discard(course, entry)
                     else:
-                        output.put_plain(entry)
+                        output.save_ungoverned(entry)
                 except FileError as exc:
                     # The other outputs are still settled and reported.
-                    entry.causes.append(_cause_of(exc))
+                    entry.causes.append(_to_cause(exc))
         if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
-            course.say_failed(codes)
+            course.report_failure(codes)
 
-    def _report(self, answer: StepResponse) -> ProcessReport:
+    def _build_initial_report(self, answer: StepResponse) -> ProcessReport:
         """The report before the command is started."""
         plan = self.plan
         return ProcessReport(
@@ -281,14 +303,18 @@ class _ProcessRunner:
             needs=list(answer.needs),
             votes=dict(answer.votes),
             outputs={
-                name: OutputReport(output.asset, str(plan.store(output).file_in(kept_in(answer))))
+                name: OutputReport(
+                    output.asset, str(plan.create_store(output).get_file_for_mode(get_output_folder(answer)))
+                )
                 for name, output in plan.outputs.items()
             },
         )
 
-    def _form(self, measured: ProcessMeasurement) -> StepRequest:
+    def _build_step_request(self, measured: ProcessMeasurement) -> StepRequest:
         plan = self.plan
-        credential, ticket = authority(preview_of(os.environ) or plan.credential, plan.ticket)
+        credential, ticket = select_credential_or_ticket(
+            detect_preview(os.environ) or plan.credential, plan.ticket
+        )
         return StepRequest(
             orchestrator="comity-exec",
             run=plan.run,
@@ -300,7 +326,7 @@ class _ProcessRunner:
                     output.asset,
                     output.partition,
                     list(output.columns) if output.columns is not None else None,
-                    output.stated_type,
+                    output.declared_media_type,
                     reversible=output.versions > 0,
                     isolates=True,
                     samples=output.format != "file",
@@ -319,21 +345,23 @@ class _ProcessRunner:
             together=True,
         )
 
-    def _say_waiting(self, answer: StepResponse, needs: str, _left_s: float) -> None:
+    def _notify_waiting(self, answer: StepResponse, needs: str, _left_s: float) -> None:
         needs = needs if answer.outcome == "defer" else "a quorum of members to become reachable"
         self.say(f"intent {answer.intent[:16]} is waiting for {needs}")
 
-    def _all_permitted(self, course: StepLifecycle) -> dict[str, PermittedOutput]:
+    def _get_permitted_outputs(self, course: StepLifecycle) -> dict[str, PermittedOutput]:
         """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
-        permitted = dict(zip(self.plan.outputs, course.all_permitted(), strict=False))
+        permitted = dict(zip(self.plan.outputs, course.require_all_outputs_permitted(), strict=False))
         for name, output in permitted.items():
-            if self.plan.outputs[name].format == "file" and output.has_list:
-                course.exports.send_unseen(output, course.answer, "its file is neither CSV nor Parquet")
-                permitted[name] = course.exports.adapted(output)
+            if self.plan.outputs[name].format == "file" and output.has_allowlist:
+                course.exports.mark_export_uninspected(
+                    output, course.answer, "its file is neither CSV nor Parquet"
+                )
+                permitted[name] = course.exports.apply_local_settings(output)
             elif self.plan.outputs[name].format == "file":
-                require_whole(output)
-            elif not self.plan.outputs[name].narrows:
-                require_met_by_work(output)
+                require_unrestricted_permit(output)
+            elif not self.plan.outputs[name].should_restrict:
+                require_direct_write_verifiable(output)
         return permitted
 
     def _copy_inputs(
@@ -342,22 +370,24 @@ class _ProcessRunner:
         """Verify the inputs, and copy each into `folder(is_sealed)`. Returns the variables with their paths."""
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
-            store = self.plan.store(planned)
-            if planned.partners or course.verifies(planned.asset):
-                asset = store.input(planned.asset, (planned.asset,), partners=planned.partners)
-                version = course.read(asset, planned.partition)
+            store = self.plan.create_store(planned)
+            if planned.is_from_partner or course.should_verify_input(planned.asset):
+                asset = store.get_input_asset(
+                    planned.asset, (planned.asset,), partners=planned.is_from_partner
+                )
+                version = course.read_input(asset, planned.partition)
                 report.inputs[name], file = version.actuation, version.content
-            elif (plain := read_whole(store.file)) is not None:
-                file = FormattedFile(plain, store.form)
+            elif (plain := read_version_into_memory(store.file)) is not None:
+                file = FormattedFile(plain, store.file_format)
             else:
                 raise FileMissingError(f"The input file {store.file} does not exist.")
-            path = prepare_file(folder(file.opened is not None), "inputs", name, store.file, file.plain)
-            if course.has_permit and course.comparison().has_classes:
-                course.note_loaded(planned.asset, _table_in(path), name)
+            path = prepare_file(folder(file.opened is not None), "inputs", name, store.file, file.plaintext)
+            if course.has_permit and course.get_copy_detector().has_classified_inputs:
+                course.track_loaded_input(planned.asset, _read_input_table(path), name)
             variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
         return variables
 
-    def _permit_variables(
+    def _build_permit_variables(
         self, answer: StepResponse, permitted: Mapping[str, PermittedOutput]
     ) -> dict[str, str]:
         """The environment variables that describe the permit."""
@@ -389,51 +419,53 @@ class _CommandOutput:
     place: Path
     left: bool
 
-    def compare(self, course: StepLifecycle) -> None:
+    def check_for_copied_columns(self, course: StepLifecycle) -> None:
         """Look at the values of a table. Raises as `Course.compare`."""
         if self.left or self.planned.format == "file":
             return
-        written = self.planned.written(self.place)
+        written = self.planned.to_written_file(self.place)
         if course.answer.in_audit_mode:
-            observe(
+            report_audit_mode_output(
                 course.client,
                 course.form,
                 course.answer,
                 self.planned.asset,
-                lambda: self.store.described(written),
+                lambda: self.store.resolve_written_tables(written),
             )
-        course.compare(self.planned.asset, written, self.store.described)
+        course.check_column_copies(self.planned.asset, written, self.store.resolve_written_tables)
 
-    def put_plain(self, report: OutputReport) -> None:
+    def save_ungoverned(self, report: OutputReport) -> None:
         """Put an ungoverned output in place, without a record. Raises `FileError`, also if it may be unfinished."""
         self._require_finished()
         file = read_file(self.place)
         if file is None:
-            report.causes.append(self._not_written(self.planned.asset))
+            report.causes.append(self._build_missing_output_cause(self.planned.asset))
             return
         AssetFolder(self.store.file.parent, shared=False).write(self.store.file, file.data)
         report.became = "ungoverned"
 
-    def settle(self, course: StepLifecycle, report: OutputReport) -> None:
+    def commit_or_discard(self, course: StepLifecycle, report: OutputReport) -> None:
         """Check, record and promote an output. `report` says what became of it, also after a `FileError`."""
-        permitted = course.permitted(self.planned.asset, self.planned.partition)
+        permitted = course.require_permitted_output(self.planned.asset, self.planned.partition)
         if not (self.left or os.path.lexists(self.place)):
-            report.causes.append(self._not_written(permitted.asset))
+            report.causes.append(self._build_missing_output_cause(permitted.asset))
             return
         output = _WrittenOutput(course, self)
         course.compared_ahead.add(self.planned.asset)
         try:
             self._require_finished()
-            output.hand_over()
+            output.prepare_result()
         except UnwritableError as exc:
             report.causes.append(exc.cause)
             return
         except FileError as exc:
             # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
-            report.became, report.causes = "discarded", [_cause_of(exc)]
-            nothing = MeasuredVersion(hashlib.sha256().hexdigest(), 0, self.planned.stated_type, 0, ())
+            report.became, report.causes = "discarded", [_to_cause(exc)]
+            nothing = MeasuredVersion(
+                hashlib.sha256().hexdigest(), 0, self.planned.declared_media_type, 0, ()
+            )
             with contextlib.suppress(NodeError):
-                course.begun(permitted).discard(nothing, report.causes[0])
+                course.get_started_output(permitted).record_discard(nothing, report.causes[0])
             return
         (version,) = output.versions
         try:
@@ -448,7 +480,7 @@ class _CommandOutput:
             if version.actuation and (kept := version.restricted) is not None:
                 report.columns_withheld = list(kept.columns_withheld)
                 report.rows_withheld = kept.rows_withheld
-                report.changes = _change_sentences(kept, permitted, self.planned)
+                report.changes = _describe_changes(kept, permitted, self.planned)
 
     def _require_finished(self) -> None:
         if self.left:
@@ -457,11 +489,11 @@ class _CommandOutput:
                 " running. Make the command wait for them before it exits."
             )
 
-    def _not_written(self, asset: str) -> CodedReason:
+    def _build_missing_output_cause(self, asset: str) -> CodedReason:
         """The cause if the command wrote no output. It also helps if the command writes to `file` directly."""
         message = (
             f"The command did not write {asset}. It must write to the path in the environment variable"
-            f" {_variable_of(self.name)}, and Comity then moves the file to {self.store.file}."
+            f" {_get_output_variable_name(self.name)}, and Comity then moves the file to {self.store.file}."
         )
         return CodedReason("file_missing", {"asset": asset}, message=message)
 
@@ -473,8 +505,8 @@ class _WrittenOutput(StagedOutput):
 
     def __init__(self, course: StepLifecycle, output: _CommandOutput) -> None:
         planned, self._output = output.planned, output
-        slot = AssetPartition.named(planned.asset, planned.partition)
-        super().__init__(course, output.store, {slot: planned.written(output.place)})
+        slot = AssetPartition.from_name(planned.asset, planned.partition)
+        super().__init__(course, output.store, {slot: planned.to_written_file(output.place)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         problem = super().prepare(version, table).prepared.beyond
@@ -485,43 +517,45 @@ class _WrittenOutput(StagedOutput):
         return version
 
 
-def _table_in(path: Path) -> object:
+def _read_input_table(path: Path) -> object:
     """The table in the copy of an input, whatever its name; None if it is neither Parquet nor CSV."""
-    from comity.steps.tables.arrow import written_table
+    from comity.steps.tables.arrow import parse_written_table
 
     with path.open("rb") as file:
         is_parquet = file.read(4) == b"PAR1"
-    table = Files(path.parent, format="parquet" if is_parquet else "csv").described(WrittenFile(path))
+    table = Files(path.parent, format="parquet" if is_parquet else "csv").resolve_written_tables(
+        WrittenFile(path)
+    )
     # A store's own CSV has one reading, even if its names could be taken for values.
     with contextlib.suppress(UnwritableError):
-        return written_table(path.read_bytes(), "csv") if table is None and not is_parquet else table
+        return parse_written_table(path.read_bytes(), "csv") if table is None and not is_parquet else table
     return None
 
 
-def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
+def _describe_changes(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
     """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
-    asset, unlisted = planned.asset, undecided_among(kept.columns_withheld, permitted)
+    asset, unlisted = planned.asset, find_undecided_columns(kept.columns_withheld, permitted)
     gone = [name for name in kept.columns_withheld if name not in unlisted]
     undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]
     others = [name for name in gone if name not in undeclared]
     sentences: list[str] = []
     if unlisted and permitted.export is not None:
         sentences.append(
-            f"{_dropped_columns_text(unlisted)} (not in the `keep` allowlist). To review, run"
-            f" {permitted.export.review_for(unlisted)}"
+            f"{_format_dropped_columns(unlisted)} (not in the `keep` allowlist). To review, run"
+            f" {permitted.export.format_review_commands(unlisted)}"
         )
     if undeclared:
         sentences.append(
-            f"{_dropped_columns_text(undeclared)} (not listed in the output's `columns` in the intent file)"
+            f"{_format_dropped_columns(undeclared)} (not listed in the output's `columns` in the intent file)"
         )
     if others and permitted.all_columns:
         sentences.append(
-            f"{_dropped_columns_text(others)} (not listed in `columns` in the policy entry for {asset})"
+            f"{_format_dropped_columns(others)} (not listed in `columns` in the policy entry for {asset})"
         )
     elif others:
         sentences.append(
-            f"{_dropped_columns_text(others)} (not allowed by the permit). To see the rule, run `comity why"
-            f" {asset_word(asset)}`"
+            f"{_format_dropped_columns(others)} (not allowed by the permit). To see the rule, run `comity why"
+            f" {quote_asset_for_shell(asset)}`"
         )
     sentences += [
         f"filtered out {'1 row' if part.rows == 1 else f'{part.rows} rows'}, because the permit requires"
@@ -530,19 +564,19 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
     ]
     return sentences + [
         f"replaced the values in {change.column!r}, because the permit requires {change.code}"
-        for change in changes_of_columns(kept.table.schema.names, permitted)
+        for change in resolve_column_obligations(kept.table.schema.names, permitted)
         if change.code not in CONDITIONS
     ]
 
 
-def _dropped_columns_text(names: list[str]) -> str:
+def _format_dropped_columns(names: list[str]) -> str:
     listed = ", ".join(map(repr, names))
     return f"dropped column {listed}" if len(names) == 1 else f"dropped columns {listed}"
 
 
-def _variable_of(name: str) -> str:
+def _get_output_variable_name(name: str) -> str:
     return f"COMITY_OUTPUT_{name.upper()}"
 
 
-def _cause_of(exc: FileError) -> CodedReason:
+def _to_cause(exc: FileError) -> CodedReason:
     return CodedReason("file_unusable", message=str(exc))

@@ -11,10 +11,10 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import has_member
+from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.protocol.serialization.toml_document import TomlDocument
-from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
-from comity.steps.storage.disk.local_paths import local_path, require_room
+from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, get_sidecar_path
+from comity.steps.storage.disk.local_paths import parse_local_path, require_writable_path
 from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.interfaces import WrittenFile
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
@@ -75,9 +75,9 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     partition: ShortText = ""
 
     @property
-    def partners(self) -> bool:
+    def is_from_partner(self) -> bool:
         """Whether a partner made the input. An own asset is named without a member."""
-        return has_member(self.asset)
+        return has_member_prefix(self.asset)
 
 
 class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -119,17 +119,17 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     units: bool | None = None
 
     @property
-    def narrows(self) -> bool:
+    def should_restrict(self) -> bool:
         """Whether a table beyond its permit is restricted, instead of discarded."""
         return self.beyond_permit == "restrict" and self.format != "file"
 
     @property
-    def stated_type(self) -> str:
+    def declared_media_type(self) -> str:
         """The media type in the intent."""
         form = FORMATS.get(self.format)
         return self.media_type or (MEDIA_TYPES[form] if form is not None else "")
 
-    def written(self, path: Path) -> WrittenFile:
+    def to_written_file(self, path: Path) -> WrittenFile:
         """The file that the command has written, with its CSV settings. An invalid setting raises `ConfigError`."""
         return WrittenFile(
             path,
@@ -179,17 +179,17 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     quiet_output: bool = False
     """Send the output of the command to the error output, because another program reads the output."""
 
-    def path(self, file: str) -> Path:
+    def resolve_path(self, file: str) -> Path:
         """The path of a file that the intent file names."""
-        return Path(self.folder, local_path("file", file))
+        return Path(self.folder, parse_local_path("file", file))
 
-    def store(self, planned: PlannedInput | PlannedOutput) -> NamedFileStore:
+    def create_store(self, planned: PlannedInput | PlannedOutput) -> NamedFileStore:
         """The store of an input or an output. An input is never parsed, so its format does not matter."""
-        file = self.path(planned.file)
+        file = self.resolve_path(planned.file)
         store = NamedFileStore(file.parent, name=file.name)
         if isinstance(planned, PlannedInput):
             return store
-        store = replace(store, versions=planned.versions, narrows=planned.narrows)
+        store = replace(store, versions=planned.versions, narrows=planned.should_restrict)
         if planned.format == "file":
             return replace(store, bytes_of=planned.media_type)
         return replace(store, format=planned.format)
@@ -201,76 +201,83 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
     for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
         for name, entry in files.items():
             if not _NAME.fullmatch(name):
-                raise document.error(
+                raise document.build_error(
                     (kind, name),
                     "input and output names may contain only lowercase letters, digits, and underscores,"
                     " because they are used in environment variable names",
                 )
-            local_path(document.place((kind, name, "file")), entry.file)
+            parse_local_path(document.format_location((kind, name, "file")), entry.file)
     for name, output in plan.outputs.items():
-        _require_file_name(plan.path(output.file), document.place(("outputs", name, "file")))
-        require_room(plan.path(output.file))
+        _validate_file_name(
+            plan.resolve_path(output.file), document.format_location(("outputs", name, "file"))
+        )
+        require_writable_path(plan.resolve_path(output.file))
         if output.format == "file" and (not output.media_type or output.columns is not None):
-            raise document.error(
+            raise document.build_error(
                 ("outputs", name),
                 'an output with `format = "file"` requires `media_type` and cannot specify `columns`',
             )
-        _require_csv_settings(output, document, name)
+        _validate_csv_settings(output, document, name)
     for name, read in plan.inputs.items():
-        _require_file_name(plan.path(read.file), document.place(("inputs", name, "file")))
+        _validate_file_name(plan.resolve_path(read.file), document.format_location(("inputs", name, "file")))
     for text in plan.code:
-        _require_file_name(plan.path(text), document.place(("code",)))
-    _require_places_of_their_own(plan, document)
+        _validate_file_name(plan.resolve_path(text), document.format_location(("code",)))
+    _require_distinct_output_paths(plan, document)
     slots = {(output.asset, output.partition) for output in plan.outputs.values()}
     if len(slots) != len(plan.outputs):
-        raise document.error(("outputs",), "two outputs refer to the same partition of the same asset")
+        raise document.build_error(("outputs",), "two outputs refer to the same partition of the same asset")
     if any("\0" in word for word in plan.command):
         raise ConfigError("The command contains a null byte.")
     return plan
 
 
-def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: str) -> None:
+def _validate_csv_settings(output: PlannedOutput, document: TomlDocument, name: str) -> None:
     try:
-        has_settings = output.written(Path()) != WrittenFile(Path())
+        has_settings = output.to_written_file(Path()) != WrittenFile(Path())
     except ConfigError as exc:
-        raise document.error(("outputs", name), str(exc)) from exc
+        raise document.build_error(("outputs", name), str(exc)) from exc
     if has_settings and output.format != "csv":
-        raise document.error(
+        raise document.build_error(
             ("outputs", name),
             '`separator`, `encoding`, `decimal`, `header`, and `units` apply only to `format = "csv"`',
         )
 
 
-def _require_places_of_their_own(plan: ProcessPlan, document: TomlDocument) -> None:
+def _require_distinct_output_paths(plan: ProcessPlan, document: TomlDocument) -> None:
     """Check that no output replaces another output, or an input that is another asset."""
     read: dict[Path, set[tuple[str, str]]] = {}
     for entry in plan.inputs.values():
-        for place in _places(plan.path(entry.file)):
+        for place in _resolve_file_and_sidecar(plan.resolve_path(entry.file)):
             read.setdefault(place, set()).add((entry.asset, entry.partition))
     taken: set[Path] = set()
     for name, output in plan.outputs.items():
-        places, slot = _places(plan.path(output.file)), (output.asset, output.partition)
+        places, slot = (
+            _resolve_file_and_sidecar(plan.resolve_path(output.file)),
+            (output.asset, output.partition),
+        )
         if not places.isdisjoint(taken):
-            raise document.error(("outputs", name, "file"), "another output already writes to this file")
+            raise document.build_error(
+                ("outputs", name, "file"), "another output already writes to this file"
+            )
         if any(read.get(place, {slot}) != {slot} for place in places):
-            raise document.error(
+            raise document.build_error(
                 ("outputs", name, "file"), "this file is also used as the input for a different asset"
             )
         if output.file.endswith(SIDECAR_ENDING):
-            raise document.error(
+            raise document.build_error(
                 ("outputs", name, "file"),
                 f"the {SIDECAR_ENDING} extension is reserved for Comity's sidecar files",
             )
         taken |= places
 
 
-def _places(path: Path) -> set[Path]:
+def _resolve_file_and_sidecar(path: Path) -> set[Path]:
     """The paths of a file and its sidecar, without links in their folder."""
     real = Path(os.path.realpath(path.parent), path.name)
-    return {real, sidecar_of(real)}
+    return {real, get_sidecar_path(real)}
 
 
-def _require_file_name(path: Path, where: str) -> None:
+def _validate_file_name(path: Path, where: str) -> None:
     if not str(path).isprintable() or path.name in ("", ".", ".."):
         raise ConfigError(f"{where}: invalid file name")
     if len(path.name.encode()) > NAME_IN_DIRECTORY_MAX:

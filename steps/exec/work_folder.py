@@ -19,11 +19,11 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.node.os_utils.memory_folder import memory_folder
+from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
-from comity.steps.storage.disk.locks import WriterLock, is_left
+from comity.steps.storage.disk.locks import WriterLock, is_lock_abandoned
 from comity.steps.storage.interfaces import FileError
 
 _WORK: Final = "work-"
@@ -47,20 +47,20 @@ def prepare_file(
 
 
 @contextlib.contextmanager
-def work_folder(near: Path | None) -> Generator[Path]:
+def open_work_folder(near: Path | None) -> Generator[Path]:
     """A work folder on the disk of a file, or else in memory, for as long as the context lasts.
 
     Raises:
         FileError: the disk refuses.
         ConfigError: there is no folder in memory.
     """
-    root = near.parent / NEXT_FOLDER if near is not None else memory_folder()
+    root = near.parent / NEXT_FOLDER if near is not None else prepare_memory_folder()
     path = root / f"{_WORK}{secrets.token_hex(16)}"
     try:
         root.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
         for old in root.glob(f"{_WORK}*"):
             # The process that made the folder holds this lock until it ends.
-            if is_left(old / _LOCK):
+            if is_lock_abandoned(old / _LOCK):
                 shutil.rmtree(old, ignore_errors=True)
         path.mkdir(PRIVATE.folder)
         lock = WriterLock(path / _LOCK)
@@ -70,4 +70,4 @@ def work_folder(near: Path | None) -> Generator[Path]:
         yield path
     finally:
         shutil.rmtree(path, ignore_errors=True)
-        lock.leave()
+        lock.abandon()

@@ -20,27 +20,29 @@ if TYPE_CHECKING:
 _LIBRARIES: Final = ("deltalake", "pyiceberg")
 
 
-def has_library() -> bool:
+def is_lake_library_imported() -> bool:
     """Whether this program has imported the library of a lake format."""
     return any(name in sys.modules for name in _LIBRARIES)
 
 
-def can_import_library() -> bool:
+def can_import_lake_library() -> bool:
     return any(map(find_spec, _LIBRARIES))
 
 
-def lake_in(value: Any, where: PartitionSelector, *, as_loaded: bool = False) -> LakeSnapshot | None:
+def load_lake_snapshot(
+    value: Any, where: PartitionSelector, *, as_loaded: bool = False
+) -> LakeSnapshot | None:
     """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
     libraries = {base.__module__.partition(".")[0] for base in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
-        from comity.steps.lakes.delta import delta_at
+        from comity.steps.lakes.delta import load_delta_snapshot
 
         version = value.version() if as_loaded else None
-        return delta_at(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
+        return load_delta_snapshot(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
     if "pyiceberg" in libraries and hasattr(value, "metadata_location"):
-        from comity.steps.lakes.iceberg import IcebergSnapshot, iceberg_in
+        from comity.steps.lakes.iceberg import IcebergSnapshot, load_iceberg_snapshot
 
         if as_loaded:
             return IcebergSnapshot(copy.copy(value), where)
-        return iceberg_in(value.catalog, value.name(), where)
+        return load_iceberg_snapshot(value.catalog, value.name(), where)
     return None

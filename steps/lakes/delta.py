@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
 
-from comity.steps.lakes.partitions import PartitionSelector, fitting, partition_test
+from comity.steps.lakes.partitions import PartitionSelector, build_partition_filter, guard_key_conversion
 from comity.steps.lakes.snapshot import DataFile, LakeSnapshot
 from comity.steps.tables.arrow import Table, pa, pc
-from comity.steps.tables.formats import unwritable
-from comity.steps.tables.parquet_reader import ParquetReader, microsecond_options
+from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.parquet_reader import ParquetReader, build_microsecond_read_options
 
 LOG: Final = "_delta_log"
 VERSION_MIN: Final = (1, 7)
@@ -27,21 +27,23 @@ _FIRST_NAMES: Final = "_comity/first_names.json"
 _RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")
 
 
-def delta_library() -> Any:
+def import_deltalake() -> Any:
     """The module `deltalake`. Raises: UnwritableError: it is too old."""
     library: Any = import_module("deltalake")
     if tuple(map(int, re.findall(r"\d+", library.__version__)[:3])) < VERSION_MIN:
         least = ".".join(map(str, VERSION_MIN))
         problem = f"Comity requires deltalake {least} or later, but {library.__version__} is installed."
-        raise unwritable("config_wrong", f"{problem} Upgrade it with `pip install 'deltalake>={least}'`.")
+        raise build_unwritable_error(
+            "config_wrong", f"{problem} Upgrade it with `pip install 'deltalake>={least}'`."
+        )
     return library
 
 
-def delta_at(
+def load_delta_snapshot(
     uri: str, options: Mapping[str, str] | None, where: PartitionSelector, version: int | None = None
 ) -> LakeSnapshot | None:
     """The newest snapshot of a table, or another version; None if there is no table."""
-    library = delta_library()
+    library = import_deltalake()
     if not library.DeltaTable.is_deltatable(uri, options or None):
         return None
     return DeltaSnapshot(library.DeltaTable(uri, version, options or None), options or None, where)
@@ -54,23 +56,23 @@ class DeltaSnapshot(LakeSnapshot):
         super().__init__(unquote(table.table_uri), where)
         self._table, self.name = table, f"the Delta table {self.location.removeprefix('file://')}"
         self._options = options
-        self._store = store_of(table, options)
+        self._store = get_storage_handler(table, options)
         self.schema = pa.schema(table.schema().to_arrow())
         self.fields = [
-            json.dumps([field["name"], field["type"], _physical(field["metadata"])], sort_keys=True)
+            json.dumps([field["name"], field["type"], _get_column_mapping(field["metadata"])], sort_keys=True)
             for field in json.loads(table.schema().to_json())["fields"]
         ]
-        self._shown = _by_physical_name(table.schema().to_json())
+        self._shown = _map_physical_to_logical_names(table.schema().to_json())
         self._partitions: dict[str, dict[str, Any]] = {}
         # A partition can only be told apart if the table keeps it in files of its own.
         columns, self._test = table.metadata().partition_columns, pc.scalar(True)
         self.selected = {name: key for name, key in where.items() if name in columns}
         for name, key in self.selected.items():
-            with fitting(key, name, self.schema) as kind:
-                self._test &= partition_test(name, kind, key)
-        self.files = frozenset(self._data_files(columns))
+            with guard_key_conversion(key, name, self.schema) as kind:
+                self._test &= build_partition_filter(name, kind, key)
+        self.files = frozenset(self._iter_data_files(columns))
 
-    def _data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
+    def _iter_data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
         # The library cannot flatten the list itself if only some files have a deletion vector.
         added = pa.table(self._table.get_add_actions()).flatten()
         added = added.rename_columns(
@@ -79,16 +81,18 @@ class DeltaSnapshot(LakeSnapshot):
         if not added.num_rows:
             return
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
-        values, vectors = values.filter(self._test), self._vector_hashes()
+        values, vectors = values.filter(self._test), self._hash_deletion_vectors()
         added = added.select(["path", "size_bytes", "num_records"]).take(values[""])
         for action, keys in zip(added.to_pylist(), values.to_pylist(), strict=True):
             name = unquote(action["path"])
             deleted = sorted(vectors.get(name.rpartition("/")[2], ()))
             facts = (*(json.dumps([column, keys[column]], default=str) for column in columns), *deleted)
             self._partitions[name], rows = keys, 0 if deleted else action["num_records"] or 0
-            yield DataFile(self._file(name, action["size_bytes"]), rows, facts, hides_rows=bool(deleted))
+            yield DataFile(
+                self._build_table_file(name, action["size_bytes"]), rows, facts, hides_rows=bool(deleted)
+            )
 
-    def _vector_hashes(self) -> dict[str, list[str]]:
+    def _hash_deletion_vectors(self) -> dict[str, list[str]]:
         """The hashes of the deletion vectors, by the last part of their data file's name."""
         hashes: dict[str, list[str]] = {}
         if "deletionVectors" in (self._table.protocol().reader_features or ()):
@@ -98,10 +102,10 @@ class DeltaSnapshot(LakeSnapshot):
                     hashes.setdefault(unquote(path).rpartition("/")[2], []).append(digest)
         return hashes
 
-    def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
+    def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
         wanted = {data.file.name for data in files}
         try:
-            dataset = self._table.to_pyarrow_dataset(parquet_read_options=microsecond_options())
+            dataset = self._table.to_pyarrow_dataset(parquet_read_options=build_microsecond_read_options())
             fragments = {part.path: part for part in dataset.get_fragments()}
         except import_module("deltalake.exceptions").DeltaProtocolError:
             # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
@@ -114,68 +118,73 @@ class DeltaSnapshot(LakeSnapshot):
         for name in sorted(wanted):
             yield fragments[name].to_table(schema=self.schema, columns=list(names))
 
-    def rewriting(self, emptied: Sequence[str] = ()) -> str:
+    def format_rewrite_statement(self, emptied: Sequence[str] = ()) -> str:
         emptying = f"table.update({dict.fromkeys(map('`{}`'.format, emptied), 'NULL')}); " if emptied else ""
         return f"{emptying}write_deltalake(table, pyarrow.table(table.scan()), mode='overwrite')"
 
-    def names_of(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        shown_as, written = self._shown.get(field.name, ""), self._first_names.get(file, {}).get(field.name)
+    def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
+        shown_as, written = (
+            self._shown.get(field.name, ""),
+            self._original_column_names.get(file, {}).get(field.name),
+        )
         if written is not None:
             return shown_as, [written]
         return shown_as, [] if _RANDOM_NAME.fullmatch(field.name) else [field.name]
 
     @cached_property
-    def _first_names(self) -> dict[str, dict[str, str]]:
+    def _original_column_names(self) -> dict[str, dict[str, str]]:
         """By file, the names that its columns had when the log first names it. Only mapped columns can be renamed."""
         by_file, names = dict[str, dict[str, str]](), dict[str, str]()
         if self._table.metadata().configuration.get("delta.columnMapping.mode", "none") == "none":
             return by_file
-        with suppress(FileNotFoundError), self._open(_FIRST_NAMES) as opened:
+        with suppress(FileNotFoundError), self._open_file(_FIRST_NAMES) as opened:
             by_file.update(json.loads(opened.read()))
-        for _, actions in log_of(self._store):
+        for _, actions in iter_log_actions(self._store):
             for described in actions["metaData"]:
-                names = _by_physical_name(described["schemaString"])
+                names = _map_physical_to_logical_names(described["schemaString"])
             for added in actions["add"]:
                 by_file.setdefault(unquote(added["path"]), names)
         return by_file
 
-    def note_first_names(self) -> None:
+    def save_original_column_names(self) -> None:
         """Keep the names of dropped and renamed columns, before the log loses them."""
-        current = {file: names for file, names in self._first_names.items() if file in self._partitions}
+        current = {
+            file: names for file, names in self._original_column_names.items() if file in self._partitions
+        }
         if current:
             changed = {file: names for file, names in current.items() if names != self._shown}
-            with self._open(_FIRST_NAMES, to_write=True) as opened:
+            with self._open_file(_FIRST_NAMES, to_write=True) as opened:
                 opened.write(json.dumps(changed).encode())
 
-    def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
+    def _iter_partition_values(self, file: str) -> Iterator[tuple[Any, Any]]:
         for physical, name in self._shown.items():
             if name in self._partitions.get(file, ()):
                 yield self.schema.field(name).with_name(physical), self._partitions[file][name]
 
-    def lacks(self, file: str) -> bool:
+    def is_file_missing(self, file: str) -> bool:
         # The table's connection reaches only its own folder.
         if "://" in file:
             return False
-        return not Path(file).exists() if file.startswith("/") else super().lacks(file)
+        return not Path(file).exists() if file.startswith("/") else super().is_file_missing(file)
 
-    def earlier(self) -> Iterator[LakeSnapshot]:
+    def iter_earlier_snapshots(self) -> Iterator[LakeSnapshot]:
         for version in reversed(range(self._table.version())):
             table = type(self._table)(self._table.table_uri, version, self._options)
             yield DeltaSnapshot(table, self._options, self.where)
 
-    def _open(self, name: str, *, to_write: bool = False) -> Any:
+    def _open_file(self, name: str, *, to_write: bool = False) -> Any:
         if to_write:
             # The library's public stream does not take the buffers that Arrow gives it.
             return closing(self._store._handler.open_output_stream(name))  # noqa: SLF001
         return self._store.open_input_file(name)
 
 
-def store_of(table: Any, options: Mapping[str, str] | None = None) -> Any:
+def get_storage_handler(table: Any, options: Mapping[str, str] | None = None) -> Any:
     """The files of a table, through the table's own connection."""
     return import_module("deltalake.fs").DeltaStorageHandler.from_table(table._table, options)  # noqa: SLF001
 
 
-def log_of(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
+def iter_log_actions(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
     """Yield the commits and checkpoints of a table, the oldest first, with their actions on schemas and files."""
     listed = store.get_file_info_selector(import_module("pyarrow.fs").FileSelector(LOG, recursive=True))
     for name in sorted(filter(_ACTIONS.fullmatch, (info.path for info in listed))):
@@ -188,11 +197,13 @@ def log_of(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
         yield name, {kind: [row[kind] for row in rows if row.get(kind)] for kind in kinds}
 
 
-def _by_physical_name(schema: str) -> dict[str, str]:
+def _map_physical_to_logical_names(schema: str) -> dict[str, str]:
     fields = json.loads(schema)["fields"]
-    return {str(_physical(field["metadata"])[1] or field["name"]): field["name"] for field in fields}
+    return {
+        str(_get_column_mapping(field["metadata"])[1] or field["name"]): field["name"] for field in fields
+    }
 
 
-def _physical(metadata: Mapping[str, object]) -> list[object]:
+def _get_column_mapping(metadata: Mapping[str, object]) -> list[object]:
     """The id and the name under which files keep a renamed column."""
     return [metadata.get(f"delta.columnMapping.{key}") for key in ("id", "physicalName")]

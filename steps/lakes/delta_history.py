@@ -11,7 +11,13 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.delta import LOG, DeltaSnapshot, delta_library, log_of, store_of
+from comity.steps.lakes.delta import (
+    LOG,
+    DeltaSnapshot,
+    get_storage_handler,
+    import_deltalake,
+    iter_log_actions,
+)
 from comity.steps.lakes.history import TableHistory
 from comity.steps.tables.arrow import pa
 
@@ -23,22 +29,22 @@ class DeltaHistory(TableHistory):
     """Raises: ConfigError: there is no table. UnwritableError: the library is too old."""
 
     def __init__(self, uri: str) -> None:
-        library, handler = delta_library(), import_module("deltalake.fs").DeltaStorageHandler
+        library, handler = import_deltalake(), import_module("deltalake.fs").DeltaStorageHandler
         if not library.DeltaTable.is_deltatable(uri):
             raise ConfigError(
                 f"{uri} is not a Delta table. For an Iceberg table, specify NAMESPACE.TABLE and --catalog."
             )
         self._table = library.DeltaTable(uri)
-        self._store = store_of(self._table)
+        self._store = get_storage_handler(self._table)
         super().__init__(
             DeltaSnapshot(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store)
         )
         self._version, has_commits = self._table.version(), False
-        for log, file, _ in _entries(self._store):
-            self.named.add(self.name_of(file))
+        for log, file, _ in _iter_file_actions(self._store):
+            self.named.add(self.to_relative_name(file))
             has_commits |= log.endswith(".json")
         logs = [log for log in map(_VERSIONED.fullmatch, self.modified) if log is not None]
-        has_old_files = bool(self.named - self.needed())
+        has_old_files = bool(self.named - self.find_needed_files())
         # The two commits of the last pruning are no old snapshots.
         self.snapshots = len({log[1] for log in logs}) - 1 if has_commits or has_old_files else 0
         if self.snapshots or has_old_files:
@@ -48,37 +54,37 @@ class DeltaHistory(TableHistory):
             # A table does not know its shallow clones.
             near = {*self._folder.parent.iterdir(), *(self._folder / name for name in self.apart)}
             for other in {path.resolve() for path in near if os.access(path / LOG, os.R_OK)} - {self._folder}:
-                for _, file, _ in _entries(handler(str(other))):
+                for _, file, _ in _iter_file_actions(handler(str(other))):
                     absolute = file if ":/" in file else str(other / file)
-                    self.shared[self.name_of(absolute)] = f"the table {other}"
+                    self.shared[self.to_relative_name(absolute)] = f"the table {other}"
 
-    def needed(self) -> set[str]:
+    def find_needed_files(self) -> set[str]:
         return {
-            self.name_of(data.file.name)
+            self.to_relative_name(data.file.name)
             for data in self.lake.files | DeltaSnapshot(self._table, None, {}).files
         }
 
-    def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
-        for log, file, action in _entries(self._store):
+    def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
+        for log, file, action in _iter_file_actions(self._store):
             stats = action.get("stats_parsed") or json.loads(action.get("stats") or "{}")
             parts = filter(
                 None, (stats.get("minValues"), stats.get("maxValues"), action.get("partitionValues"))
             )
             filled = {name for part in parts for name, value in dict(part).items() if value not in (None, "")}
-            known = (self.lake.names_of(file, pa.field(name, pa.null())) for name in filled)
+            known = (self.lake.resolve_column_names(file, pa.field(name, pa.null())) for name in filled)
             names = {name for shown_as, former in known for name in ([shown_as] if shown_as else former)}
-            yield log, self.name_of(file), names
+            yield log, self.to_relative_name(file), names
 
-    def _s3(self) -> Any:
+    def _create_s3_filesystem(self) -> Any:
         names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
         endpoint = next(filter(None, map(os.environ.get, names)), None)
         return import_module("s3fs").S3FileSystem(endpoint_url=endpoint, skip_instance_cache=True)
 
-    def _expire(self) -> None:
+    def _expire_snapshots(self) -> None:
         self._table.update_incremental()
         if self._table.version() != self._version:
-            raise self._changed()
-        DeltaSnapshot(self._table, None, {}).note_first_names()
+            raise self._build_table_changed_error()
+        DeltaSnapshot(self._table, None, {}).save_original_column_names()
         retention = self._table.metadata().configuration.get(_RETENTION, "interval 1 week")
         # A checkpoint would name the removed files, with the values of their partitions.
         self._table.alter.set_table_properties({_RETENTION: "interval 0 seconds"})
@@ -88,8 +94,8 @@ class DeltaHistory(TableHistory):
             self._table.alter.set_table_properties({_RETENTION: retention})
 
 
-def _entries(store: Any) -> Iterator[tuple[str, str, Any]]:
+def _iter_file_actions(store: Any) -> Iterator[tuple[str, str, Any]]:
     """Yield each action on a file, after the names of its log file and of that file."""
-    for log, actions in log_of(store):
+    for log, actions in iter_log_actions(store):
         for action in (*actions["add"], *actions["remove"], *actions["cdc"]):
             yield log, unquote(action["path"]), action

@@ -10,18 +10,26 @@ from dataclasses import replace
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.enforcement.checking import TableToCheck, require_within
-from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, named
-from comity.steps.enforcement.nested_fields import require_flat, unrestrictable
+from comity.steps.enforcement.checking import TableToCheck, require_within_permit
+from comity.steps.enforcement.column_names import (
+    any_case,
+    find_allowed_columns,
+    find_matching_columns,
+    resolve_column_obligations,
+)
+from comity.steps.enforcement.nested_fields import (
+    find_unrestrictable_columns,
+    require_no_unrestrictable_columns,
+)
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
-from comity.steps.enforcement.restriction import nested_columns
+from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa, pc
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.pandas_types import TEXTS
 
 
-def beyond_permit(
+def iter_permit_violations(
     columns: Iterable[FileColumn], permitted: PermittedOutput, declared: Collection[str]
 ) -> Iterator[tuple[FileColumn, UnwritableError]]:
     """Yield the columns whose values a permit does not allow, with the refusal. No groups are counted."""
@@ -29,45 +37,49 @@ def beyond_permit(
     permitted = replace(permitted, obligations=terms)
     for column in columns:
         try:
-            if _is_restricted(column, permitted, declared):
-                _require_within(column, permitted)
+            if _is_column_restricted(column, permitted, declared):
+                _require_column_permitted(column, permitted)
         except UnwritableError as exc:
             yield column, exc
 
 
-def _is_restricted(column: FileColumn, permitted: PermittedOutput, declared: Collection[str]) -> bool:
+def _is_column_restricted(column: FileColumn, permitted: PermittedOutput, declared: Collection[str]) -> bool:
     """Whether a permit says anything about a column. Other columns are not read."""
     if column.origin == "unnamed":
         return bool(permitted.obligations) or not permitted.all_columns
-    if allowed_names([column.name], permitted, any_case):
-        if unrestrictable(nested_columns(pa.schema([(column.name, column.type)])), permitted):
+    if find_allowed_columns([column.name], permitted, any_case):
+        if find_unrestrictable_columns(
+            iter_nested_columns(pa.schema([(column.name, column.type)])), permitted
+        ):
             return True
-        return bool(changes_of_columns([column.name], permitted))
+        return bool(resolve_column_obligations([column.name], permitted))
     if column.origin != "alias":
         return True
     if not permitted.columns:
         return True
     # A list of columns has no former names. Only those count that a policy or the definition knows.
-    if named([*permitted.ended, *declared], column.name):
+    if find_matching_columns([*permitted.ended, *declared], column.name):
         return True
     classed = "".join(keys.read + keys.made for keys in permitted.classed)
-    return not replace(permitted, columns=[], all_columns=True, withheld_keys=classed).allowed([column.name])
+    return not replace(permitted, columns=[], all_columns=True, withheld_keys=classed).filter_allowed_columns(
+        [column.name]
+    )
 
 
-def _require_within(column: FileColumn, permitted: PermittedOutput) -> None:
+def _require_column_permitted(column: FileColumn, permitted: PermittedOutput) -> None:
     values = column.read().drop_null()
     if values.type in TEXTS:
         values = values.filter(pc.not_equal(values, ""))
     if not len(values):
         return
     if column.origin == "unnamed":
-        raise unwritable(
+        raise build_unwritable_error(
             NOT_ENFORCEABLE,
             "A data file contains a dropped column whose name is no longer in the table's log. Without the"
             " name, Comity cannot check whether the permit allows that column.",
         )
     table = pa.table({column.name: values})
-    require_within(
+    require_within_permit(
         TableToCheck([column.name], lambda _: [table], "added_to", any_case, what="A data file"), permitted
     )
-    require_flat(nested_columns(table.schema), permitted)
+    require_no_unrestrictable_columns(iter_nested_columns(table.schema), permitted)

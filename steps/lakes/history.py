@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.snapshot import LakeSnapshot
-from comity.steps.storage.exchange.object_versions import versions_in
+from comity.steps.storage.exchange.object_versions import list_object_versions
 from comity.steps.tables.formats import pluralize
 
 ProgressCallback: TypeAlias = Callable[[str, int, int], object]
@@ -55,10 +55,10 @@ class TableHistory(ABC):
     further_folders: Sequence[str] = ()
 
     def __init__(self, lake: LakeSnapshot, files: Any) -> None:
-        self.lake, self._files, self._folder = lake, files, _local_path(lake.location)
+        self.lake, self._files, self._folder = lake, files, _to_local_path(lake.location)
         self.named, self.shared, self.apart = set[str](), dict[str, str](), set[str]()
         self._abandoned_before = time.time() - UNCOMMITTED_S
-        listed = dict(self._file_times())
+        listed = dict(self._iter_modified_times())
         logs = [log for log in map(_LOG.fullmatch, listed) if log is not None]
         if len({log[2].partition("/")[0] for log in logs if not log[1]}) > 1:
             raise ConfigError(
@@ -70,76 +70,84 @@ class TableHistory(ABC):
         self.modified = {name: at for name, at in listed.items() if not name.startswith(nested)}
 
     @abstractmethod
-    def needed(self) -> set[str]:
+    def find_needed_files(self) -> set[str]:
         """The files that the table needs without its old snapshots."""
 
     @abstractmethod
-    def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
+    def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         """Yield each entry of the log: its file, its data file, and the columns of which it holds values."""
 
     @abstractmethod
-    def _expire(self) -> None:
+    def _expire_snapshots(self) -> None:
         """Commit to the table, so that it needs none of its old files."""
 
     @abstractmethod
-    def _s3(self) -> Any:
+    def _create_s3_filesystem(self) -> Any:
         """The table's store in s3fs. The formats' own libraries list no object versions."""
 
-    def old_files(self) -> list[str]:
+    def find_obsolete_files(self) -> list[str]:
         """The files to delete. Each comes before the files that name it, so a second attempt finds the rest.
 
         Raises:
             ConfigError: the listing lacks a current file, so that any listed file could be that one.
         """
-        unlisted = sorted(self.needed().difference(self.modified))
-        if lost := list(filter(self.lake.lacks, unlisted)):
+        unlisted = sorted(self.find_needed_files().difference(self.modified))
+        if lost := list(filter(self.lake.is_file_missing, unlisted)):
             raise ConfigError(
-                f"Some current files of {self.lake.name} are missing: {_some(lost)}. Nothing was deleted or"
+                f"Some current files of {self.lake.name} are missing: {_summarize_files(lost)}. Nothing was deleted or"
                 " scanned. Restore the files, or rewrite the table."
             )
         if unlisted:
             raise ConfigError(
                 f"Some current files of {self.lake.name} are outside its directory, or appear under a"
-                f" different name in the directory listing: {_some(unlisted)}. Nothing was deleted or"
+                f" different name in the directory listing: {_summarize_files(unlisted)}. Nothing was deleted or"
                 " scanned. Prune the table with the engine that writes it."
             )
         # Another table may spell a file differently, too.
-        users = {self._loosely(name): user for name, user in self.shared.items()}
-        self.shared |= {name: users[key] for name in self.modified if (key := self._loosely(name)) in users}
-        return self._unneeded()
+        users = {self._normalize_for_comparison(name): user for name, user in self.shared.items()}
+        self.shared |= {
+            name: users[key]
+            for name in self.modified
+            if (key := self._normalize_for_comparison(name)) in users
+        }
+        return self._list_unneeded_files()
 
-    def _unneeded(self) -> list[str]:
+    def _list_unneeded_files(self) -> list[str]:
         abandoned = {name for name, at in self.modified.items() if at < self._abandoned_before}
         own = self.named | set(filter(_WRITER_PATH.fullmatch, abandoned))
-        old = own.intersection(self.modified).difference(self.needed(), self.shared)
+        old = own.intersection(self.modified).difference(self.find_needed_files(), self.shared)
         return sorted(
             old, key=lambda name: (bool(_LOG.fullmatch(name)), name.endswith(".avro"), "/snap-" in name, name)
         )
 
-    def remove(self, progress: ProgressCallback) -> list[str]:
+    def prune_snapshots(self, progress: ProgressCallback) -> list[str]:
         """Expire the old snapshots, and delete their files. Returns these. Raises as `old_files`."""
-        self.old_files()
-        self._expire()
-        old = self._unneeded()
+        self.find_obsolete_files()
+        self._expire_snapshots()
+        old = self._list_unneeded_files()
         for done, name in enumerate(old):
             progress("deleting files", done, len(old))
             with contextlib.suppress(FileNotFoundError):
                 self._files.delete_file(name)
             if self._folder is not None:
-                _tidy(self._folder, Path(name))
+                _clean_up_after_delete(self._folder, Path(name))
         return old
 
-    def outside(self) -> list[str]:
+    def find_old_external_files(self) -> list[str]:
         """The old files that exist outside of the folder. Only the old snapshots lead to them."""
-        listed = set(map(self._loosely, self.modified))
+        listed = set(map(self._normalize_for_comparison, self.modified))
         links = [(self._folder / name).resolve() for name in self.apart] if self._folder else []
-        names = (name for name in self.named if _is_absolute(name) and self._loosely(name) not in listed)
+        names = (
+            name
+            for name in self.named
+            if _is_absolute(name) and self._normalize_for_comparison(name) not in listed
+        )
         unlinked = (name for name in names if not any(map(Path(name).is_relative_to, links)))
-        return sorted(name for name in unlinked if not self.lake.lacks(name))
+        return sorted(name for name in unlinked if not self.lake.is_file_missing(name))
 
-    def elsewhere(self) -> list[str]:
+    def describe_unsearched_locations(self) -> list[str]:
         """The further places that may keep the table's old values, in words. Comity searches none of them."""
-        folders = (self.name_of(f"{folder.rstrip('/')}/_") for folder in self.further_folders)
+        folders = (self.to_relative_name(f"{folder.rstrip('/')}/_") for folder in self.further_folders)
         places = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
         scheme, _, path = self.lake.location.partition("://")
         if self._folder is not None or scheme in _FILE_SYSTEMS:
@@ -149,7 +157,9 @@ class TableHistory(ABC):
         with contextlib.suppress(Exception):
             if scheme.startswith("s3"):
                 earlier = (
-                    version for version in versions_in(self._s3(), f"{path}/") if not version.is_current
+                    version
+                    for version in list_object_versions(self._create_s3_filesystem(), f"{path}/")
+                    if not version.is_current
                 )
                 if count := sum(not _POINTERS.fullmatch(version.path) for version in earlier):
                     places.append(
@@ -165,22 +175,22 @@ class TableHistory(ABC):
             ),
         ]
 
-    def _loosely(self, name: str) -> str:
+    def _normalize_for_comparison(self, name: str) -> str:
         """The path of a file without its scheme, its host, its letter case and its form of Unicode."""
         path = name if _is_absolute(name) else f"{self._folder or self.lake.location}/{name}"
         return unicodedata.normalize("NFC", re.sub(r"^\w+://[^/]*", "", path)).casefold()
 
-    def name_of(self, path: str) -> str:
+    def to_relative_name(self, path: str) -> str:
         """The name of a file in the folder, however a log spells it. Other files keep an absolute name."""
         if not _is_absolute(path):
             path = f"{self.lake.location}/{path}"
-        if (local := _local_path(path)) is not None:
+        if (local := _to_local_path(path)) is not None:
             return str(local).removeprefix(f"{self._folder}/")
         # One bucket has several schemes, such as s3 and s3a.
         rest, folder = path.partition(":")[2], f"{self.lake.location.partition(':')[2]}/"
         return rest.removeprefix(folder) if rest.startswith(folder) else path
 
-    def _file_times(self) -> Iterator[tuple[str, float]]:
+    def _iter_modified_times(self) -> Iterator[tuple[str, float]]:
         if self._folder is None:
             listed = self._files.get_file_info(import_module("pyarrow.fs").FileSelector("", recursive=True))
             yield from ((info.path, info.mtime.timestamp()) for info in listed if info.is_file)
@@ -196,31 +206,31 @@ class TableHistory(ABC):
                 elif path.is_file():
                     yield name, path.stat().st_mtime
 
-    def _changed(self) -> ConfigError:
+    def _build_table_changed_error(self) -> ConfigError:
         return ConfigError(
             f"Nothing was deleted, because {self.lake.name} changed while the command was running. Run the"
             " command again."
         )
 
 
-def without_partition_values(file: str) -> str:
+def redact_partition_values(file: str) -> str:
     return re.sub(r"=[^/]*/", "=*/", file)
 
 
-def _some(files: Sequence[str]) -> str:
-    return without_partition_values(files[0]) + (f" and {len(files) - 1:,} more" if files[1:] else "")
+def _summarize_files(files: Sequence[str]) -> str:
+    return redact_partition_values(files[0]) + (f" and {len(files) - 1:,} more" if files[1:] else "")
 
 
 def _is_absolute(path: str) -> bool:
     return "://" in path or path.startswith(("/", "file:"))
 
 
-def _local_path(location: str) -> Path | None:
+def _to_local_path(location: str) -> Path | None:
     path = re.sub(r"^file:(//)?", "", location)
     return None if "://" in path else Path(path).resolve()
 
 
-def _tidy(folder: Path, deleted: Path) -> None:
+def _clean_up_after_delete(folder: Path, deleted: Path) -> None:
     """Remove Hadoop's checksum of a file, and empty folders: their names hold the values of partitions."""
     with contextlib.suppress(OSError):
         (folder / deleted.with_name(f".{deleted.name}.crc")).unlink(missing_ok=True)

@@ -24,7 +24,7 @@ class IcebergHistory(TableHistory):
     """Raises: ConfigError: there is no such catalog or table, or the table may not be pruned."""
 
     def __init__(self, catalog: str, name: str) -> None:
-        table = self._table = _prunable_table(catalog, name)
+        table = self._table = _load_prunable_table(catalog, name)
         io = import_module("pyiceberg.io.pyarrow").PyArrowFileIO(table.io.properties)
         scheme, host, path = io.parse_location(table.location())
         files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
@@ -34,26 +34,30 @@ class IcebergHistory(TableHistory):
         self.tags = sorted(tag for tag, ref in refs.items() if ref.snapshot_ref_type == "tag")
         heads = {ref.snapshot_id for branch, ref in refs.items() if branch not in self.tags}
         self._expired = {snapshot.snapshot_id for snapshot in table.snapshots()} - heads
-        self._expired -= {snapshot.snapshot_id for snapshot in table.snapshots() if self._is_staged(snapshot)}
+        self._expired -= {
+            snapshot.snapshot_id for snapshot in table.snapshots() if self._is_snapshot_staged(snapshot)
+        }
         current = table.current_snapshot()
         self._dead = {
-            self.name_of(manifest.manifest_path)
+            self.to_relative_name(manifest.manifest_path)
             for manifest in (current.manifests(table.io) if current else ())
             if not (manifest.has_added_files() or manifest.has_existing_files())
         }
         """Manifests of deleted files keep their minima and maxima. The next snapshot drops them."""
-        self._superseded = {*self._dead, self.name_of(current.manifest_list)} if self._dead else set[str]()
+        self._superseded = (
+            {*self._dead, self.to_relative_name(current.manifest_list)} if self._dead else set[str]()
+        )
         if self._expired or self.tags or self._dead:
-            self._superseded.add(self.name_of(table.metadata_location))
+            self._superseded.add(self.to_relative_name(table.metadata_location))
         self.snapshots = len(self._expired)
         for branch in refs.keys() - {"main", *self.tags}:
-            needed = self._files_of(table, [table.snapshot_by_name(branch)])
+            needed = self._iter_snapshot_files(table, [table.snapshot_by_name(branch)])
             self.shared.update(dict.fromkeys(needed, f"the branch {branch}"))
-        for other in set(_tables_in(table.catalog, ())) - {table.name()}:
-            self._share_with(table.catalog.load_table(other), f"the table {'.'.join(other)}")
+        for other in set(_iter_catalog_tables(table.catalog, ())) - {table.name()}:
+            self._mark_files_as_shared(table.catalog.load_table(other), f"the table {'.'.join(other)}")
         self._read_earlier_metadata()
 
-    def _is_staged(self, snapshot: Any) -> bool:
+    def _is_snapshot_staged(self, snapshot: Any) -> bool:
         """Whether a snapshot may still wait for its audit, as in Spark's write-audit-publish."""
         is_recent = snapshot.timestamp_ms / 1000 > self._abandoned_before
         return is_recent and bool(snapshot.summary and snapshot.summary.get("wap.id"))
@@ -63,8 +67,8 @@ class IcebergHistory(TableHistory):
         table, static = self._table, import_module("pyiceberg.table").StaticTable
         snapshots = {snapshot.snapshot_id: snapshot for snapshot in table.snapshots()}
         committed = {
-            self.name_of(table.metadata_location),
-            *(self.name_of(entry.metadata_file) for entry in table.metadata.metadata_log),
+            self.to_relative_name(table.metadata_location),
+            *(self.to_relative_name(entry.metadata_file) for entry in table.metadata.metadata_log),
         }
         versions = {
             name: static.from_metadata(f"{self.lake.location}/{name}", table.io.properties)
@@ -77,42 +81,49 @@ class IcebergHistory(TableHistory):
             if is_own and self.modified[name] < settled_before:
                 committed.add(name)
             if name in committed:
-                committed.update(self.name_of(entry.metadata_file) for entry in version.metadata.metadata_log)
+                committed.update(
+                    self.to_relative_name(entry.metadata_file) for entry in version.metadata.metadata_log
+                )
                 snapshots |= {snapshot.snapshot_id: snapshot for snapshot in version.snapshots()}
-                self.named.update(self._metadata_files(version))
+                self.named.update(self._list_metadata_files(version))
             else:
-                self._share_with(version, f"another table or writer ({name})")
+                self._mark_files_as_shared(version, f"another table or writer ({name})")
         self.named.update(committed.difference(self.modified))
-        self.named.update(self._files_of(table, snapshots.values(), with_deleted=True))
+        self.named.update(self._iter_snapshot_files(table, snapshots.values(), with_deleted=True))
 
-    def _share_with(self, other: Any, user: str) -> None:
-        for name in (*self._metadata_files(other), *self._files_of(other, other.snapshots())):
+    def _mark_files_as_shared(self, other: Any, user: str) -> None:
+        for name in (*self._list_metadata_files(other), *self._iter_snapshot_files(other, other.snapshots())):
             self.shared.setdefault(name, user)
 
-    def _metadata_files(self, table: Any) -> list[str]:
+    def _list_metadata_files(self, table: Any) -> list[str]:
         statistics = (*table.metadata.statistics, *getattr(table.metadata, "partition_statistics", ()))
         paths = (table.metadata_location, *(file.statistics_path for file in statistics))
-        return list(map(self.name_of, paths))
+        return list(map(self.to_relative_name, paths))
 
-    def _files_of(self, table: Any, snapshots: Iterable[Any], *, with_deleted: bool = False) -> Iterator[str]:
+    def _iter_snapshot_files(
+        self, table: Any, snapshots: Iterable[Any], *, with_deleted: bool = False
+    ) -> Iterator[str]:
         manifests: dict[str, Any] = {}
         for snapshot in snapshots:
-            yield self.name_of(snapshot.manifest_list)
+            yield self.to_relative_name(snapshot.manifest_list)
             with contextlib.suppress(FileNotFoundError):
                 manifests |= {manifest.manifest_path: manifest for manifest in snapshot.manifests(table.io)}
         for path, manifest in manifests.items():
-            yield self.name_of(path)
+            yield self.to_relative_name(path)
             with contextlib.suppress(FileNotFoundError):
                 for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=not with_deleted):
-                    yield self.name_of(entry.data_file.file_path)
+                    yield self.to_relative_name(entry.data_file.file_path)
 
-    def needed(self) -> set[str]:
+    def find_needed_files(self) -> set[str]:
         staying = (
             snapshot for snapshot in self._table.snapshots() if snapshot.snapshot_id not in self._expired
         )
-        return {*self._metadata_files(self._table), *self._files_of(self._table, staying)} - self._superseded
+        return {
+            *self._list_metadata_files(self._table),
+            *self._iter_snapshot_files(self._table, staying),
+        } - self._superseded
 
-    def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
+    def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         table = self._table
         schemas = (*table.metadata.schemas, table.schema())
         names = {field.field_id: field.name for schema in schemas for field in schema.fields}
@@ -131,15 +142,15 @@ class IcebergHistory(TableHistory):
                     field.source_id for at, field in enumerate(partition) if file.partition[at] is not None
                 )
                 columns = {names[number] for number in filled & names.keys()}
-                yield self.name_of(path), self.name_of(file.file_path), columns
+                yield self.to_relative_name(path), self.to_relative_name(file.file_path), columns
 
-    def _s3(self) -> Any:
+    def _create_s3_filesystem(self) -> Any:
         return import_module("pyiceberg.io.fsspec").FsspecFileIO(self._table.io.properties).get_fs("s3")
 
-    def _expire(self) -> None:
+    def _expire_snapshots(self) -> None:
         table, updates = self._table, import_module("pyiceberg.table.update")
         if table.catalog.load_table(table.name()).metadata_location != table.metadata_location:
-            raise self._changed()
+            raise self._build_table_changed_error()
         if not self._superseded:
             return
         self._superseded.clear()
@@ -159,7 +170,7 @@ class IcebergHistory(TableHistory):
             change._apply(tuple(removals), tuple(unmoved))  # noqa: SLF001  # the public ways need a commit each
 
 
-def _prunable_table(catalog: str, name: str) -> Any:
+def _load_prunable_table(catalog: str, name: str) -> Any:
     try:
         table = import_module("pyiceberg.catalog").load_catalog(catalog).load_table(name)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
@@ -179,7 +190,7 @@ def _prunable_table(catalog: str, name: str) -> Any:
     return table
 
 
-def _tables_in(catalog: Any, parent: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+def _iter_catalog_tables(catalog: Any, parent: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
     for namespace in set(catalog.list_namespaces(parent)) - {parent}:
         yield from catalog.list_tables(namespace)
-        yield from _tables_in(catalog, namespace)
+        yield from _iter_catalog_tables(catalog, namespace)

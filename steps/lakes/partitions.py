@@ -7,20 +7,20 @@ from collections.abc import Generator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias
 
-from comity.steps.engines.connections import period_of
-from comity.steps.tables.arrow import bare_fields, pa, pc
-from comity.steps.tables.formats import unwritable
+from comity.steps.engines.connections import parse_partition_period
+from comity.steps.tables.arrow import normalize_fields, pa, pc
+from comity.steps.tables.formats import build_unwritable_error
 
 PartitionKey: TypeAlias = str | tuple[datetime, datetime]
 PartitionSelector: TypeAlias = Mapping[str, PartitionKey]
 """The rows of a partition: by column, a value or a window of time without a zone."""
 
 
-def meaning_of(key: PartitionKey, kind: Any) -> PartitionKey:
+def interpret_partition_key(key: PartitionKey, kind: Any) -> PartitionKey:
     """In a column of dates or times, the key of a day, a month or a year means that period, in UTC."""
     if not isinstance(key, str) or not (pa.types.is_date(kind) or pa.types.is_timestamp(kind)):
         return key
-    if not isinstance(period := period_of(key), str):
+    if not isinstance(period := parse_partition_period(key), str):
         return period[0].replace(tzinfo=None), period[1].replace(tzinfo=None)
     if pa.types.is_date(kind):
         return key
@@ -29,9 +29,9 @@ def meaning_of(key: PartitionKey, kind: Any) -> PartitionKey:
     return time, time + timedelta(microseconds=1)
 
 
-def partition_test(name: str, kind: Any, key: PartitionKey) -> Any:
+def build_partition_filter(name: str, kind: Any, key: PartitionKey) -> Any:
     """The expression of Arrow that is true for the rows of a partition."""
-    wanted = meaning_of(key, kind)
+    wanted = interpret_partition_key(key, kind)
     if isinstance(wanted, str):
         return pc.field(name) == pa.scalar(wanted).cast(kind)
     start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in wanted)
@@ -39,26 +39,28 @@ def partition_test(name: str, kind: Any, key: PartitionKey) -> Any:
 
 
 @contextlib.contextmanager
-def fitting(key: PartitionKey, name: str, schema: Any) -> Generator[Any]:
+def guard_key_conversion(key: PartitionKey, name: str, schema: Any) -> Generator[Any]:
     """Give the type of a column, to convert a key. Raises: UnwritableError: the column is missing, or the key unfit."""
     if name not in schema.names:
-        raise unwritable("partitions_not_mapped", f"The partition column {name!r} is missing from the table.")
+        raise build_unwritable_error(
+            "partitions_not_mapped", f"The partition column {name!r} is missing from the table."
+        )
     kind = schema.field(name).type
     try:
         yield kind
     except (ArithmeticError, TypeError, ValueError, NotImplementedError):
         what = f"The partition key {key!r}" if isinstance(key, str) else "A time window partition"
         problem = f"{what} is not compatible with column {name!r}, which has type {kind}."
-        raise unwritable(
+        raise build_unwritable_error(
             "partitions_not_mapped",
             f"{problem} Change the partition key, or use a different partition column.",
         ) from None
 
 
-def rows_inside(rows: Any, where: PartitionSelector, schema: Any) -> Any:
+def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> Any:
     """The rows of a partition, in the types of a table's schema. A column that is hard to compare excludes no row."""
     # Polars gives texts as views, from which Arrow cannot take rows.
-    rows = rows.cast(pa.schema(bare_fields(rows.schema)))
+    rows = rows.cast(pa.schema(normalize_fields(rows.schema)))
     for name, key in where.items():
         kind = schema.field(name).type if name in schema.names else rows[name].type
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
@@ -70,8 +72,8 @@ def rows_inside(rows: Any, where: PartitionSelector, schema: Any) -> Any:
         )
         if not str(kind).startswith(kinds):
             continue
-        with fitting(key, name, pa.schema([(name, kind)])):
-            test = partition_test(name, kind, key)
+        with guard_key_conversion(key, name, pa.schema([(name, kind)])):
+            test = build_partition_filter(name, kind, key)
         # The writer may convert values that Arrow cannot.
         with contextlib.suppress(pa.ArrowException):
             typed = pa.table({name: rows[name].cast(kind, safe=False), "": range(len(rows))})

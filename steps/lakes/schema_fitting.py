@@ -8,17 +8,22 @@ from typing import Any
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import COARSER, FIXED, PSEUDONYM
-from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, named
-from comity.steps.enforcement.original_types import arranged
-from comity.steps.tables.arrow import is_query, is_reader, pa, pd, shows_no_value
+from comity.steps.enforcement.column_names import (
+    any_case,
+    find_allowed_columns,
+    find_matching_columns,
+    resolve_column_obligations,
+)
+from comity.steps.enforcement.original_types import arrange_columns
+from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame, pa, pd, redact_errors
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.table_inspection import find_column_names
 
 
-def misfit(schema: Any, permitted: PermittedOutput) -> str:
+def explain_schema_mismatch(schema: Any, permitted: PermittedOutput) -> str:
     """Why a table with these columns cannot take rows under a permit; empty if it can."""
-    allowed = allowed_names(schema.names, permitted, any_case)
-    changes = changes_of_columns(allowed, permitted)
+    allowed = find_allowed_columns(schema.names, permitted, any_case)
+    changes = resolve_column_obligations(allowed, permitted)
     blank = {change.column for change in changes if change.code == FIXED and not change.how}
     for field in schema:
         if not field.nullable and (field.name in blank or field.name not in allowed):
@@ -35,18 +40,18 @@ def misfit(schema: Any, permitted: PermittedOutput) -> str:
     return ""
 
 
-@shows_no_value
-def fitted(value: Any, schema: Any, withheld: Collection[str], replaced: Collection[str]) -> Any:
+@redact_errors
+def conform_to_schema(value: Any, schema: Any, withheld: Collection[str], replaced: Collection[str]) -> Any:
     """A restricted table in its class, with the types of a table's columns. Withheld columns have missing values."""
-    if is_reader(value):
-        return fitted(value.read_all(), schema, withheld, replaced).to_reader()
-    if is_query(value):
-        return fitted(value.collect(), schema, withheld, replaced).lazy()
+    if is_batch_reader(value):
+        return conform_to_schema(value.read_all(), schema, withheld, replaced).to_reader()
+    if is_lazy_frame(value):
+        return conform_to_schema(value.collect(), schema, withheld, replaced).lazy()
     is_pandas = isinstance(value, pd.DataFrame)
-    names = list(value.columns) if is_pandas else columns_in(value) or []
-    blank = [name for name in schema.names if name not in names and named(withheld, name)]
+    names = list(value.columns) if is_pandas else find_column_names(value) or []
+    blank = [name for name in schema.names if name not in names and find_matching_columns(withheld, name)]
     order = [name for name in schema.names if name in names or name in blank]
-    value = arranged(value, {name: None if name in blank else name for name in (*order, *names)})
+    value = arrange_columns(value, {name: None if name in blank else name for name in (*order, *names)})
     for at, name in enumerate(dict.fromkeys((*order, *names))):
         # pandas does not know the type of a column of objects without values.
         is_empty = is_pandas and value[name].dtype == object and value[name].isna().all()
@@ -55,16 +60,16 @@ def fitted(value: Any, schema: Any, withheld: Collection[str], replaced: Collect
             if isinstance(value, pa.Table) and name in order and not field.nullable:
                 value = value.set_column(at, value.field(at).with_nullable(False), value[name])
         elif isinstance(value, pa.Table):
-            value = value.set_column(at, field, _cast(value[name], field.type))
+            value = value.set_column(at, field, _cast_column(value[name], field.type))
         elif is_pandas:
             value[name] = pd.arrays.ArrowExtensionArray(
-                _cast(pa.array(value[name], from_pandas=True), field.type)
+                _cast_column(pa.array(value[name], from_pandas=True), field.type)
             )
         else:
-            column = _cast(value[name].to_arrow(), field.type)
+            column = _cast_column(value[name].to_arrow(), field.type)
             value = value.with_columns(import_module("polars").Series(name, column))
     return value
 
 
-def _cast(column: Any, kind: Any) -> Any:
+def _cast_column(column: Any, kind: Any) -> Any:
     return pa.nulls(len(column), kind) if column.null_count == len(column) else column.cast(kind)

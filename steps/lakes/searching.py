@@ -9,8 +9,13 @@ from typing import Final
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
-from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, replaced_names
-from comity.steps.lakes.hidden_columns import beyond_permit
+from comity.steps.enforcement.column_names import (
+    any_case,
+    find_allowed_columns,
+    find_replaced_columns,
+    resolve_column_obligations,
+)
+from comity.steps.lakes.hidden_columns import iter_permit_violations
 from comity.steps.lakes.history import ProgressCallback, TableHistory
 from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa
@@ -48,27 +53,29 @@ class WithheldDataSearch:
     searched: set[str] = field(default_factory=set[str])
     _shown: dict[str, bool] = field(default_factory=dict[str, bool])
 
-    def findings(self, progress: ProgressCallback) -> list[WithheldDataFinding]:
+    def scan_files(self, progress: ProgressCallback) -> list[WithheldDataFinding]:
         history = self.history
         current = {
-            history.name_of(file.name): file.name
+            history.to_relative_name(file.name): file.name
             for data in history.lake.files
             for file in (data.file, *data.deletes)
         }
         hiding = {data.file.name for data in history.lake.files if data.hides_rows}
-        findings = list(self._in_logs(current))
-        names = sorted({*current, *self._files_left()})
+        findings = list(self._scan_log_statistics(current))
+        names = sorted({*current, *self._list_remaining_files()})
         for done, name in enumerate(names):
             progress("searching files", done, len(names))
             try:
-                columns = list(history.lake.columns_in(current.get(name, name)))
+                columns = list(history.lake.iter_file_columns(current.get(name, name)))
             except (OSError, pa.ArrowException):
                 continue
             self.searched.add(name)
-            beyond = self._not_permitted(columns)
+            beyond = self._find_disallowed_columns(columns)
             has_deleted_rows = name not in current or current[name] in hiding
-            if beyond or (has_deleted_rows and self._filters_rows()):
-                remedy = self._rewriting(beyond) if name in current else self._why_kept(name)
+            if beyond or (has_deleted_rows and self._has_row_filter()):
+                remedy = (
+                    self._build_rewrite_remedy(beyond) if name in current else self._explain_retention(name)
+                )
                 findings.append(
                     WithheldDataFinding(
                         name, sorted({column.name for column in beyond}), name in current, remedy
@@ -76,26 +83,28 @@ class WithheldDataSearch:
                 )
         return findings
 
-    def not_searched(self) -> list[str]:
+    def list_unsearched_files(self) -> list[str]:
         """Links, other tables, and files that are neither Parquet nor a part of the log."""
-        current = {self.history.name_of(data.file.name) for data in self.history.lake.files}
-        return sorted({*current, *self._files_left(), *self.history.apart} - self.searched)
+        current = {self.history.to_relative_name(data.file.name) for data in self.history.lake.files}
+        return sorted({*current, *self._list_remaining_files(), *self.history.apart} - self.searched)
 
-    def _files_left(self) -> set[str]:
+    def _list_remaining_files(self) -> set[str]:
         left = set(self.history.modified).difference(self.skipped, self.searched)
         return {name for name in left if not _WITHOUT_ROWS.fullmatch(name)}
 
-    def _in_logs(self, current: Collection[str]) -> Iterator[WithheldDataFinding]:
+    def _scan_log_statistics(self, current: Collection[str]) -> Iterator[WithheldDataFinding]:
         by_log: dict[str, set[str]] = {}
-        for log, file, filled in self.history.statistics():
+        for log, file, filled in self.history.iter_file_statistics():
             if log in self.skipped:
                 continue
             self.searched.add(log)
             for permitted in self.permits:
-                beyond = set(filled).difference(allowed_names(list(filled), permitted, any_case))
+                beyond = set(filled).difference(find_allowed_columns(list(filled), permitted, any_case))
                 # Logs cut long values, so only a current file can show that they were replaced.
                 if file not in current:
-                    beyond.update(filled if self._filters_rows() else replaced_names(filled, permitted))
+                    beyond.update(
+                        filled if self._has_row_filter() else find_replaced_columns(filled, permitted)
+                    )
                 by_log.setdefault(log, set()).update(beyond)
         for log, beyond in sorted(by_log.items()):
             remedy = (
@@ -103,46 +112,48 @@ class WithheldDataSearch:
                 " prune again."
             )
             if log in self.history.shared:
-                remedy = self._why_kept(log)
+                remedy = self._explain_retention(log)
             if beyond:
                 yield WithheldDataFinding(log, sorted(beyond), current=False, remedy=remedy)
 
-    def _filters_rows(self) -> bool:
+    def _has_row_filter(self) -> bool:
         return any(
             term.code not in REPLACEMENTS for permitted in self.permits for term in permitted.obligations
         )
 
-    def _rewriting(self, beyond: Sequence[FileColumn]) -> str:
+    def _build_rewrite_remedy(self, beyond: Sequence[FileColumn]) -> str:
         """The statement for a current file. It empties a column only if readers get values that are not permitted."""
         lake, emptied, first = self.history.lake, set[str](), ""
         for column in (column for column in beyond if column.shown_as):
-            if self._is_flag(column.name):
+            if self._is_flag_column(column.name):
                 first = "Delete the flagged rows, and then run: "
-            elif column.origin == "alias" or self._shows_too_much(column.name):
+            elif column.origin == "alias" or self._has_visible_violation(column.name):
                 emptied.add(column.shown_as)
-        return first + lake.rewriting(sorted(emptied))
+        return first + lake.format_rewrite_statement(sorted(emptied))
 
-    def _is_flag(self, name: str) -> bool:
-        changes = (change for permitted in self.permits for change in changes_of_columns([name], permitted))
+    def _is_flag_column(self, name: str) -> bool:
+        changes = (
+            change for permitted in self.permits for change in resolve_column_obligations([name], permitted)
+        )
         return any(change.code == WITHOUT_FLAGGED for change in changes)
 
-    def _shows_too_much(self, name: str) -> bool:
+    def _has_visible_violation(self, name: str) -> bool:
         if name not in self._shown:
-            parts = (part[name] for part in self.history.lake.parts([name], self.history.lake.files))
+            parts = (part[name] for part in self.history.lake.iter_batches([name], self.history.lake.files))
             columns = (FileColumn(name, "shown", name, part.type, part.drop_null) for part in parts)
-            self._shown[name] = any(self._not_permitted([column]) for column in columns)
+            self._shown[name] = any(self._find_disallowed_columns([column]) for column in columns)
         return self._shown[name]
 
-    def _not_permitted(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
+    def _find_disallowed_columns(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
         """The columns that break a permit. Only a step gets the entries of lists."""
         beyond: list[FileColumn] = []
         for permitted in self.permits:
             terms = [term for term in permitted.obligations if term.code not in LISTS]
             without_lists = replace(permitted, obligations=terms)
-            beyond += (column for column, _ in beyond_permit(columns, without_lists, self.declared))
+            beyond += (column for column, _ in iter_permit_violations(columns, without_lists, self.declared))
         return beyond
 
-    def _why_kept(self, name: str) -> str:
+    def _explain_retention(self, name: str) -> str:
         if name in self.history.shared:
             return f"This file is retained for as long as {self.history.shared[name]} needs it."
         return (

@@ -27,12 +27,17 @@ from comity.node.client.column_schemas import (
     ComparedClass,
     ComparedColumns,
 )
-from comity.protocol.decision_inputs.column_classes import column_key, keys_of
-from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, column_spelled
-from comity.steps.enforcement.column_names import allowed_names, any_case, named, replaced_names
-from comity.steps.lifecycle.errors import StepRefused, unanswered
+from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name, escape_column_name
+from comity.steps.enforcement.column_names import (
+    any_case,
+    find_allowed_columns,
+    find_matching_columns,
+    find_replaced_columns,
+)
+from comity.steps.lifecycle.errors import StepRefused, translate_node_error
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn, LoadedColumns
@@ -51,51 +56,53 @@ class ColumnCopyDetector:
         """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
         self.copies = answer.column_copies
         try:
-            self._compared = self._client.compared_columns(answer.intent)
+            self._compared = self._client.get_compared_columns(answer.intent)
         except NotFoundError:
             # A node of an earlier release knows no copies.
             self._compared = ComparedColumns()
         except NodeError as exc:
-            raise unanswered(
+            raise translate_node_error(
                 StepRefused, "Cannot determine the data classes of the inputs", exc, answer
             ) from exc
 
     @property
-    def has_classes(self) -> bool:
+    def has_classified_inputs(self) -> bool:
         """Whether an input may have a classed column."""
         return self._compared.is_in_inputs if self._are_inputs_recorded else bool(self._compared.classes)
 
-    def note(self, asset: str, value: object, part: object) -> None:
+    def track_input(self, asset: str, value: object, part: object) -> None:
         """Remember the values of a loaded input, unless this `part` of it was loaded before."""
-        if not self.has_classes or (asset, part) in self._noted_parts:
+        if not self.has_classified_inputs or (asset, part) in self._noted_parts:
             return
         from comity.steps.enforcement.copy_matching import LoadedColumns
-        from comity.steps.tables.arrow import shows_no_value
-        from comity.steps.tables.column_values import columns_in_memory
+        from comity.steps.tables.arrow import redact_errors
+        from comity.steps.tables.column_values import iter_in_memory_columns
 
         self._loaded = self._loaded or LoadedColumns()
         classes = [compared for of_output in self._compared.classes.values() for compared in of_output]
-        columns = shows_no_value(lambda: list(columns_in_memory(value, unchanging=True)))()
+        columns = redact_errors(lambda: list(iter_in_memory_columns(value, unchanging=True)))()
         if columns:
             self._noted_parts.add((asset, part))
-        shows_no_value(self._loaded.add)(asset, columns, lambda name: bool(_classes_of(asset, name, classes)))
+        redact_errors(self._loaded.add_table)(
+            asset, columns, lambda name: bool(_get_input_column_classes(asset, name, classes))
+        )
 
-    def _classed_sources(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
+    def _get_classified_sources(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
         classes = self._compared.classes.get(asset, ())
         sources: dict[InputColumn, list[ComparedClass]] = {}
-        for column in self._loaded_columns():
-            if column_classes := _classes_of(column.asset, column.name, classes):
+        for column in self._list_loaded_columns():
+            if column_classes := _get_input_column_classes(column.asset, column.name, classes):
                 sources[column] = column_classes
         return sources
 
-    def _loaded_columns(self) -> list[InputColumn]:
+    def _list_loaded_columns(self) -> list[InputColumn]:
         return list(self._loaded.columns.values()) if self._loaded else []
 
-    def compares(self, asset: str) -> bool:
+    def needs_comparison(self, asset: str) -> bool:
         """Whether an output has to be compared, because it could get a class from a loaded column."""
-        return bool(self._classed_sources(asset))
+        return bool(self._get_classified_sources(asset))
 
-    def new_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
+    def find_new_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
         """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
 
         It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
@@ -113,12 +120,12 @@ class ColumnCopyDetector:
                     f"The table's index contains the values of `{copy.source}`. Give the index a name, or"
                     " remove it with reset_index(drop=True)."
                 )
-                raise unwritable("column_copied", text, column=copy.column, source=copy.source)
-        require_unmixed(output, copies, by_source=True)
+                raise build_unwritable_error("column_copied", text, column=copy.column, source=copy.source)
+        reject_mixed_columns(output, copies, by_source=True)
         for copy in (*self.copies, *copies):
             if copy.asset == output.asset:
                 self._client.warn(
-                    f"In {copy.asset}, {copy.in_words()}, so it inherits the same data classes and masking."
+                    f"In {copy.asset}, {copy.describe()}, so it inherits the same data classes and masking."
                 )
         return copies
 
@@ -127,52 +134,61 @@ class ColumnCopyDetector:
 
         Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
         """
-        from comity.steps.enforcement.copy_matching import matches
-        from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
+        from comity.steps.enforcement.copy_matching import find_copied_columns
+        from comity.steps.tables.column_values import UNNAMED_INDEX, iter_computed_columns
 
-        classed = self._classed_sources(output.asset)
-        loaded = self._loaded_columns()
+        classed = self._get_classified_sources(output.asset)
+        loaded = self._list_loaded_columns()
         known = {(copy.column, copy.source) for copy in self.copies if copy.asset == output.asset}
         classed = {
-            column: classes for column, classes in classed.items() if _counts_as_source(column, classed)
+            column: classes
+            for column, classes in classed.items()
+            if _is_copy_source_candidate(column, classed)
         }
 
-        def declared_sources(name: str) -> list[str]:
-            notes = (note for note in form.column_notes if named([note.name], name))
+        def get_declared_sources(name: str) -> list[str]:
+            notes = (note for note in form.column_notes if find_matching_columns([note.name], name))
             return [source for note in notes for source in note.sources]
 
         @cache
-        def unjudged_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
-            is_withheld = name != UNNAMED_INDEX and not allowed_names([name], output, any_case)
+        def find_unevaluated_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
+            is_withheld = name != UNNAMED_INDEX and not find_allowed_columns([name], output, any_case)
             if is_withheld:
                 return {}
             sources: dict[InputColumn, list[ComparedClass]] = {}
             for source, source_classes in classed.items():
                 if (name, source.name) in known:
                     continue
-                unjudged = list(_unjudged_classes(name, declared_sources(name), source.name, source_classes))
+                unjudged = list(
+                    _iter_unevaluated_classes(name, get_declared_sources(name), source.name, source_classes)
+                )
                 if unjudged:
                     sources[source] = unjudged
             return sources
 
-        def earlier_sources(name: str) -> list[InputColumn]:
+        def find_previously_copied_sources(name: str) -> list[InputColumn]:
             """The unjudged sources that this column copied whole in recent runs. A small table cannot show that."""
             whole = (copy for copy in self._compared.earlier if copy.is_whole)
             names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
-            return [source for source in unjudged_sources(name) if source.name in names]
+            return [source for source in find_unevaluated_sources(name) if source.name in names]
 
         copies: dict[tuple[str, str], ColumnCopy] = {}
-        for match in matches(
-            columns_computed(table), loaded, lambda name: list(unjudged_sources(name)), earlier_sources
+        for match in find_copied_columns(
+            iter_computed_columns(table),
+            loaded,
+            lambda name: list(find_unevaluated_sources(name)),
+            find_previously_copied_sources,
         ):
-            if copy := self._copy_or_warn(output.asset, match, unjudged_sources(match.column)[match.source]):
+            if copy := self._build_copy_or_warn(
+                output.asset, match, find_unevaluated_sources(match.column)[match.source]
+            ):
                 other = copies.get((copy.column, copy.source), copy)
                 classes = sorted({*copy.classes, *other.classes})
                 is_whole = copy.is_whole or other.is_whole
                 copies[copy.column, copy.source] = replace(copy, classes=classes, is_whole=is_whole)
         return [copies[names] for names in sorted(copies)]
 
-    def _copy_or_warn(
+    def _build_copy_or_warn(
         self, asset: str, match: CopyMatch, classes: Sequence[ComparedClass]
     ) -> ColumnCopy | None:
         """The copy that a match stands for, with the classes that need a decision.
@@ -180,13 +196,13 @@ class ColumnCopyDetector:
         Returns None, and at most warns, in three cases: the policy lists the column as plain, the match may be chance,
         or all classes belong to coalitions whose edition knows no copies.
         """
-        classes = [compared for compared in classes if _exact_key(match.column) not in compared.plain]
+        classes = [compared for compared in classes if _compute_exact_key(match.column) not in compared.plain]
         counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
         copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
         if not classes:
             if copy.is_whole:
                 self._client.warn(
-                    f"In {asset}, {copy.in_words()} but is NOT masked, because the policy lists it under"
+                    f"In {asset}, {copy.describe()} but is NOT masked, because the policy lists it under"
                     f" `plain`. To mask it, add `{copy.column}` to the rule."
                 )
             return None
@@ -200,13 +216,15 @@ class ColumnCopyDetector:
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
             self._client.warn(
-                f"In {asset}, {copy.in_words()}, but the coalition's rules do not apply to copied columns"
+                f"In {asset}, {copy.describe()}, but the coalition's rules do not apply to copied columns"
                 f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
             )
         return copy if counted else None
 
 
-def _counts_as_source(column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]) -> bool:
+def _is_copy_source_candidate(
+    column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]
+) -> bool:
     """Whether copies of an input column are searched for.
 
     A replacement names a column without its input, so it matches that name in all inputs. If some of these columns
@@ -217,45 +235,49 @@ def _counts_as_source(column: InputColumn, classed: Mapping[InputColumn, Sequenc
     return column in (with_class or same_name)
 
 
-def _matching_keys(name: str) -> set[str]:
+def _compute_matching_keys(name: str) -> set[str]:
     """The keys, in hex, of a column's name, of that name without a join's ending, and of matching wildcards."""
-    return {key.hex() for key in keys_of(column_spelled(name))}
+    return {key.hex() for key in compute_matching_keys(escape_column_name(name))}
 
 
-def _exact_key(name: str) -> str:
-    return column_key(column_spelled(name)).hex()
+def _compute_exact_key(name: str) -> str:
+    return compute_column_key(escape_column_name(name)).hex()
 
 
-def _classes_of(asset: str, name: str, classes: Iterable[ComparedClass]) -> list[ComparedClass]:
+def _get_input_column_classes(asset: str, name: str, classes: Iterable[ComparedClass]) -> list[ComparedClass]:
     """The classes that a column of an input has. An own input is named without its member."""
-    asset = asset_spelled(asset)
+    asset = escape_asset_name(asset)
     column_classes: list[ComparedClass] = []
     for compared in classes:
         for input_id, keys in compared.read.items():
-            is_this_input = input_id == ANY_INPUT or asset in (input_id, AssetName.of_id(input_id).path)
-            if is_this_input and not _matching_keys(name).isdisjoint(keys):
+            is_this_input = input_id == ANY_INPUT or asset in (input_id, AssetName.from_id(input_id).path)
+            if is_this_input and not _compute_matching_keys(name).isdisjoint(keys):
                 column_classes.append(compared)
     return column_classes
 
 
-def _unjudged_classes(
+def _iter_unevaluated_classes(
     name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
 ) -> Iterator[ComparedClass]:
     """The classes of a source that the voters have not considered for a column with this name and declared sources."""
-    voters_know_source = any(_exact_key(source) in _matching_keys(origin) for origin in (name, *declared))
+    voters_know_source = any(
+        _compute_exact_key(source) in _compute_matching_keys(origin) for origin in (name, *declared)
+    )
     for compared in classes:
-        if _exact_key(name) in compared.settled:  # It has the class already, or a policy lists it as plain.
+        if (
+            _compute_exact_key(name) in compared.settled
+        ):  # It has the class already, or a policy lists it as plain.
             continue
         # A replacement follows neither a declared source nor the ending that a join adds.
         if compared.column_class == REPLACED:
-            is_source_replaced = _exact_key(source) in compared.read[ANY_INPUT]
-            if is_source_replaced and _exact_key(source) != _exact_key(name):
+            is_source_replaced = _compute_exact_key(source) in compared.read[ANY_INPUT]
+            if is_source_replaced and _compute_exact_key(source) != _compute_exact_key(name):
                 yield compared
-        elif not voters_know_source and _matching_keys(name).isdisjoint(compared.settled):
+        elif not voters_know_source and _compute_matching_keys(name).isdisjoint(compared.settled):
             yield compared
 
 
-def require_unmixed(
+def reject_mixed_columns(
     output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
 ) -> None:
     """Refuse a column that mixes classed and other values, if a permit withholds or replaces the classed values.
@@ -273,18 +295,18 @@ def require_unmixed(
         name = copy.source if by_source else copy.column
         # A permit's list has only the output's columns. A source that it lacks may still be allowed.
         can_tell_by_name = not (by_source and output.columns)
-        is_withheld = not allowed_names([name], output, any_case) and can_tell_by_name
-        if is_withheld or replaced_names([name], output):
+        is_withheld = not find_allowed_columns([name], output, any_case) and can_tell_by_name
+        if is_withheld or find_replaced_columns([name], output):
             text = (
-                f"Column {copy.in_words()}, which the permit {'withholds' if is_withheld else 'masks'}."
+                f"Column {copy.describe()}, which the permit {'withholds' if is_withheld else 'masks'}."
                 " Remove those values or drop the column. If the values are safe to keep, list the column"
                 " under `plain` in the policy."
             )
-            raise unwritable("column_copied", text, column=copy.column, source=copy.source)
+            raise build_unwritable_error("column_copied", text, column=copy.column, source=copy.source)
 
 
-def copy_causes(copies: Iterable[ColumnCopy]) -> list[CodedReason]:
+def build_column_copy_causes(copies: Iterable[ColumnCopy]) -> list[CodedReason]:
     return [
-        CodedReason("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
+        CodedReason("column_copied", {"column": copy.column, "source": copy.source}, message=copy.describe())
         for copy in copies
     ]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from comity.steps.engines.table import Query
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.storage.interfaces import MeasuredVersion
-from comity.steps.tables.formats import is_batch_frame
+from comity.steps.tables.formats import is_spark_batch_frame
 
 if TYPE_CHECKING:
     from comity.steps.engines.publishing import PublishResult
@@ -25,13 +25,13 @@ class EngineOutput(InPlaceOutputWriter):
         """Apply the permit, check the rows and hash them, in one transaction of the engine."""
 
     @abstractmethod
-    def look(self) -> Mapping[str, MeasuredVersion]:
+    def inspect_written_table(self) -> Mapping[str, MeasuredVersion]:
         """Check and hash the table that the step has written."""
 
-    def apply(self) -> None:
-        if isinstance(self.value, Query) or is_batch_frame(self.value):
+    def apply_permit(self) -> None:
+        if isinstance(self.value, Query) or is_spark_batch_frame(self.value):
             self._published = self.publish()
             self.restricted = self._published.restricted
 
-    def stored(self) -> Mapping[str, MeasuredVersion]:
-        return self.look() if self._published is None else self._published.contents
+    def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
+        return self.inspect_written_table() if self._published is None else self._published.contents

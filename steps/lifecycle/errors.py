@@ -17,7 +17,7 @@ from comity.node.client import (
 )
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
@@ -59,7 +59,7 @@ class StepError(ComityError):
         node_error: NodeError | None = None,
     ) -> None:
         # A copy of a column may be the only reason for a restriction that stops the step.
-        copies = (copy.in_words() for copy in (answer.column_copies if answer is not None else ()))
+        copies = (copy.describe() for copy in (answer.column_copies if answer is not None else ()))
         super().__init__(
             message + "".join(f" ({words})" for words in dict.fromkeys(copies) if words not in message)
         )
@@ -85,7 +85,7 @@ class StepError(ComityError):
             return True
         # A denial by the node comes first, and the decision's causes explain it.
         causes = self.causes[1:] if self.node_error is not None else self.causes
-        declared = set(map(_declared_retry, causes))
+        declared = set(map(_get_cause_retryability, causes))
         return True in declared and False not in declared
 
     @property
@@ -153,8 +153,8 @@ class NodeUnavailable(StepError):
     """The node didn't respond. This doesn't mean that the step was refused, so a retry may succeed."""
 
 
-def _declared_retry(cause: CodedReason) -> bool | None:
-    from comity.node.client.retries import declared_retry
+def _get_cause_retryability(cause: CodedReason) -> bool | None:
+    from comity.node.client.retries import get_retry_flag
 
     if cause.rule:
         # The author of a policy may give a rule any reason.
@@ -162,7 +162,7 @@ def _declared_retry(cause: CodedReason) -> bool | None:
     if cause.code == "lineage_of_another":
         # The store has another generation: the input was replaced, or its copy has not arrived yet.
         return "found" in cause.parameters
-    return declared_retry(cause.code, "bridge", "cause", "node")
+    return get_retry_flag(cause.code, "bridge", "cause", "node")
 
 
 def _is_outage(error: BaseException | None) -> bool:
@@ -172,12 +172,12 @@ def _is_outage(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in _OUTAGES
 
 
-def missing(message: str, asset: str) -> InputMissing:
+def build_input_missing_error(message: str, asset: str) -> InputMissing:
     """The error for an input whose file is missing."""
     return InputMissing(message, [CodedReason("file_missing", {"asset": asset})], is_local=False)
 
 
-def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
+def build_store_error(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [CodedReason("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
@@ -186,31 +186,33 @@ def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefu
 
 
 @contextlib.contextmanager
-def refusing(kind: type[StepRefused], what: str, answer: StepResponse | None) -> Generator[None]:
+def translate_store_errors(
+    kind: type[StepRefused], what: str, answer: StepResponse | None
+) -> Generator[None]:
     """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
-    what = assets_as_written(what)
+    what = unescape_asset_names(what)
     try:
         yield
     except UnwritableError as exc:
         raise kind(f"{what}: {exc}", [exc.cause], answer) from exc
     except (FileError, ConfigError) as exc:
-        raise unusable(kind, what, exc) from exc
+        raise build_store_error(kind, what, exc) from exc
 
 
-def unanswered(
+def translate_node_error(
     kind: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
 ) -> StepError:
     """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
     if not isinstance(error, DENIED):
-        return unavailable(what, error)
+        return build_node_unavailable_error(what, error)
     causes = [CodedReason(error.code, message=format_clause(error.message))]
     if answer is not None and answer.outcome == "refuse" and answer.causes:
         causes += answer.causes
-        what += f" ({'; '.join(cause.in_words() for cause in answer.causes)})"
+        what += f" ({'; '.join(cause.describe() for cause in answer.causes)})"
     return kind(f"{what}: {error}", causes, answer, node_error=error)
 
 
-def unavailable(what: str, error: ComityError) -> NodeUnavailable:
+def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:
     """The error of a step whose node could not be asked; `what` says what that prevents."""
     node_error = error if isinstance(error, NodeError) else None
     cause = CodedReason(node_error.code if node_error is not None else "config_wrong", message=str(error))

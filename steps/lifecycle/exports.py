@@ -17,19 +17,24 @@ from comity.node.client import CodedReason, NodeClient, NodeError, PermittedOutp
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_detection import suggest_export
 from comity.node.client.export_schemas import ExportTerms, ReturnedColumns
-from comity.node.client.problems import first_of
-from comity.protocol.decision_inputs.column_classes import names_among
-from comity.protocol.decision_inputs.value_obligations import columns_of
+from comity.node.client.problems import format_truncated_list
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
 from comity.protocol.errors import ComityError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, parts_of, pattern_spelled
-from comity.steps.enforcement.export_checks import may_be_value, name_of, require_list
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    escape_asset_name,
+    escape_asset_pattern,
+    split_asset_name,
+)
+from comity.steps.enforcement.export_checks import get_asset_path, looks_like_email, require_allowlist
 from comity.steps.enforcement.obligations import NAMED_MAX
 from comity.steps.engines.exports import ColumnReporter
 from comity.steps.engines.table import Query
-from comity.steps.node_access.node_location import project_policies
+from comity.steps.node_access.node_location import read_project_policies
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.evidence.direct_writes import DirectWrite
@@ -57,15 +62,17 @@ class StepExports:
         self._notes: dict[str, ReturnedColumns] = {}
         self._unseen: set[str] = set()
 
-    def adapted(self, output: PermittedOutput) -> PermittedOutput:
+    def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
         """An output with its harmless values. If its result is sent unseen, nothing is taken out of it."""
         if output.export is None:
             return output
         if output.asset in self._unseen:
             return replace(output, columns=[], all_columns=True, ended={}, classed=[], export=_UNSEEN)
-        if not output.export.is_searched:
+        if not output.export.is_scanned_for_pii:
             return output
-        return replace(output, export=replace(output.export, harmless=self._lines_of(output.asset).harmless))
+        return replace(
+            output, export=replace(output.export, harmless=self._get_local_settings(output.asset).harmless)
+        )
 
     # The lines in the project's policy
 
@@ -73,7 +80,7 @@ class StepExports:
     def _policies(self) -> list[dict[str, Any]]:
         policies: list[dict[str, Any]] = []
         if self._project is not None:
-            for texts in project_policies(self._project):
+            for texts in read_project_policies(self._project):
                 # The node has said what is wrong with such a file.
                 with contextlib.suppress(KeyError, ValueError, RecursionError):
                     policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
@@ -83,32 +90,38 @@ class StepExports:
     def is_closed(self) -> bool:
         return any(policy.get("closed") for policy in self._policies)
 
-    def _lines_of(self, asset: str) -> _LocalPolicySettings:
+    def _get_local_settings(self, asset: str) -> _LocalPolicySettings:
         if asset not in self._lines:
-            entries = [_entry_in(policy, asset) for policy in self._policies]
+            entries = [_find_policy_entry(policy, asset) for policy in self._policies]
             self._lines[asset] = _LocalPolicySettings(
-                [value for table in (*self._policies, *entries) for value in _texts_in(table, "harmless")],
-                [call for entry in entries for call in _texts_in(entry, "own_writes")],
+                [
+                    value
+                    for table in (*self._policies, *entries)
+                    for value in _get_string_list(table, "harmless")
+                ],
+                [call for entry in entries for call in _get_string_list(entry, "own_writes")],
             )
         return self._lines[asset]
 
     # Steps that ship data themselves
 
-    def warn_of_own_writes(self, output: PermittedOutput, scan: Callable[[], Sequence[DirectWrite]]) -> None:
+    def warn_about_direct_writes(
+        self, output: PermittedOutput, scan: Callable[[], Sequence[DirectWrite]]
+    ) -> None:
         """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
         if output.export is None or output.asset in self._own_writes:
             return
-        places, line = self._unaccepted(output, map(_place_of, scan()))
+        places, line = self._find_unaccepted_writes(output, map(_format_call_site, scan()))
         if places:
             self._client.warn(
-                f"The code for {name_of(output)} appears to write or upload data directly: {places}. Comity"
+                f"The code for {get_asset_path(output)} appears to write or upload data directly: {places}. Comity"
                 " restricts only the table that the step returns, so any file written this way still"
                 " contains all columns. Move the call into a second `outgoing` asset that reads"
-                f" {name_of(output)}. If the call does not send any of this data, add `{line}` to the"
+                f" {get_asset_path(output)}. If the call does not send any of this data, add `{line}` to the"
                 " asset's policy entry."
             )
 
-    def warn_if_sent(
+    def warn_if_undeclared_export(
         self,
         output: PermittedOutput,
         scan: Callable[[], Sequence[DirectWrite]],
@@ -126,65 +139,73 @@ class StepExports:
             return
         if not self.is_closed:
             return
-        writes = [_place_of(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)]
-        places, line = self._unaccepted(
+        writes = [
+            _format_call_site(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)
+        ]
+        places, line = self._find_unaccepted_writes(
             output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
         )
         if places:
             self._client.warn(
-                f"{name_of(output)} is not declared as an export, but it appears to write or upload data"
+                f"{get_asset_path(output)} is not declared as an export, but it appears to write or upload data"
                 f" elsewhere: {places}. All of its columns could be exposed that way. If the data goes to a"
                 ' third party, add a policy entry for the asset with data_class = "outgoing". Otherwise,'
                 f" add `{line}` to the entry that covers it."
             )
 
-    def warn_if_suggested(self, output: PermittedOutput, reason: str) -> None:
+    def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
         """Under a closed policy, warn if an asset's location suggests an export and no entry acknowledges that."""
         if not reason or output.export is not None or not self.is_closed:
             return
-        patterns = (_entry_in(policy, output.asset).get("pattern", "*/**") for policy in self._policies)
-        paths = (AssetName.of_id(pattern).path for pattern in patterns)
+        patterns = (
+            _find_policy_entry(policy, output.asset).get("pattern", "*/**") for policy in self._policies
+        )
+        paths = (AssetName.from_id(pattern).path for pattern in patterns)
         if all("*" in path and not suggest_export(path) for path in paths):
             self._client.warn(
-                f"{name_of(output)} looks like an export (it has {reason}), but the policy does not treat it"
+                f"{get_asset_path(output)} looks like an export (it has {reason}), but the policy does not treat it"
                 ' as one. Add an entry for it with data_class = "outgoing" or "internal", and publish'
                 " the policy."
             )
 
-    def _unaccepted(self, output: PermittedOutput, writes: Iterable[tuple[str, str]]) -> tuple[str, str]:
+    def _find_unaccepted_writes(
+        self, output: PermittedOutput, writes: Iterable[tuple[str, str]]
+    ) -> tuple[str, str]:
         """The places of the calls that an asset's entry does not accept, and the line that would accept all."""
-        accepted = self._lines_of(output.asset).own_writes
+        accepted = self._get_local_settings(output.asset).own_writes
         others = [(call, place) for call, place in writes if call not in accepted]
         self._own_writes[output.asset] = places = [place for _, place in others]
         if not places:
             return "", ""
-        from comity.protocol.serialization.toml_values import quote
+        from comity.protocol.serialization.toml_values import quote_toml_string
 
-        calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(call for call, _ in others)))))
+        calls = ", ".join(map(quote_toml_string, dict.fromkeys((*accepted, *(call for call, _ in others)))))
         return ", ".join(places[:NAMED_MAX]), f"own_writes = [{calls}]"
 
-    def require_sendable(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
+    def require_uninspected_export_allowed(
+        self, output: PermittedOutput, answer: StepResponse, what: str
+    ) -> None:
         """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
 
         Raises:
             UnwritableError: the step has no input, or one that is no closed export. Or the permit asks for more.
         """
-        export, name = output.export, name_of(output)
+        export, name = output.export, get_asset_path(output)
         if export is None:
             return
-        others = self._other_inputs(answer)
+        others = self._list_non_closed_inputs(answer)
         is_whole = export.is_whole and not output.obligations
         if export.kind != "unplaced" and self._form.inputs and not others and is_whole:
             return
-        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+        self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
         if export.kind == "unplaced":
-            require_list(output)
+            require_allowlist(output)
         why = "its permit masks or withholds some of the data"
         if others:
             why = f"this one reads {', '.join(others[:NAMED_MAX])}"
         elif not self._form.inputs:
             why = "this one has no inputs"
-        table = f"{parts_of(name)[-1]}_table"
+        table = f"{split_asset_name(name)[-1]}_table"
         text = (
             f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"
             f" may read only closed exports, but {why}. Split it into two assets. The first, such as"
@@ -193,63 +214,68 @@ class StepExports:
             f" the columns, run `{export.review}`. If the asset does not export any data, set data_class ="
             ' "internal" in its entry instead.'
         )
-        raise unwritable("export_unseen", text, asset=output.asset)
+        raise build_unwritable_error("export_unseen", text, asset=output.asset)
 
-    def send_unseen(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
+    def mark_export_uninspected(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
         """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
-        self.require_sendable(output, answer, what)
+        self.require_uninspected_export_allowed(output, answer, what)
         self._unseen.add(output.asset)
-        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+        self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
 
-    def _other_inputs(self, answer: StepResponse) -> list[str]:
+    def _list_non_closed_inputs(self, answer: StepResponse) -> list[str]:
         """The inputs that are no closed exports. A form names an own asset without its member."""
-        member = AssetName.of_id(answer.outputs[0].asset).member
+        member = AssetName.from_id(answer.outputs[0].asset).member
         names = {entry.asset for entry in self._form.inputs}
         closed = {
             *answer.closed_inputs,
-            *(AssetName.of_id(asset).without(member) for asset in answer.closed_inputs),
+            *(AssetName.from_id(asset).to_relative_name(member) for asset in answer.closed_inputs),
         }
-        return sorted(name for name in names if asset_spelled(name) not in closed)
+        return sorted(name for name in names if escape_asset_name(name) not in closed)
 
     # Notes for the review
 
-    def note(self, returned: ReturnedColumns) -> None:
+    def report_columns(self, returned: ReturnedColumns) -> None:
         self._notes[returned.asset] = replace(returned, own_writes=self._own_writes.get(returned.asset, []))
-        send_note(self._client, self._form, self._notes[returned.asset])
+        send_column_report(self._client, self._form, self._notes[returned.asset])
 
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
         """Report the columns of an asset that nothing reads, because its store may not show them to Comity."""
-        name = AssetName.of_id(output.asset).path
+        name = AssetName.from_id(output.asset).path
         is_unread = any(form.has_reader is False and form.asset == name for form in self._form.outputs)
         if is_unread and output.export is None and self.is_closed:
             # The value's own class may raise anything.
             with contextlib.suppress(Exception):
-                self.note(ReturnedColumns(output.asset, _names_in(value)))
+                self.report_columns(ReturnedColumns(output.asset, _list_column_names(value)))
 
-    def warn_of_unreached(self, outputs: Iterable[PermittedOutput]) -> None:
+    def warn_about_unreached_exports(self, outputs: Iterable[PermittedOutput]) -> None:
         """After a step has stopped at an export without an allowlist, list the others that also need one."""
-        unlisted = (output for output in outputs if output.has_list and not output.columns)
-        if names := sorted({name_of(output) for output in unlisted if output.asset not in self._notes}):
+        unlisted = (output for output in outputs if output.has_allowlist and not output.columns)
+        if names := sorted(
+            {get_asset_path(output) for output in unlisted if output.asset not in self._notes}
+        ):
             self._client.warn(
-                f"The step stopped before Comity could inspect the columns of {first_of(names)}. Repeat the"
+                "The step stopped before Comity could inspect the columns of"
+                f" {format_truncated_list(names)}. Repeat the"
                 " run and the policy review for each of these exports, or add `keep = [...]` to their"
                 " policy entries manually."
             )
 
-    def note_stop(self, causes: Iterable[CodedReason]) -> None:
+    def report_blocking_personal_columns(self, causes: Iterable[CodedReason]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
             if returned := self._notes.get(str(cause.parameters.get("asset"))):
-                personal = names_among(returned.columns, columns_of(cause.parameters))
-                self.note(replace(returned, personal=personal))
+                personal = filter_listed_columns(
+                    returned.columns, resolve_obligation_columns(cause.parameters)
+                )
+                self.report_columns(replace(returned, personal=personal))
 
 
-def _place_of(write: DirectWrite) -> tuple[str, str]:
+def _format_call_site(write: DirectWrite) -> tuple[str, str]:
     line = f":{write.line}" if write.line else ""
     return write.call, f"{write.call} in {Path(write.path).name}{line}"
 
 
-def note_table(
+def report_table_columns(
     output: PermittedOutput, value: object, describe: Callable[[object], object], note: ColumnReporter
 ) -> object:
     """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
@@ -259,45 +285,45 @@ def note_table(
     """
     if isinstance(value, Query):
         return value
-    from comity.steps.tables.column_shapes import shapes_in
-    from comity.steps.tables.column_values import read_twice
+    from comity.steps.tables.column_shapes import compute_column_shapes
+    from comity.steps.tables.column_values import tee_table
 
     table, names = value, list[str]()
     # The check of the result says what is wrong with it.
     with contextlib.suppress(ComityError):
-        names = _names_in(table := describe(value))
+        names = _list_column_names(table := describe(value))
     if not names:
         return value
-    undecided = output.columns_to_describe(names)
+    undecided = output.find_columns_to_profile(names)
     if undecided:
-        readable, kept = read_twice(value)
+        readable, kept = tee_table(value)
         table, value = table if readable is value else describe(readable), kept
-    note(ReturnedColumns(output.asset, names, shapes_in(table, undecided) if undecided else []))
+    note(ReturnedColumns(output.asset, names, compute_column_shapes(table, undecided) if undecided else []))
     return value
 
 
-def _names_in(table: object) -> list[str]:
+def _list_column_names(table: object) -> list[str]:
     """The columns of a table, of one that a store has shown, or of several."""
-    from comity.steps.tables.table_inspection import InspectedTable, columns_in
+    from comity.steps.tables.table_inspection import InspectedTable, find_column_names
 
     if isinstance(table, InspectedTable):
         return list(table.names)
-    names = columns_in(table)
+    names = find_column_names(table)
     if names is None and isinstance(table, Mapping):
         parts = cast("Mapping[object, object]", table).values()
-        names = list(dict.fromkeys(name for part in parts for name in _names_in(part)))
+        names = list(dict.fromkeys(name for part in parts for name in _list_column_names(part)))
     return names or []
 
 
-def in_audit_mode(answer: StepResponse, name: str) -> PermittedOutput | None:
+def build_audit_mode_export(answer: StepResponse, name: str) -> PermittedOutput | None:
     """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
     for asset in answer.exports:
-        if AssetName.of_id(asset).path == asset_spelled(name):
+        if AssetName.from_id(asset).path == escape_asset_name(name):
             return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
     return None
 
 
-def observe(
+def report_audit_mode_output(
     client: NodeClient, form: StepRequest, answer: StepResponse, name: str, table: Callable[[], object]
 ) -> None:
     """Tell the node which columns of an output in audit mode look personal, and note those of an export.
@@ -305,56 +331,58 @@ def observe(
     Nothing here stops the step, and nothing is computed that could be read only once.
     """
     with contextlib.suppress(Exception):
-        from comity.steps.tables.column_shapes import shapes_in
-        from comity.steps.tables.contact_values import contact_columns
-        from comity.steps.tables.duckdb_types import is_relation
+        from comity.steps.tables.column_shapes import compute_column_shapes
+        from comity.steps.tables.contact_values import find_contact_columns
+        from comity.steps.tables.duckdb_types import is_duckdb_relation
 
         described = table()
-        if columns := contact_columns(described):
-            RetryingClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(name), columns))
-        output = in_audit_mode(answer, name)
-        if output is not None and (names := _names_in(described)):
-            shapes = [] if is_relation(described) else shapes_in(described)
-            send_audit_note(client, form, ReturnedColumns(output.asset, names, shapes))
+        if columns := find_contact_columns(described):
+            RetryingClient(client, 0.0).report_contact_columns(
+                ContactColumns(escape_asset_name(name), columns)
+            )
+        output = build_audit_mode_export(answer, name)
+        if output is not None and (names := _list_column_names(described)):
+            shapes = [] if is_duckdb_relation(described) else compute_column_shapes(described)
+            send_audit_column_report(client, form, ReturnedColumns(output.asset, names, shapes))
 
 
-def send_audit_note(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> None:
+def send_audit_column_report(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> None:
     """Call `send_note` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
     step_client = client if isinstance(client, RetryingClient) else RetryingClient(client, 0.0)
-    for text in send_note(client, form, returned):
+    for text in send_column_report(client, form, returned):
         step_client.warn(text)
 
 
-def send_note(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> list[str]:
+def send_column_report(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> list[str]:
     """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
-    name = AssetName.of_id(returned.asset).path
-    outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
+    name = AssetName.from_id(returned.asset).path
+    outputs = (output for output in form.outputs if escape_asset_name(output.asset) in (name, returned.asset))
     output = next(outputs, None)
     if output is None:
         return []
     inputs = sorted({entry.asset for entry in form.inputs})
     note = replace(
         returned,
-        columns=[column for column in returned.columns if not may_be_value(column)],
-        shapes=[shape for shape in returned.shapes if not may_be_value(shape.name)],
+        columns=[column for column in returned.columns if not looks_like_email(column)],
+        shapes=[shape for shape in returned.shapes if not looks_like_email(shape.name)],
         sign=output.sign,
         inputs=inputs if output.reads is None else output.reads,
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )
     with contextlib.suppress(NodeError):
-        return RetryingClient(client, 0.0).returned_columns(note).warnings
+        return RetryingClient(client, 0.0).report_returned_columns(note).warnings
     return []
 
 
-def _entry_in(policy: dict[str, Any], asset: str) -> dict[str, Any]:
+def _find_policy_entry(policy: dict[str, Any], asset: str) -> dict[str, Any]:
     """The first entry of a policy file that matches an asset. A malformed file has none."""
     with contextlib.suppress(TypeError, KeyError, AttributeError):
         for entry in policy.get("assets", ()):
-            if pattern_matches(pattern_spelled(entry["pattern"]), asset):
+            if matches_pattern(escape_asset_pattern(entry["pattern"]), asset):
                 return dict(entry)
     return {}
 
 
-def _texts_in(table: dict[str, Any], key: str) -> list[str]:
+def _get_string_list(table: dict[str, Any], key: str) -> list[str]:
     values: list[object] = table[key] if isinstance(table.get(key), list) else []
     return [value for value in values if isinstance(value, str)]

@@ -29,13 +29,18 @@ from comity.node.client.share_schemas import (
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.lifecycle.errors import ReadRefused, unanswered
+from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.lifecycle.keys import PAUSE_S, RENEWALS_MAX
-from comity.steps.storage.disk.large_files import InMemoryFile, under_salt
-from comity.steps.storage.disk.sealed_files import sealed_in
+from comity.steps.storage.disk.large_files import InMemoryFile, apply_salt
+from comity.steps.storage.disk.sealed_files import parse_sealed_file
 from comity.steps.storage.files.storage import FormattedFile
-from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion, words_of
-from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, as_sentence, unwritable
+from comity.steps.storage.interfaces import (
+    FileError,
+    FileMissingError,
+    StoredVersion,
+    describe_asset_partition,
+)
+from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.node.client import StepResponse
@@ -64,7 +69,7 @@ class FetchingStep(Protocol):
     @property
     def has_permit(self) -> bool: ...
 
-    def renew(self) -> StepResponse: ...
+    def renew_permit(self) -> StepResponse: ...
 
 
 @dataclass
@@ -87,7 +92,7 @@ class SharedInput:
 
     @property
     def _writer(self) -> str:
-        return AssetName.of_id(self.name).member
+        return AssetName.from_id(self.name).member
 
     @cached_property
     def _files(self) -> dict[str, PartnerFile]:
@@ -98,24 +103,25 @@ class SharedInput:
                 " that writes an asset and is not in audit mode."
             )
             raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)], course.answer)
-        files = self._patiently(
-            lambda: share_client.partner_files(course.client, course.answer.intent, self.name)
+        files = self._call_with_retries(
+            lambda: share_client.list_partner_files(course.client, course.answer.intent, self.name)
         )
         return {file.partition: file for file in files}
 
-    def reach(self, partition: str) -> None:
+    def prefetch(self, partition: str) -> None:
         """Fetch the first range of a partition, with the small partitions that follow it. Raises as `find`."""
         if partition in self._ahead or partition not in self._files:
             return
-        files = list(self._with_following(partition))
+        files = list(self._iter_prefetch_files(partition))
         if files[0].size > self.bytes_max:
             text = (
-                f"The file for {words_of(self.name, partition)} is {files[0].size:,} bytes, which exceeds"
+                f"The file for {describe_asset_partition(self.name, partition)} is {files[0].size:,} bytes,"
+                " which exceeds"
                 f" the limit of {self.bytes_max:,} bytes for partner tables. Read it with"
                 " GovernedFilesIOManager or comity.Files, and increase `partner_bytes_max`."
             )
-            raise unwritable("table_too_large", text, bytes_max=self.bytes_max)
-        sizes, data = self._patiently(lambda: self._range([file.version for file in files], 0))
+            raise build_unwritable_error("table_too_large", text, bytes_max=self.bytes_max)
+        sizes, data = self._call_with_retries(lambda: self._fetch_range([file.version for file in files], 0))
         for file, size in zip(files, sizes, strict=False):
             if size > file.size * SEAL_SHARE + SEAL_BYTES:
                 raise FileError(
@@ -124,9 +130,9 @@ class SharedInput:
                 )
             self._ahead[file.partition], data = (size, bytes(data[:size])), data[size:]
             self._asked.add(file.partition)
-        self._note_progress(min(FILE_RANGE_BYTES, sum(sizes)))
+        self._report_progress(min(FILE_RANGE_BYTES, sum(sizes)))
 
-    def _with_following(self, partition: str) -> Iterator[PartnerFile]:
+    def _iter_prefetch_files(self, partition: str) -> Iterator[PartnerFile]:
         yield (first := self._files[partition])
         if sum(len(data) for _, data in self._ahead.values()) > AHEAD_BYTES_MAX:
             return
@@ -139,20 +145,20 @@ class SharedInput:
                 return
             yield file
 
-    def find(self, partition: str) -> StoredVersion[FormattedFile]:
+    def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
         """Raises: StepError: the writer gives no file. FileError, UnwritableError: it is too large, or malformed."""
-        self.reach(partition)
-        words, file = words_of(self.name, partition), self._files.get(partition)
+        self.prefetch(partition)
+        words, file = describe_asset_partition(self.name, partition), self._files.get(partition)
         if file is None:
             raise FileMissingError(
                 f"{self._writer} had no valid version of {words} when this step was permitted."
             )
         data, where = (
-            self._whole(file, *self._ahead.pop(partition)),
+            self._download_file(file, *self._ahead.pop(partition)),
             f"{words} (fetched from {self._writer})",
         )
         form: FileFormat = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
-        sealed = sealed_in(Path(where), data.getvalue()) if file.sealed else None
+        sealed = parse_sealed_file(Path(where), data.getvalue()) if file.sealed else None
         if sealed is not None:
             return replace(FormattedFile(sealed, form).as_version(where, b""), fetched=True)
         salt = b""
@@ -161,10 +167,10 @@ class SharedInput:
             salt = data.read()
             data.truncate(end)
         plain = InMemoryFile(Path(where), data.getvalue(), hashlib.sha256(data.getvalue()).hexdigest())
-        version = FormattedFile(under_salt(plain, salt), form).as_version(where, b"")
+        version = FormattedFile(apply_salt(plain, salt), form).as_version(where, b"")
         return replace(version, sidecar=b"", fetched=True)
 
-    def _whole(self, file: PartnerFile, size: int, first: bytes) -> io.BytesIO:
+    def _download_file(self, file: PartnerFile, size: int, first: bytes) -> io.BytesIO:
         data = io.BytesIO()
         data.write(first)
         if data.tell() >= size:
@@ -172,9 +178,11 @@ class SharedInput:
         with ThreadPoolExecutor(RANGES_AT_ONCE) as threads:
             asked: deque[Future[tuple[tuple[int, ...], memoryview]]] = deque()
 
-            def next_range() -> memoryview:
+            def fetch_next_range() -> memoryview:
                 following = range(data.tell(), size, FILE_RANGE_BYTES)[len(asked) : RANGES_AT_ONCE]
-                asked.extend(threads.submit(self._range, [file.version], offset) for offset in following)
+                asked.extend(
+                    threads.submit(self._fetch_range, [file.version], offset) for offset in following
+                )
                 try:
                     sizes, part = asked.popleft().result()
                 except NodeError:
@@ -187,16 +195,16 @@ class SharedInput:
                 return part
 
             while data.tell() < size:
-                self._note_progress(data.write(self._patiently(next_range)))
+                self._report_progress(data.write(self._call_with_retries(fetch_next_range)))
         return data
 
-    def _range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
-        form, data = share_client.fetch(
+    def _fetch_range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
+        form, data = share_client.fetch_file_range(
             self.course.client, FetchRangeRequest(self.course.answer.intent, versions, offset)
         )
         return form.sizes, data
 
-    def _patiently(self, request: Callable[[], T]) -> T:
+    def _call_with_retries(self, request: Callable[[], T]) -> T:
         """Repeat a request while the writer is absent, for `wait_max_s`, and after a lapsed permit is renewed."""
         course, client, what = self.course, self.course.client, f"Cannot fetch {self.name}"
         deadline, renewals = None, 0
@@ -208,10 +216,10 @@ class SharedInput:
             if failure.code == "permit_expired" and renewals < RENEWALS_MAX:
                 renewals += 1
                 client.pause(PAUSE_S)
-                course.renew()
+                course.renew_permit()
                 continue
             if failure.code == VERSION_REPLACED:
-                raise self._passing(
+                raise self._build_retryable_error(
                     failure.code, f"{what}: {as_sentence(failure)} Retry the step to read the newest version."
                 ) from failure
             if failure.code == NOT_SHARED:
@@ -220,7 +228,7 @@ class SharedInput:
                     " from the partner's node"
                 )
             if failure.code not in (WRITER_OFFLINE, TRANSFER_BROKEN):
-                raise unanswered(ReadRefused, what, failure) from failure
+                raise translate_node_error(ReadRefused, what, failure) from failure
             if deadline is None:
                 deadline = client.clock() + course.wait_max_s
                 client.warn(f"Waiting up to {course.wait_max_s:g} s for {self.name}: {failure.message}")
@@ -231,15 +239,15 @@ class SharedInput:
                     f"{what}{after}: {as_sentence(failure.message)} Retry the step when both nodes are"
                     " online and connected."
                 )
-                raise self._passing(code, text) from failure
+                raise self._build_retryable_error(code, text) from failure
             client.pause(PAUSE_S)
 
-    def _passing(self, code: str, text: str) -> ReadRefused:
+    def _build_retryable_error(self, code: str, text: str) -> ReadRefused:
         """An error against which a retry may help, as against a store that is down."""
         cause = CodedReason(code, {"member": self._writer}, message=text)
         return ReadRefused(text, [cause], self.course.answer, details={"outcome": "unavailable"})
 
-    def _note_progress(self, count: int) -> None:
+    def _report_progress(self, count: int) -> None:
         client, self._fetched = self.course.client, self._fetched + count
         if self._told_at is None:
             self._told_at = client.clock()

@@ -10,8 +10,8 @@ from typing import Final
 from comity.node.client import CodedReason, NodeError, StepResponse
 from comity.node.client.key_transport import KeysByHeader, KeysRequest, KeyUnwrapper, Recipient
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import recipient_statement
-from comity.steps.lifecycle.errors import ReadRefused, StepDeferred, StepRefused, unanswered
+from comity.protocol.exchange.sealing import encode_recipient_statement
+from comity.steps.lifecycle.errors import ReadRefused, StepDeferred, StepRefused, translate_node_error
 from comity.steps.node_access.retrying_client import RetryingClient
 
 PAUSE_S: Final = 1.0
@@ -41,10 +41,10 @@ class Keyring:
         except ConfigError as exc:
             raise StepRefused(str(exc), [CodedReason("sealing_unready", message=str(exc))]) from exc
 
-    def recipient(self) -> Recipient:
+    def build_recipient(self) -> Recipient:
         """The key for which the node wraps keys. Raises: StepRefused: `cryptography` is too old."""
         key = self._unwrapper.public
-        return Recipient(key, self.client.vouched(recipient_statement(key)))
+        return Recipient(key, self.client.sign_statement(encode_recipient_statement(key)))
 
     def unwrap(self, wrapped: bytes) -> KeysByHeader:
         """Raises: StepRefused: the keys cannot be unwrapped."""
@@ -72,15 +72,15 @@ class Keyring:
         """
         client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
-        form = KeysRequest(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
+        form = KeysRequest(self.build_recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
         deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
         while True:
             try:
-                answer = client.keys(form)
+                answer = client.fetch_keys(form)
             except NodeError as exc:
                 may_renew = exc.code == "permit_expired" and renewals < RENEWALS_MAX
                 if not may_renew:
-                    raise unanswered(ReadRefused, what, exc) from exc
+                    raise translate_node_error(ReadRefused, what, exc) from exc
                 renewals += 1
                 client.pause(PAUSE_S)
                 form = replace(form, permit=self.renew().permit)

@@ -35,23 +35,24 @@ class OutputWriter(ABC):
         return [version.permitted for version in self.versions]
 
     @final
-    def hand_over(self) -> None:
+    def prepare_result(self) -> None:
         """Compare the result with the step's inputs, which may narrow the permit, and then apply the permit."""
         course, name = self.course, self.slots[0].name
         if name not in course.compared_ahead:
-            self.value = course.compare(name, self.value, self.describe)
+            self.value = course.check_column_copies(name, self.value, self.get_comparable_tables)
         course.compared_ahead.discard(name)
         self.versions = [
-            NewVersion(slot, course.begun(course.permitted(name, slot.partition))) for slot in self.slots
+            NewVersion(slot, course.get_started_output(course.require_permitted_output(name, slot.partition)))
+            for slot in self.slots
         ]
-        self.apply()
+        self.apply_permit()
 
-    def describe(self, value: object) -> object:
+    def get_comparable_tables(self, value: object) -> object:
         """The tables to compare with the inputs, as `columns_computed` takes them. By default, the result itself."""
         return value
 
     @abstractmethod
-    def apply(self) -> None:
+    def apply_permit(self) -> None:
         """Take out of the result what the permit withholds, before the store gets it."""
 
     @abstractmethod
@@ -65,7 +66,7 @@ class OutputWriter(ABC):
     @final
     def write(self) -> list[NewVersion]:
         """Hand over, check and record, for a caller that has nothing to do in between."""
-        self.hand_over()
+        self.prepare_result()
         self.check()
         self.record()
         return self.versions
@@ -80,15 +81,15 @@ class InPlaceOutputWriter(OutputWriter):
 
     restricted: RestrictedTable | None = None
 
-    def apply(self) -> None:
+    def apply_permit(self) -> None:
         """Do nothing by default: the step has stored the data already, so they can only be checked."""
 
     @abstractmethod
-    def stored(self) -> Mapping[str, MeasuredVersion]:
+    def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
         """The content of each partition, after `require_within` has passed it with all older rows."""
 
     def check(self) -> None:
-        contents = self.stored()
+        contents = self.measure_stored_partitions()
         for version in self.versions:
             version.measured = contents[version.slot.partition]
 

@@ -11,8 +11,14 @@ from typing import Final
 from comity.node.client import CodedReason, NodeClient, NodeError, RefusalRequest, StepRequest, StepResponse
 from comity.node.client.problems import format_clause
 from comity.protocol.errors import ConfigError
-from comity.steps.lifecycle.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
-from comity.steps.node_access.node_location import project_policies
+from comity.steps.lifecycle.errors import (
+    InputMissing,
+    StepDeferred,
+    StepError,
+    StepRefused,
+    translate_node_error,
+)
+from comity.steps.node_access.node_location import read_project_policies
 from comity.steps.node_access.retrying_client import RetryingClient
 
 PERMITTED: Final = ("execute", "restrict")
@@ -34,13 +40,13 @@ _NEEDS_PREVIEW: Final = "tier"
 """A need that does not go away while a step waits: its code has to pass a preview first."""
 
 
-def require_wait(wait_max_s: float) -> None:
+def validate_wait_max(wait_max_s: float) -> None:
     """Raises: ConfigError: the time is negative, or longer than `WAIT_MAX_S`."""
     if not 0.0 <= wait_max_s <= WAIT_MAX_S:
         raise ConfigError(f"wait_max_s must be between 0 and {WAIT_MAX_S:g} seconds, got {wait_max_s:g}.")
 
 
-def decided(
+def request_decision(
     client: RetryingClient,
     form: StepRequest,
     wait_max_s: float,
@@ -56,7 +62,7 @@ def decided(
     Raises:
         NodeError: the node gives no answer.
     """
-    policies = project_policies(code) if code is not None else []
+    policies = read_project_policies(code) if code is not None else []
     deadline = client.clock() + wait_max_s
     # The first wait is short, so that people soon read what the work waits for.
     answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S), policies=policies))
@@ -64,17 +70,17 @@ def decided(
     for warning in warned:
         client.warn(warning)
     pause_s, reported_needs = PAUSE_S_MIN, ""
-    while _may_change(answer):
+    while _can_waiting_help(answer):
         left_s = deadline - client.clock()
         has_time = left_s > 0
         if not has_time:
             break
-        needs = waits_for(answer)
+        needs = describe_pending_needs(answer)
         if needs != reported_needs:
             tell(answer, needs, left_s)
             reported_needs = needs
         asked_at, wait_s = client.clock(), min(left_s, WAIT_SLICE_S)
-        answer = client.step(answer.intent, wait_s)
+        answer = client.get_step(answer.intent, wait_s)
         if answer.outcome not in UNDECIDED:
             break
         answered_at_once = client.clock() - asked_at < min(wait_s, PAUSE_S_MIN)
@@ -86,25 +92,25 @@ def decided(
     return answer
 
 
-def decided_anew(client: RetryingClient, form: StepRequest, wait_max_s: float) -> StepResponse:
+def request_new_permit(client: RetryingClient, form: StepRequest, wait_max_s: float) -> StepResponse:
     """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
     began = client.clock()
 
-    def tell(_: StepResponse, needs: str, left_s: float) -> None:
+    def warn_waiting(_: StepResponse, needs: str, left_s: float) -> None:
         client.warn(f"Step {form.step} is waiting up to {left_s:.0f} s for {needs}.")
 
     try:
-        answer = decided(client, form, wait_max_s, tell)
+        answer = request_decision(client, form, wait_max_s, warn_waiting)
     except NodeError as exc:
-        raise not_asked(form.step, exc) from exc
+        raise build_submission_error(form.step, exc) from exc
     if answer.outcome not in PERMITTED:
-        raise not_permitted(
+        raise build_not_permitted_error(
             form.step, answer, client.clock() - began, "Run the step again once that requirement is met."
         )
     return answer
 
 
-def _may_change(answer: StepResponse) -> bool:
+def _can_waiting_help(answer: StepResponse) -> bool:
     if answer.outcome == "held":
         return True
     if answer.outcome != "defer":
@@ -115,41 +121,41 @@ def _may_change(answer: StepResponse) -> bool:
     return all(need.code not in lasting_needs for need in answer.needs)
 
 
-def waits_for(answer: StepResponse) -> str:
+def describe_pending_needs(answer: StepResponse) -> str:
     """The needs of an undecided step, in words."""
     if answer.outcome == "held":
         silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
         return "a quorum of members to become reachable" + (
             f" (no response from {', '.join(silent)})" if silent else ""
         )
-    return listed(answer.waits_for) if answer.waits_for else "the members' votes"
+    return format_reasons(answer.waiting_reasons) if answer.waiting_reasons else "the members' votes"
 
 
-def listed(terms: Sequence[CodedReason]) -> str:
+def format_reasons(terms: Sequence[CodedReason]) -> str:
     """Causes or needs in words, joined into one sentence."""
-    return "; ".join(term.in_words().removesuffix(".") for term in terms) or "no reason given"
+    return "; ".join(term.describe().removesuffix(".") for term in terms) or "no reason given"
 
 
-def not_asked(step: str, error: NodeError) -> StepError:
+def build_submission_error(step: str, error: NodeError) -> StepError:
     """The error of a step whose intent the node has not taken."""
     what = f"Cannot request a permit for step {step}"
     if error.code == "input_without_lineage":
         return InputMissing(
             f"{what}: {error}", [CodedReason(error.code, message=format_clause(error.message))]
         )
-    return unanswered(StepRefused, what, error)
+    return translate_node_error(StepRefused, what, error)
 
 
-def not_permitted(step: str, answer: StepResponse, waited_s: float, advice: str) -> StepError:
+def build_not_permitted_error(step: str, answer: StepResponse, waited_s: float, advice: str) -> StepError:
     """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
     intent = answer.intent[:INTENT_SHOWN]
     if answer.outcome == "refuse":
-        text = f"Step {step} was refused: {listed(answer.causes)}" + (
+        text = f"Step {step} was refused: {format_reasons(answer.causes)}" + (
             f" (intent {intent})." if intent else "."
         )
         return StepRefused(text, answer.causes, answer, is_local=False)
     text = (
-        f"Step {step} is still deferred after {waited_s:.0f} s. It is waiting for {waits_for(answer)}"
+        f"Step {step} is still deferred after {waited_s:.0f} s. It is waiting for {describe_pending_needs(answer)}"
         f" (intent {intent}). {advice}"
     )
     if any(need.code in ("tier", "fresh") for need in answer.needs):
@@ -157,12 +163,12 @@ def not_permitted(step: str, answer: StepResponse, waited_s: float, advice: str)
     return StepDeferred(text, answer.causes, answer, is_local=False)
 
 
-def say_refused(client: NodeClient, form: RefusalRequest) -> Sequence[str]:
+def report_refusal(client: NodeClient, form: RefusalRequest) -> Sequence[str]:
     """Tell the node what this process has refused or could not finish, for `comity why`.
 
     Returns a sentence for each of the form's inputs from which something was withheld.
     """
     # An earlier release of the node does not know this request.
     with contextlib.suppress(NodeError):
-        return client.refused(form).withheld
+        return client.report_refusal(form).withheld
     return ()

@@ -10,17 +10,17 @@ from typing import TypeAlias, TypeVar
 from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, ReadResponse, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
-from comity.steps.lifecycle.errors import ReadRefused, unanswered, unavailable
-from comity.steps.storage.input_asset import InputAsset, InputRejectedError, admitted
-from comity.steps.storage.interfaces import NO_KEY, StoredVersion, words_of
-from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
+from comity.steps.lifecycle.errors import ReadRefused, build_node_unavailable_error, translate_node_error
+from comity.steps.storage.input_asset import InputAsset, InputRejectedError, find_accepted_version
+from comity.steps.storage.interfaces import NO_KEY, StoredVersion, describe_asset_partition
+from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
 
 C = TypeVar("C")
 KeyLookup: TypeAlias = Callable[[SealedFileHeader], bytes | None]
 """Gives the key of a sealed file; None if the reader gets none."""
 
 
-def verified(
+def read_verified_version(
     client: Callable[[], NodeClient],
     asset: InputAsset[C],
     partition: str,
@@ -41,7 +41,7 @@ def verified(
         FileError: there is no version, or there are several.
     """
 
-    def ask(version: StoredVersion[C]) -> ReadResponse:
+    def verify_with_node(version: StoredVersion[C]) -> ReadResponse:
         form = ReadRequest(
             intent=answer.intent if answer is not None else "",
             asset=asset.name,
@@ -53,16 +53,18 @@ def verified(
             fetched=version.fetched,
             realm=answer.apart if answer is not None else "",
         )
-        what = f"Cannot verify {words_of(asset.name, partition)}"
+        what = f"Cannot verify {describe_asset_partition(asset.name, partition)}"
         try:
-            return client().read(form)
+            return client().verify_input(form)
         except NodeError as exc:
-            raise unanswered(ReadRefused, what, exc) from exc
+            raise translate_node_error(ReadRefused, what, exc) from exc
         except ConfigError as exc:
-            raise unavailable(what, exc) from exc
+            raise build_node_unavailable_error(what, exc) from exc
 
     try:
-        return admitted(asset, partition, ask, kept_in(answer) if answer is not None else IN_PLACE)
+        return find_accepted_version(
+            asset, partition, verify_with_node, get_output_folder(answer) if answer is not None else IN_PLACE
+        )
     except InputRejectedError as exc:
         details = {"input": asset.name, "digest": exc.digest}
         if partition:
@@ -70,7 +72,7 @@ def verified(
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
 
 
-def opened(version: StoredVersion[C], key_of: KeyLookup | None = None) -> StoredVersion[C]:
+def decrypt_version(version: StoredVersion[C], key_of: KeyLookup | None = None) -> StoredVersion[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
     Raises:

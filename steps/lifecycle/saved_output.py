@@ -13,7 +13,7 @@ from comity.protocol.errors import ComityError
 from comity.steps.lifecycle.errors import APPENDED
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion, with_older_rows
+from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def noting_append(course: StepLifecycle) -> Generator[None]:
+def mark_errors_after_append(course: StepLifecycle) -> Generator[None]:
     """Note on an error that the step has appended rows, so that nobody retries it."""
     try:
         yield
@@ -50,10 +50,10 @@ class SavedOutput(InPlaceOutputWriter):
     _sent: Mapping[str, UploadedTable] = {}
 
     @abstractmethod
-    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
+    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of one partition as the store holds it now, checked against the permit."""
 
-    def send_shared(self, table_of: Callable[[str], object]) -> None:
+    def upload_shared_files(self, table_of: Callable[[str], object]) -> None:
         """Give the node the file of each shared partition, before the store gets the value. Call it last in `apply`.
 
         Args:
@@ -73,44 +73,47 @@ class SavedOutput(InPlaceOutputWriter):
         try:
             for version in shared:
                 value = table_of(version.slot.partition)
-                if value is not None and (table := sharing.send_table(version.output, value, withheld)):
+                if value is not None and (
+                    table := sharing.upload_shared_table(version.output, value, withheld)
+                ):
                     sent[version.slot.partition] = table
         except sharing.UploadRejectedError:
             raise
         except UnwritableError as exc:
             self.course.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
 
-    def may_add(self) -> bool:
+    def may_have_older_rows(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
         return True
 
     def check(self) -> None:
         self.course.has_appended |= self.appends
-        with noting_append(self.course):
+        with mark_errors_after_append(self.course):
             super().check()
 
     def record(self) -> None:
-        with noting_append(self.course):
+        with mark_errors_after_append(self.course):
             super().record()
 
-    def stored(self) -> dict[str, MeasuredVersion]:
+    def measure_stored_partitions(self) -> dict[str, MeasuredVersion]:
         self.restricted = self.given.restricted if self.given is not None else None
         contents = {
-            output.partition: self.content(replace(self.held, permitted=output)) for output in self.permitted
+            output.partition: self.measure_partition(replace(self.held, permitted=output))
+            for output in self.permitted
         }
         rows = sum(content.rows for content in contents.values())
         return {
-            partition: self._with_file(partition, self._with_older_rows(content, rows))
+            partition: self._with_subjects_and_shared_file(partition, self._with_older_rows(content, rows))
             for partition, content in contents.items()
         }
 
-    def _with_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
+    def _with_subjects_and_shared_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
         """Add the subjects to a content, and the file for partners if that is the whole stored table."""
         content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
         may_have_older_rows = content.media_type.endswith(OLDER_ROWS) or (
-            not content.media_type and self.may_add()
+            not content.media_type and self.may_have_older_rows()
         )
-        if sent is None or not sent.is_all_of(content, may_have_older_rows=may_have_older_rows):
+        if sent is None or not sent.is_entire_stored_table(content, may_have_older_rows=may_have_older_rows):
             return content
         return replace(content, shared=(sent.digest, sent.size))
 
@@ -124,8 +127,10 @@ class SavedOutput(InPlaceOutputWriter):
         if content.media_type.startswith(LAKE_TABLE):
             return content
         if saved_table is None:
-            return with_older_rows(content, kept=self.may_add())
-        content = replace(content, older_columns=saved_table.older_columns(content.columns, rows))
+            return mark_older_rows(content, kept=self.may_have_older_rows())
+        content = replace(
+            content, older_columns=saved_table.list_columns_with_older_data(content.columns, rows)
+        )
         can_compare_counts = saved_table.is_counted and content.rows and len(self.slots) == 1
-        has_older_rows = rows > saved_table.rows if can_compare_counts else self.may_add()
-        return with_older_rows(content, kept=has_older_rows)
+        has_older_rows = rows > saved_table.rows if can_compare_counts else self.may_have_older_rows()
+        return mark_older_rows(content, kept=has_older_rows)

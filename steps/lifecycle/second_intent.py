@@ -8,14 +8,18 @@ from typing import Final
 
 from comity.node.client import InputSpec, NodeError, PermittedOutput, StepRequest, StepResponse
 from comity.node.client.column_schemas import ColumnCopy
-from comity.protocol.decision_inputs.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
-from comity.protocol.serialization.name_escaping import AssetPartitionKey, asset_spelled
+from comity.protocol.decision_inputs.value_obligations import (
+    CLASS_KEYS,
+    VALUE_OBLIGATIONS,
+    resolve_obligation_columns,
+)
+from comity.protocol.serialization.name_escaping import AssetPartitionKey, escape_asset_name
 from comity.steps.lifecycle import permit_requests
-from comity.steps.lifecycle.column_copies import copy_causes
+from comity.steps.lifecycle.column_copies import build_column_copy_causes
 from comity.steps.lifecycle.errors import WriteRefused
-from comity.steps.lifecycle.starts import slot_of
+from comity.steps.lifecycle.starts import get_output_slot
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.samples_and_previews import get_output_folder
 
 _ADVICE: Final = (
     "Once that requirement is met, run the step again. It will resume this request unless it has already"
@@ -23,7 +27,7 @@ _ADVICE: Final = (
 )
 
 
-def second_form(
+def build_second_intent_request(
     form: StepRequest,
     answer: StepResponse,
     unrecorded: Collection[AssetPartitionKey],
@@ -35,10 +39,12 @@ def second_form(
     If such an output reads an output that the step has recorded already, that version becomes an input. Both
     collections hold whole ids with partitions.
     """
-    slots = {*unrecorded, *(slot.without_member() for slot in unrecorded)}
-    outputs = [output for output in form.outputs if (asset_spelled(output.asset), output.partition) in slots]
-    parents = {asset_spelled(name) for output in outputs for name in output.reads or ()}
-    recorded_slots = (slot.without_member() for slot in sorted(recorded))
+    slots = {*unrecorded, *(slot.strip_member() for slot in unrecorded)}
+    outputs = [
+        output for output in form.outputs if (escape_asset_name(output.asset), output.partition) in slots
+    ]
+    parents = {escape_asset_name(name) for output in outputs for name in output.reads or ()}
+    recorded_slots = (slot.strip_member() for slot in sorted(recorded))
     inputs = [InputSpec(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
         # An output without `reads` reads all inputs, and must not get the added inputs too.
@@ -50,7 +56,7 @@ def second_form(
     return replace(form, follows=answer.intent, column_copies=copies)
 
 
-def asked_again(
+def request_second_permit(
     client: RetryingClient,
     form: StepRequest,
     first: StepResponse,
@@ -65,31 +71,35 @@ def asked_again(
     Raises:
         StepError: there is no such permit. The error names the copies.
     """
-    causes, asked_at = copy_causes(form.column_copies), client.clock()
-    step = f"{form.step} (in which {permit_requests.listed(causes)})"
+    causes, asked_at = build_column_copy_causes(form.column_copies), client.clock()
+    step = f"{form.step} (in which {permit_requests.format_reasons(causes)})"
 
-    def tell(answer: StepResponse, needs: str, left_s: float) -> None:
+    def warn_waiting(answer: StepResponse, needs: str, left_s: float) -> None:
         client.warn(
             f"Step {step} is waiting up to {left_s:.0f} s for {needs} (intent"
             f" {answer.intent[: permit_requests.INTENT_SHOWN]})."
         )
 
     try:
-        answer = permit_requests.decided(client, form, wait_max_s, tell)
+        answer = permit_requests.request_decision(client, form, wait_max_s, warn_waiting)
     except NodeError as exc:
-        raise permit_requests.not_asked(step, exc) from exc
+        raise permit_requests.build_submission_error(step, exc) from exc
     if answer.outcome not in permit_requests.GOES_AHEAD:
-        error = permit_requests.not_permitted(step, answer, client.clock() - asked_at, _ADVICE)
+        error = permit_requests.build_not_permitted_error(step, answer, client.clock() - asked_at, _ADVICE)
         error.causes += causes
         raise error
-    permitted = {slot_of(output): output for output in answer.outputs}
+    permitted = {get_output_slot(output): output for output in answer.outputs}
     exclusions = [cause for output in answer.left_out for cause in output.causes]
     if exclusions:
-        text = f"Step {step} was refused: {permit_requests.listed(exclusions)}."
+        text = f"Step {step} was refused: {permit_requests.format_reasons(exclusions)}."
         raise WriteRefused(text, [*exclusions, *causes], answer)
     has_same_outputs = permitted.keys() == unrecorded.keys()
-    is_same_work = has_same_outputs and kept_in(answer) == kept_in(first) and answer.way == first.way
-    if not is_same_work or any(_is_wider(permitted[slot], before) for slot, before in unrecorded.items()):
+    is_same_work = (
+        has_same_outputs and get_output_folder(answer) == get_output_folder(first) and answer.way == first.way
+    )
+    if not is_same_work or any(
+        _is_less_restrictive(permitted[slot], before) for slot, before in unrecorded.items()
+    ):
         text = (
             f"Step {step} received a second permit that is incompatible with its first one. Declare the"
             " sources of these columns, and run the step again."
@@ -98,21 +108,21 @@ def asked_again(
     return answer
 
 
-def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
+def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
     """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it.
 
     An obligation about values may cover further columns or keys.
     """
-    from comity.steps.engines.lost_classes import keys_in
+    from comity.steps.engines.lost_classes import split_column_keys
 
     # A permit without a list of columns may allow any column. The empty name stands for that.
     adds_column = before.columns and not set(before.columns).issuperset(output.columns or [""])
     if adds_column:
         return True
-    still_withholds = keys_in(before.withheld_keys) <= keys_in(output.withheld_keys)
+    still_withholds = split_column_keys(before.withheld_keys) <= split_column_keys(output.withheld_keys)
     if not still_withholds:
         return True
-    exempts_withheld_column = before.allowed(output.exempt) != output.exempt
+    exempts_withheld_column = before.filter_allowed_columns(output.exempt) != output.exempt
     if exempts_withheld_column:
         return True
     keeps_obligations = _split_obligations(before) <= _split_obligations(output)
@@ -121,13 +131,13 @@ def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
 
 def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
     """The obligations with their parameters, as a set. An obligation about values has an entry per column or key."""
-    from comity.steps.engines.lost_classes import keys_in
+    from comity.steps.engines.lost_classes import split_column_keys
 
     obligations = set[tuple[object, ...]]()
     for term in output.obligations:
         target_parameters = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
         settings = sorted(pair for pair in term.parameters.items() if pair[0] not in target_parameters)
-        targets = columns_of(term.parameters) or keys_in(
+        targets = resolve_obligation_columns(term.parameters) or split_column_keys(
             str(term.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
         )
         obligations.update((term.code, target, *settings) for target in targets or [""])

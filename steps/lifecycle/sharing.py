@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
 from comity.node.client import CodedReason, NodeError
-from comity.node.client.share_client import send_part
+from comity.node.client.share_client import upload_file_part
 from comity.protocol.limits import FILE_RANGE_BYTES
 from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.interfaces import MeasuredVersion
@@ -28,7 +28,7 @@ class UploadedTable(NamedTuple):
     size: int
     rows: int
 
-    def is_all_of(self, stored: MeasuredVersion, *, may_have_older_rows: bool) -> bool:
+    def is_entire_stored_table(self, stored: MeasuredVersion, *, may_have_older_rows: bool) -> bool:
         """Whether a store holds this table and no further rows."""
         return stored.rows == self.rows if stored.columns else not may_have_older_rows
 
@@ -46,7 +46,7 @@ class _ChunkedUploader:
     def write(self, data: bytes) -> int:
         self._waiting += data
         while len(self._waiting) > FILE_RANGE_BYTES:
-            self._send(FILE_RANGE_BYTES)
+            self._send_chunk(FILE_RANGE_BYTES)
         return len(data)
 
     def tell(self) -> int:
@@ -63,21 +63,21 @@ class _ChunkedUploader:
         whole = self._hash.copy()
         whole.update(self._waiting)
         digest = stored.digest if stored is not None else whole.hexdigest()
-        self._send(len(self._waiting), digest=digest, salted=int(stored is not None and stored.salted))
+        self._send_chunk(len(self._waiting), digest=digest, salted=int(stored is not None and stored.salted))
         return (digest, self._sent) if self._is_kept else None
 
-    def _send(self, length: int, **last: str | int) -> None:
+    def _send_chunk(self, length: int, **last: str | int) -> None:
         part, output = bytes(memoryview(self._waiting)[:length]), self._output
         del self._waiting[:length]
         if self._hashes:
             self._hash.update(part)
         if self._is_kept:
             place = {"start": output.start.start, "partition": output.permitted.partition}
-            self._is_kept = send_part(output.client, part, **place, offset=self._sent, **last)
+            self._is_kept = upload_file_part(output.client, part, **place, offset=self._sent, **last)
         self._sent += length
 
 
-def send_file(
+def upload_shared_file(
     output: StartedOutput, write: ContentWriter, stored: MeasuredVersion | None = None
 ) -> tuple[str, int]:
     """Send a file. Returns the digest and the size that the record has to name; empty if it names none.
@@ -102,36 +102,36 @@ class UploadRejectedError(UnwritableError):
     """The node has not taken the file of a shared output."""
 
 
-def is_file(stored: MeasuredVersion) -> bool:
+def is_stored_as_file(stored: MeasuredVersion) -> bool:
     return not stored.bound_by and stored.media_type in MEDIA_TYPES.values()
 
 
-def send_table(output: StartedOutput, value: Any, withheld: Sequence[str]) -> UploadedTable | None:
+def upload_shared_table(output: StartedOutput, value: Any, withheld: Sequence[str]) -> UploadedTable | None:
     """Send the permitted table that a project's store gets, without the empty columns that stand for withheld ones.
 
     Raises:
         UnwritableError: as `send_file`; or the value is no table.
     """
-    from comity.steps.enforcement.checking import require_within, result_in
+    from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
     from comity.steps.enforcement.frame_labels import require_permitted_labels
-    from comity.steps.enforcement.obligations import is_searched, withholds
-    from comity.steps.enforcement.restriction import without_unsearched_values
-    from comity.steps.tables.arrow import arrow_table
+    from comity.steps.enforcement.obligations import is_withholding_data, needs_pii_scan
+    from comity.steps.enforcement.restriction import strip_unscanned_values
+    from comity.steps.tables.arrow import convert_to_arrow
     from comity.steps.tables.data_frames import is_lazy
     from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
-    from comity.steps.tables.parquet_batches import write_table
+    from comity.steps.tables.parquet_batches import write_parquet_table
 
-    table = arrow_table(value)
+    table = convert_to_arrow(value)
     table = table.select([name for name in table.column_names if name not in withheld])
     layout = read_layout(table.schema)
     require_permitted_labels(table, layout, output.permitted)
     if layout and not layout.labels and layout.index != layout.unnamed:
         # Partners' code expects a named index from a project's own store as columns.
         table = with_layout(table, FrameLayout())
-    if withholds(output.permitted) or is_searched(output.permitted):
-        table = without_unsearched_values(table)
+    if is_withholding_data(output.permitted) or needs_pii_scan(output.permitted):
+        table = strip_unscanned_values(table)
     if is_lazy(value) or (layout and layout.unnamed):
         # A query has run again and may have returned other rows. The store's check does not read an unnamed index.
-        require_within(result_in(table), output.permitted)
-    digest, size = send_file(output, partial(write_table, table))
+        require_within_permit(wrap_arrow_table(table), output.permitted)
+    digest, size = upload_shared_file(output, partial(write_parquet_table, table))
     return UploadedTable(digest, size, table.num_rows) if digest else None

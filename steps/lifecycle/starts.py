@@ -25,21 +25,21 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.key_transport import KeysByHeader
-from comity.node.client.permit_values import PermitValues, key_id
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
+from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
 from comity.protocol.decision_inputs.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
-from comity.steps.enforcement.export_checks import may_be_value
-from comity.steps.enforcement.obligations import RestrictedTable, is_unseen
-from comity.steps.lifecycle.errors import DENIED, StepError, StepRefused, unanswered
+from comity.steps.enforcement.export_checks import looks_like_email
+from comity.steps.enforcement.obligations import RestrictedTable, is_uninspected_export
+from comity.steps.lifecycle.errors import DENIED, StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED, WAIT_SLICE_S
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.interfaces import MeasuredVersion
-from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.samples_and_previews import get_output_folder
 
 _LAPSES: Final = ("permit_expired", "voted_twice")
 """Causes for which a permit no longer counts, while a new one may."""
@@ -47,7 +47,7 @@ _DECISION_CHANGED: Final = "not_permitted"
 """The decision has changed since the step asked, for example because a credential was revoked."""
 
 
-def begin_work(
+def start_outputs(
     client: RetryingClient,
     form: StepRequest,
     answer: StepResponse,
@@ -75,7 +75,7 @@ def begin_work(
     begun: dict[AssetPartitionKey, StartedOutput] = {}
     values: PermitValues | None = None
     intent_of_values = ""
-    ordered = _grouped_by_asset(outputs)
+    ordered = _group_by_asset(outputs)
     position, is_just_renewed = 0, False
     while position < len(ordered):
         first = ordered[position]
@@ -85,19 +85,19 @@ def begin_work(
         start = StartRequest(
             answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also
         )
-        keyring = _keyring_for(first.asset, answer, sealing)
-        recipient = keyring.recipient() if keyring else None
+        keyring = _get_sealing_keyring(first.asset, answer, sealing)
+        recipient = keyring.build_recipient() if keyring else None
         start = replace(start, copies=first.asset in copied_from, recipient=recipient)
         try:
             if intent_of_values != answer.intent:
                 values = _fetch_keys_and_lists(client, form, answer, outputs)
                 intent_of_values = answer.intent
-            start_answer = client.start(start)
+            start_answer = client.start_output(start)
         except NodeError as exc:
             has_lapsed = isinstance(exc, NotPermittedError) and exc.code in _LAPSES
             if is_just_renewed or not has_lapsed:
-                raise _start_error(client, answer, first.asset, exc) from exc
-            before, answer = answer, _submit_again(client, form, answer)
+                raise _build_start_error(client, answer, first.asset, exc) from exc
+            before, answer = answer, _resubmit_intent(client, form, answer)
             is_just_renewed = True
             if not _permits_same_work(before, answer, outputs, reads=reads):
                 text = (
@@ -111,7 +111,7 @@ def begin_work(
         for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
             permitted = replace(output, values=values)
-            begun[slot_of(output)] = StartedOutput(client, answer, permitted, started, sealed=sealed)
+            begun[get_output_slot(output)] = StartedOutput(client, answer, permitted, started, sealed=sealed)
             position += 1
         is_just_renewed = False
     if values is not None:
@@ -119,18 +119,18 @@ def begin_work(
     return answer, begun
 
 
-def slot_of(output: PermittedOutput) -> AssetPartitionKey:
+def get_output_slot(output: PermittedOutput) -> AssetPartitionKey:
     return AssetPartitionKey(output.asset, output.partition)
 
 
-def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
+def _group_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
     """Put the partitions of each asset side by side, so that one request can start them together."""
     assets = dict.fromkeys(output.asset for output in outputs)
     ranks = {asset: rank for rank, asset in enumerate(assets)}
     return sorted(outputs, key=lambda output: ranks[output.asset])
 
 
-def _keyring_for(
+def _get_sealing_keyring(
     asset: str, answer: StepResponse, sealing: tuple[Collection[str], Keyring] | None
 ) -> Keyring | None:
     if asset not in answer.sealed or sealing is None:
@@ -139,12 +139,14 @@ def _keyring_for(
     return keyring if asset in sealable else None
 
 
-def _start_error(client: RetryingClient, answer: StepResponse, asset: str, error: NodeError) -> StepError:
+def _build_start_error(
+    client: RetryingClient, answer: StepResponse, asset: str, error: NodeError
+) -> StepError:
     """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
-            answer = client.step(answer.intent, 0.0)
-    return unanswered(StepRefused, f"Cannot start materializing {asset}", error, answer)
+            answer = client.get_step(answer.intent, 0.0)
+    return translate_node_error(StepRefused, f"Cannot start materializing {asset}", error, answer)
 
 
 def _fetch_keys_and_lists(
@@ -157,16 +159,18 @@ def _fetch_keys_and_lists(
     Raises:
         NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
     """
-    has_extract = form.orchestrator == ORCHESTRATOR or any(source_of(output.asset) for output in outputs)
+    has_extract = form.orchestrator == ORCHESTRATOR or any(
+        get_extract_source(output.asset) for output in outputs
+    )
     is_needed = has_extract or any(
         term.code in (PSEUDONYM, COARSER, *LISTS) for output in outputs for term in output.obligations
     )
     if not is_needed and len(form.inputs) <= 1:
         return None
-    from comity.node.data_subjects.subject_client import permit_values
+    from comity.node.data_subjects.subject_client import fetch_permit_values
 
     try:
-        values = permit_values(client, answer.intent)
+        values = fetch_permit_values(client, answer.intent)
     except DENIED as exc:
         # The keys and lists may be those of other outputs. An earlier release answers only if there are some.
         if is_needed or exc.code == KEYS_DIFFER:
@@ -177,25 +181,25 @@ def _fetch_keys_and_lists(
     return values if is_needed else None
 
 
-def _submit_again(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
+def _resubmit_intent(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
     try:
         return client.submit_step(form)
     except NodeError as exc:
-        raise unanswered(
+        raise translate_node_error(
             StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
         ) from exc
 
 
-def renewed(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
+def wait_for_renewed_permit(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
     """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
 
     Raises:
         StepError: it does not permit all outputs unchanged and in the same folder, or the request to the node fails.
     """
     try:
-        answer = client.step(before.intent, WAIT_SLICE_S)
+        answer = client.get_step(before.intent, WAIT_SLICE_S)
     except NodeError as exc:
-        raise unanswered(
+        raise translate_node_error(
             StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
         ) from exc
     if not _permits_same_work(before, answer, before.outputs, reads=True):
@@ -216,7 +220,7 @@ def _permits_same_work(
         return False
     new_outputs = new.outputs if new.outcome in PERMITTED else []
     permitted = {(output.asset, output.partition): output for output in new_outputs}
-    if kept_in(new) != kept_in(old):
+    if get_output_folder(new) != get_output_folder(old):
         return False
     return all(permitted.get((output.asset, output.partition)) == output for output in outputs)
 
@@ -240,27 +244,29 @@ class StartedOutput:
         """Whether the node wants the output's file for partners."""
         return self.permitted.asset in self.answer.shared
 
-    def indexed(self, measured: MeasuredVersion) -> MeasuredVersion:
+    def upload_subject_index(self, measured: MeasuredVersion) -> MeasuredVersion:
         """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
         if measured.subjects is None or self.answer.way == "dry_run":
             return measured
-        from comity.node.data_subjects.subject_client import send_index
+        from comity.node.data_subjects.subject_client import upload_subject_index
 
-        index = send_index(
+        index = upload_subject_index(
             self.client, self.start.start, self.permitted.partition, measured.subjects, salted=measured.salted
         )
         return replace(measured, subjects=None, index=index)
 
-    def actuation(
+    def build_materialization_request(
         self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
     ) -> MaterializationRequest:
         """The request to record a version that can be promoted, with the part that Comity took out of it."""
-        fields = self._shared_fields(measured)
+        fields = self._build_common_fields(measured)
         return MaterializationRequest(
             **fields,
             duration_ms=duration_ms,
             withheld=list(restricted.withheld if restricted is not None else ()),
-            columns_withheld=_reported(restricted.columns_withheld) if restricted is not None else None,
+            columns_withheld=_redact_withheld_column_names(restricted.columns_withheld)
+            if restricted is not None
+            else None,
             bound_by=measured.bound_by,
             dataset=measured.dataset,
             subjects=measured.index,
@@ -269,23 +275,23 @@ class StartedOutput:
             shared_digest=measured.shared[0],
             shared_size=measured.shared[1],
             older_columns=list(measured.older_columns),
-            pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
+            pseudonym_keys=self.list_pseudonym_key_ids() if self.keys is None else list(self.keys),
         )
 
-    def pseudonym_keys(self) -> list[str]:
+    def list_pseudonym_key_ids(self) -> list[str]:
         """The ids of the keys that its obligations use."""
         keys = self.permitted.values.keys if self.permitted.values is not None else {}
         used = {
             term.parameters.get("key", OWN) for term in self.permitted.obligations if term.code == PSEUDONYM
         }
-        return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
+        return sorted(compute_pseudonym_key_id(key).hex() for name, key in keys.items() if name in used)
 
-    def discard(self, measured: MeasuredVersion, cause: CodedReason, *, passed: bool = False) -> str:
+    def record_discard(self, measured: MeasuredVersion, cause: CodedReason, *, passed: bool = False) -> str:
         """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
-        form = DiscardRequest(**self._shared_fields(measured), causes=[cause], passed=passed)
-        return self.client.discard(form).actuation
+        form = DiscardRequest(**self._build_common_fields(measured), causes=[cause], passed=passed)
+        return self.client.record_discard(form).actuation
 
-    def _shared_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
+    def _build_common_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
         return {
             "intent": self.answer.intent,
             "start": self.start.start,
@@ -295,12 +301,12 @@ class StartedOutput:
             "size": measured.size,
             "media_type": measured.media_type,
             "rows": measured.rows,
-            "columns": [] if is_unseen(self.permitted) else list(measured.columns),
+            "columns": [] if is_uninspected_export(self.permitted) else list(measured.columns),
         }
 
 
-def _reported(columns: Sequence[str]) -> list[str] | None:
+def _redact_withheld_column_names(columns: Sequence[str]) -> list[str] | None:
     """The withheld columns for the node. It learns no name that may be a value."""
     if len(columns) > COLUMNS_MAX:
         return None
-    return ["" if may_be_value(name) else name for name in columns]
+    return ["" if looks_like_email(name) else name for name in columns]

@@ -24,24 +24,35 @@ from comity.node.client.column_schemas import SUPERSEDED, ColumnCopy
 from comity.node.client.step_schemas import FailureRequest
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.exchange.sealing import SealedFileHeader
-from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, asset_spelled
-from comity.steps.evidence.loaded_files import LoadedFileMonitor, require_unchanged
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
+from comity.steps.evidence.loaded_files import LoadedFileMonitor, require_code_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle import versions
-from comity.steps.lifecycle.column_copies import ColumnCopyDetector, require_unmixed
-from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, unanswered
-from comity.steps.lifecycle.exports import StepExports, note_table
+from comity.steps.lifecycle.column_copies import ColumnCopyDetector, reject_mixed_columns
+from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, translate_node_error
+from comity.steps.lifecycle.exports import StepExports, report_table_columns
 from comity.steps.lifecycle.keys import Keyring
-from comity.steps.lifecycle.permit_requests import PERMITTED, decided_anew, say_refused
-from comity.steps.lifecycle.reading import opened, verified
-from comity.steps.lifecycle.second_intent import asked_again, second_form
-from comity.steps.lifecycle.starts import StartedOutput, begin_work, renewed, slot_of
+from comity.steps.lifecycle.permit_requests import PERMITTED, report_refusal, request_new_permit
+from comity.steps.lifecycle.reading import decrypt_version, read_verified_version
+from comity.steps.lifecycle.second_intent import build_second_intent_request, request_second_permit
+from comity.steps.lifecycle.starts import (
+    StartedOutput,
+    get_output_slot,
+    start_outputs,
+    wait_for_renewed_permit,
+)
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.node_access.preview_selection import PREVIEW, preview_of
+from comity.steps.node_access.preview_selection import PREVIEW, detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.interfaces import UNBOUND, AssetPartition, MeasuredVersion, StoredVersion, words_of
-from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.interfaces import (
+    UNBOUND,
+    AssetPartition,
+    MeasuredVersion,
+    StoredVersion,
+    describe_asset_partition,
+)
+from comity.steps.storage.samples_and_previews import get_output_folder
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
@@ -116,16 +127,16 @@ class StepLifecycle:
         """Whether the step has outputs under a permit; otherwise only its reads are governed."""
         return self.answer.outcome in PERMITTED
 
-    def listed(self, asset: str, partition: str) -> PermittedOutput | None:
+    def find_output(self, asset: str, partition: str) -> PermittedOutput | None:
         """An output of the newest answer, by its name with or without the member; None if there is none."""
         answer, outputs = self._output_index
         if answer is not self.answer:
             # A step can have many partitions, so the outputs are indexed once for each answer.
-            outputs = {slot_of(output).without_member(): output for output in self.answer.outputs}
-            outputs |= {slot_of(output): output for output in self.answer.outputs}
+            outputs = {get_output_slot(output).strip_member(): output for output in self.answer.outputs}
+            outputs |= {get_output_slot(output): output for output in self.answer.outputs}
             self._output_index = self.answer, outputs
-        output = outputs.get(AssetPartitionKey(asset_spelled(asset), partition))
-        return self.exports.adapted(output) if output is not None else None
+        output = outputs.get(AssetPartitionKey(escape_asset_name(asset), partition))
+        return self.exports.apply_local_settings(output) if output is not None else None
 
     @property
     def exports(self) -> StepExports:
@@ -133,24 +144,24 @@ class StepLifecycle:
             self._exports = StepExports(self.client, self.form, self.code.root if self.code else self.project)
         return self._exports
 
-    def permitted(self, asset: str, partition: str) -> PermittedOutput:
+    def require_permitted_output(self, asset: str, partition: str) -> PermittedOutput:
         """The permitted part of an output. Raises `StepRefused` if the permit omits, refuses or defers the output."""
-        output = self.listed(asset, partition)
+        output = self.find_output(asset, partition)
         if output is None:
             raise StepRefused(
-                f"The permit for step {self.name} does not include {words_of(asset, partition)}.",
+                f"The permit for step {self.name} does not include {describe_asset_partition(asset, partition)}.",
                 [CodedReason("output_not_listed", {"asset": asset, "partition": partition})],
                 self.answer,
             )
         if output.mode not in PERMITTED:
             raise StepRefused(
-                f"The permit for step {self.name} excludes {words_of(output.asset, partition)}.",
+                f"The permit for step {self.name} excludes {describe_asset_partition(output.asset, partition)}.",
                 [*self.answer.causes, CodedReason("output_excluded", {"asset": output.asset})],
                 self.answer,
             )
         return output
 
-    def all_permitted(self) -> list[PermittedOutput]:
+    def require_all_outputs_permitted(self) -> list[PermittedOutput]:
         """The permitted part of each output of a step that cannot leave outputs out; none if no policy covers them.
 
         Raises:
@@ -158,9 +169,11 @@ class StepLifecycle:
                 replace production's data.
         """
         if self.has_permit:
-            return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
+            return [
+                self.require_permitted_output(output.asset, output.partition) for output in self.form.outputs
+            ]
         credential = self.form.credential
-        preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
+        preview = credential if credential.startswith(PREVIEW) else detect_preview(os.environ)
         if preview and self.form.outputs:
             text = (
                 f"No policy covers these outputs, so running the step in {preview} would overwrite"
@@ -173,42 +186,44 @@ class StepLifecycle:
 
     # Inputs
 
-    def verifies(self, asset: str) -> bool:
+    def should_verify_input(self, asset: str) -> bool:
         """Whether the bytes of a stated input are to be verified before use.
 
         The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
         asset, which they name without the member.
         """
-        asset, governed = asset_spelled(asset), self.answer.governed_inputs
+        asset, governed = escape_asset_name(asset), self.answer.governed_inputs
         if governed is None or asset in governed:
             return True
-        stated = self._stated_inputs()
-        return asset in {AssetName.of_id(name).path for name in governed if name not in stated}
+        stated = self._get_declared_inputs()
+        return asset in {AssetName.from_id(name).path for name in governed if name not in stated}
 
-    def _stated_inputs(self) -> set[str]:
-        return set(map(asset_spelled, {input_form.asset for input_form in self.form.inputs}))
+    def _get_declared_inputs(self) -> set[str]:
+        return set(map(escape_asset_name, {input_form.asset for input_form in self.form.inputs}))
 
-    def read(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
+    def read_input(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
 
         The node must admit its digest. A sealed version is decrypted only under a permit, or in a step that only runs
         checks. Otherwise `ReadRefused` is raised.
         """
-        version = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
-        if version.sealed is not None and self._only_checks:
+        version = read_verified_version(
+            lambda: self.client, asset, partition, self.answer, to_check=self._is_check_only
+        )
+        if version.sealed is not None and self._is_check_only:
             heading, _ = version.sealed
             keys = self.keyring.fetch([asset.name], to_check=version.actuation)
             if heading not in keys:
                 # The file may have the same plaintext as the recorded version, under another key.
                 self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
-            version = opened(version, self.keyring.keys.get)
-        version = opened(version, self.key_of if self.has_permit else None)
+            version = decrypt_version(version, self.keyring.keys.get)
+        version = decrypt_version(version, self.get_decryption_key if self.has_permit else None)
         self.reads[AssetPartitionKey(asset.name, partition)] = version.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
         return version
 
-    def shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
+    def open_shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
         """A partner's asset that its writer's node sends. The writer has given the first range when this returns.
 
         If newer versions have replaced the permitted one, a step that has neither read nor begun asks again.
@@ -220,9 +235,9 @@ class StepLifecycle:
         from comity.steps.lifecycle.fetching import SharedInput
 
         for is_last_try in (False, True):
-            shared = self._shared.setdefault(name, SharedInput(self, asset_spelled(name), bytes_max))
+            shared = self._shared.setdefault(name, SharedInput(self, escape_asset_name(name), bytes_max))
             try:
-                shared.reach(min(partitions, default=""))
+                shared.prefetch(min(partitions, default=""))
                 break
             except ReadRefused as exc:
                 has_begun = bool(self.reads) or self.has_started
@@ -232,10 +247,10 @@ class StepLifecycle:
                 f"The permitted version of {name} has been replaced by newer versions. Requesting a new"
                 " permit."
             )
-            self.answer, self._shared = decided_anew(self.client, self.form, self.wait_max_s), {}
+            self.answer, self._shared = request_new_permit(self.client, self.form, self.wait_max_s), {}
         return self._shared[name]
 
-    def recorded_as(self, asset: str, partition: str) -> str:
+    def fetch_recorded_media_type(self, asset: str, partition: str) -> str:
         """The media type of the version that `read` will want. It says how to hash the data.
 
         It is empty if no digest will be compared: the record names none, or no record counts.
@@ -245,12 +260,14 @@ class StepLifecycle:
         """
         form = ReadRequest(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
         try:
-            return self.client.read(replace(form, to_check=self._only_checks)).media_type
+            return self.client.verify_input(replace(form, to_check=self._is_check_only)).media_type
         except NodeError as exc:
-            raise unanswered(ReadRefused, f"Cannot verify {words_of(asset, partition)}", exc) from exc
+            raise translate_node_error(
+                ReadRefused, f"Cannot verify {describe_asset_partition(asset, partition)}", exc
+            ) from exc
 
     @property
-    def _only_checks(self) -> bool:
+    def _is_check_only(self) -> bool:
         """Whether the step only runs checks. It then reads without a permit, also versions whose check has failed."""
         return bool(self.form.checks) and not self.form.outputs and not self.has_permit
 
@@ -258,24 +275,24 @@ class StepLifecycle:
 
     @property
     def keyring(self) -> Keyring:
-        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self.renew)
+        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self.renew_permit)
         return self._keyring
 
-    def renew(self) -> StepResponse:
+    def renew_permit(self) -> StepResponse:
         """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
-        self.answer = renewed(self.client, self.form, self.answer)
+        self.answer = wait_for_renewed_permit(self.client, self.form, self.answer)
         return self.answer
 
     @property
-    def has_sealed(self) -> bool:
+    def has_sealed_data(self) -> bool:
         """Whether the step writes sealed data, or has got keys."""
         return bool(self.answer.sealed or self.keyring.keys)
 
-    def seals(self, asset: str) -> bool:
+    def should_seal(self, asset: str) -> bool:
         """Whether an own output has to be written sealed."""
-        return asset_spelled(asset) in (AssetName.of_id(name).path for name in self.answer.sealed)
+        return escape_asset_name(asset) in (AssetName.from_id(name).path for name in self.answer.sealed)
 
-    def key_of(self, heading: SealedFileHeader) -> bytes | None:
+    def get_decryption_key(self, heading: SealedFileHeader) -> bytes | None:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
         if heading not in self.keyring.keys:
             self._fetch_keys(heading.asset)
@@ -283,7 +300,7 @@ class StepLifecycle:
             self.keyring.fetch([heading.asset], under=self.answer, same_bytes_in=heading.partition)
         return self.keyring.keys.get(heading)
 
-    def own_key(self) -> tuple[SealedFileHeader, bytes]:
+    def get_intermediate_key(self) -> tuple[SealedFileHeader, bytes]:
         """The heading and the key for values that pass between the processes of this step."""
         if self._own_key is None or self._own_key[0] != self.answer.intent:
             (heading_and_key,) = self.keyring.fetch(under=self.answer, own=True).items()
@@ -293,8 +310,8 @@ class StepLifecycle:
     def _fetch_keys(self, *also: str) -> None:
         """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
         sealed = self.answer.sealed_inputs
-        stated = self._stated_inputs() if sealed else set[str]()
-        stated_sealed = (name for name in sealed if name in stated or AssetName.of_id(name).path in stated)
+        stated = self._get_declared_inputs() if sealed else set[str]()
+        stated_sealed = (name for name in sealed if name in stated or AssetName.from_id(name).path in stated)
         unasked = {(self.answer.intent, name) for name in (*stated_sealed, *also)} - self._keys_asked
         if unasked:
             self.keyring.fetch(sorted(name for _, name in unasked), under=self.answer)
@@ -321,7 +338,7 @@ class StepLifecycle:
         """
         if self.code is not None:
             try:
-                self.require_same_code()
+                self.require_code_unchanged()
             except UnwritableError as exc:
                 text = (
                     f"Step {self.name} was not started: {as_sentence(exc)} Start a new run to use the"
@@ -330,7 +347,7 @@ class StepLifecycle:
                 raise StepRefused(text, [exc.cause], self.answer) from exc
         # Keys are given only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
-        self.answer, self._begun = begin_work(
+        self.answer, self._begun = start_outputs(
             self.client,
             self.form,
             self.answer,
@@ -343,42 +360,44 @@ class StepLifecycle:
         self._begun_at = time.monotonic()
         self._loaded = LoadedFileMonitor() if self.code is not None else None
 
-    def begun(self, output: PermittedOutput) -> StartedOutput:
+    def get_started_output(self, output: PermittedOutput) -> StartedOutput:
         """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
-        begun = self._begun.get(slot_of(output))
+        begun = self._begun.get(get_output_slot(output))
         if begun is None:
-            text = f"The step never started materializing {words_of(output.asset, output.partition)}."
+            text = f"The step never started materializing {describe_asset_partition(output.asset, output.partition)}."
             cause = CodedReason("output_not_listed", {"asset": output.asset, "partition": output.partition})
             raise StepRefused(text, [cause], self.answer)
         return replace(
             begun,
-            permitted=self.exports.adapted(begun.permitted),
+            permitted=self.exports.apply_local_settings(begun.permitted),
             partitioning=self.partitionings.get(output.asset),
         )
 
-    def _code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
+    def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
         return code if self.answer.holds_sources else replace(code, sources=())
 
-    def require_same_code(self) -> None:
+    def require_code_unchanged(self) -> None:
         """Raise `UnwritableError` unless the permitted code will run or, once the work has begun, has run."""
         if self.code is not None:
-            require_unchanged(self._code_to_check(self.code), self._loaded)
+            require_code_unchanged(self._select_code_to_check(self.code), self._loaded)
 
     # Copies of classed columns
 
-    def comparison(self) -> ColumnCopyDetector:
+    def get_copy_detector(self) -> ColumnCopyDetector:
         if self._comparison is None:
-            are_recorded = all(map(self.verifies, {input_form.asset for input_form in self.form.inputs}))
+            are_recorded = all(
+                map(self.should_verify_input, {input_form.asset for input_form in self.form.inputs})
+            )
             self._comparison = ColumnCopyDetector(self.client, self.answer, are_inputs_recorded=are_recorded)
         return self._comparison
 
-    def note_loaded(self, asset: str, value: object, part: object = None) -> None:
+    def track_loaded_input(self, asset: str, value: object, part: object = None) -> None:
         """Remember the classed values of an input, before the step's code gets it. An equal `part` is noted once."""
         if self.has_permit:
-            self.comparison().note(asset, value, part)
+            self.get_copy_detector().track_input(asset, value, part)
 
-    def compare(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
+    def check_column_copies(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
         """Look for classed values of the inputs in an output. Copies get a new decision, which replaces `answer`.
 
         The columns of an export are noted first, so that a review has them also if the step is stopped.
@@ -392,37 +411,39 @@ class StepLifecycle:
                 a column mixes other values with values that the permit withholds or replaces.
         """
         comparison = self._comparison
-        forms = (form for form in self.form.outputs if asset_spelled(form.asset) == asset_spelled(asset))
-        form = next((form for form in forms if self.listed(asset, form.partition)), None)
+        forms = (
+            form for form in self.form.outputs if escape_asset_name(form.asset) == escape_asset_name(asset)
+        )
+        form = next((form for form in forms if self.find_output(asset, form.partition)), None)
         if form is None:
             return value
-        output = self.permitted(asset, form.partition)
+        output = self.require_permitted_output(asset, form.partition)
         if output.export is not None and not output.export.is_unseen:
-            value = note_table(output, value, describe, self.exports.note)
-        if comparison is None or not comparison.has_classes:
+            value = report_table_columns(output, value, describe, self.exports.report_columns)
+        if comparison is None or not comparison.has_classified_inputs:
             return value
-        if not comparison.compares(output.asset):
+        if not comparison.needs_comparison(output.asset):
             return value
-        from comity.steps.tables.column_values import read_twice
+        from comity.steps.tables.column_values import tee_table
 
-        table, value = read_twice(value)
-        if copies := comparison.new_copies(output, form, describe(table)):
-            self._decide_again([*comparison.copies, *copies])
+        table, value = tee_table(value)
+        if copies := comparison.find_new_copies(output, form, describe(table)):
+            self._request_second_decision([*comparison.copies, *copies])
             comparison.refresh(self.answer)
-        require_unmixed(self.permitted(asset, form.partition), comparison.copies)
+        reject_mixed_columns(self.require_permitted_output(asset, form.partition), comparison.copies)
         return value
 
-    def _decide_again(self, copies: list[ColumnCopy]) -> None:
+    def _request_second_decision(self, copies: list[ColumnCopy]) -> None:
         """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit.
 
         Raises `StepError` unless that permit has the same outputs, folder and execution mode, allows no further column,
         and keeps every obligation.
         """
         unrecorded = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
-        form = second_form(self.form, self.answer, unrecorded, self.done, copies)
-        self.say_failed([SUPERSEDED])
-        answer = asked_again(self.client, form, self.answer, unrecorded, self.wait_max_s)
-        answer, begun = begin_work(
+        form = build_second_intent_request(self.form, self.answer, unrecorded, self.done, copies)
+        self.report_failure([SUPERSEDED])
+        answer = request_second_permit(self.client, form, self.answer, unrecorded, self.wait_max_s)
+        answer, begun = start_outputs(
             self.client,
             form,
             answer,
@@ -431,28 +452,36 @@ class StepLifecycle:
             copied_from=self.copied_from,
             sealing=(self.sealable, self.keyring),
         )
-        others = (output for output in self.answer.outputs if slot_of(output) not in unrecorded)
+        others = (output for output in self.answer.outputs if get_output_slot(output) not in unrecorded)
         self.answer = replace(answer, outputs=[*others, *answer.outputs])
         self._begun |= begun
 
     # New versions
 
-    def require_place(self, store: Store, slots: Sequence[AssetPartition]) -> None:
+    def require_writable_store(self, store: Store, slots: Sequence[AssetPartition]) -> None:
         """Check before the work that permitted outputs could be written to a store.
 
         Raises:
             UnwritableError: this version of Comity cannot meet an obligation of the permit.
             ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
         """
-        permitted = [self.permitted(slot.name, slot.partition) for slot in slots] if self.has_permit else []
-        store.require_place(kept_in(self.answer), slots, permitted)
+        permitted = (
+            [self.require_permitted_output(slot.name, slot.partition) for slot in slots]
+            if self.has_permit
+            else []
+        )
+        store.require_writable(get_output_folder(self.answer), slots, permitted)
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
 
-    def record_kept(self, contents: Mapping[AssetPartition, MeasuredVersion]) -> list[NewVersion]:
+    def record_existing_data(self, contents: Mapping[AssetPartition, MeasuredVersion]) -> list[NewVersion]:
         """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
         new = [
-            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
+            NewVersion(
+                slot,
+                self.get_started_output(self.require_permitted_output(slot.name, slot.partition)),
+                measured=content,
+            )
             for slot, content in contents.items()
         ]
         self.record_in_place(new, None)
@@ -467,7 +496,11 @@ class StepLifecycle:
             StepError: a source file changed during the work, so nothing is recorded. Or the node does not record a
                 version; those before it may be recorded. The data stay in the store in both cases.
         """
-        changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
+        changed = (
+            self._select_code_to_check(self.code).find_changed_source_file()
+            if self.code is not None
+            else None
+        )
         if changed:
             cause = CodedReason("context_drifted", message=f"{changed} changed while the step was running")
             text = (
@@ -478,50 +511,52 @@ class StepLifecycle:
         # The rows that were left out count once, and not for each partition.
         new[0].restricted = restricted
         try:
-            versions.record_kept(new, self.worked_ms())
+            versions.record_stored_versions(new, self.compute_elapsed_ms())
         except NodeError as exc:
             name = new[0].slot.name
             what = (
                 f"{name} was stored but not recorded, so governed steps will reject it until it is written"
                 " again"
             )
-            raise unanswered(WriteRefused, what, exc, self.answer) from exc
+            raise translate_node_error(WriteRefused, what, exc, self.answer) from exc
         for version in new:
             version.restricted = restricted
-            self.recorded(version)
+            self.on_version_recorded(version)
 
     # For an orchestrator that has checks of its own
 
-    def require_promotable(self, slot: AssetPartition) -> None:
+    def require_committable(self, slot: AssetPartition) -> None:
         """Called before a version is recorded. Raises `UnwritableError` to have it discarded."""
 
-    def recorded(self, version: NewVersion) -> None:
+    def on_version_recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
         self.done.add(AssetPartitionKey(version.permitted.asset, version.slot.partition))
         if version.not_shared and version.slot.name not in self._told_unshared:
-            from comity.steps.storage.exchange.partner_copies import CopyOutcome, tell_not_copied
+            from comity.steps.storage.exchange.partner_copies import CopyOutcome, report_refused_copies
 
             self._told_unshared.add(version.slot.name)
             form = RefusalRequest(self.form.run, self.name, [version.slot.name], "")
-            self.client.warn(tell_not_copied(self.client, form, [CopyOutcome(refused=version.not_shared)])[0])
+            self.client.warn(
+                report_refused_copies(self.client, form, [CopyOutcome(refused=version.not_shared)])[0]
+            )
 
     # A failure
 
-    def say_failed(self, codes: Sequence[str] = ()) -> None:
+    def report_failure(self, codes: Sequence[str] = ()) -> None:
         """Tell the node that the work has failed, for OpenLineage. If the node is offline, do not wait or retry."""
         if self.answer.permit:
             # An earlier release of the node does not know this request.
             with contextlib.suppress(NodeError):
                 failure = FailureRequest(self.answer.intent, self.form.run, list(codes))
-                RetryingClient(self.client, 0.0).failed(failure)
+                RetryingClient(self.client, 0.0).report_failure(failure)
 
-    def say_stopped(self, message: str, codes: list[str]) -> None:
+    def report_stop(self, message: str, codes: list[str]) -> None:
         """Tell the node why this process has stopped a permitted step, for `comity why`."""
         assets = sorted({output.asset for output in self.form.outputs})
         refusal = RefusalRequest(self.form.run, self.form.step, assets, message, codes)
-        say_refused(RetryingClient(self.client, 0.0), refusal)
+        report_refusal(RetryingClient(self.client, 0.0), refusal)
 
-    def explain(
+    def annotate_error(
         self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
     ) -> None:
         """Add a note to an error of the step's own code, for each input from which something was withheld.
@@ -547,8 +582,8 @@ class StepLifecycle:
         )
         if not reads:
             return
-        for sentence in say_refused(RetryingClient(self.client, 0.0), form):
+        for sentence in report_refusal(RetryingClient(self.client, 0.0), form):
             error.add_note(f"Comity: Input {sentence}")
 
-    def worked_ms(self) -> int:
+    def compute_elapsed_ms(self) -> int:
         return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0

@@ -19,12 +19,12 @@ from comity.node.client import (
     PermittedOutput,
 )
 from comity.node.client.problems import format_clause
-from comity.steps.lifecycle.errors import DENIED, StepError, WriteRefused, unanswered
+from comity.steps.lifecycle.errors import DENIED, StepError, WriteRefused, translate_node_error
 from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
-from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.input_asset import decode_base64_sidecar
 from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion, Storage
-from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
+from comity.steps.storage.samples_and_previews import get_output_folder, is_isolated_folder
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
@@ -73,33 +73,33 @@ class NewVersion:
         return self.output.permitted
 
 
-def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+def stage_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
     """Write versions of different slots where no reader looks. Raises `FileError`."""
     for version in versions:
         if version.output.start.put_back:
             # The newest version was rolled back. The new version must follow the version that is current again.
-            storage.put_back(version.slot, version.output.start.put_back)
-    with storage.together() as store:
+            storage.restore_version(version.slot, version.output.start.put_back)
+    with storage.open_batch() as store:
         for version in versions:
             for heading, key in version.output.sealed.items():
-                version.prepared = store.to_seal(version.prepared, heading, key)
+                version.prepared = store.with_sealing(version.prepared, heading, key)
             if version.permitted.asset in version.output.answer.salted:
-                version.prepared = store.to_salt(version.prepared)
+                version.prepared = store.with_salted_digest(version.prepared)
             version.staged = store.stage(version.slot, version.prepared)
 
 
-def read_back(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+def verify_staged_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
     """Check staged data against permits and declarations, and set `measured` or `problem`. Raises `FileError`."""
-    with storage.together() as store:
+    with storage.open_batch() as store:
         for version in versions:
             try:
                 measured = store.verify(version.staged, version.permitted, version.declared)
-                version.measured = replace(measured, dataset=store.dataset(version.slot))
+                version.measured = replace(measured, dataset=store.get_dataset_name(version.slot))
             except UnwritableError as exc:
                 version.problem = exc
 
 
-def commit(
+def record_and_commit(
     storage: Storage[Any, Any],
     versions: Sequence[NewVersion],
     worked_ms: int,
@@ -128,16 +128,16 @@ def commit(
     except BaseException:
         with contextlib.suppress(FileError, StepError):
             # Only the first error is raised. The next reader or writer finishes recorded versions.
-            _promote(storage, versions, promoted)
+            _commit_recorded_versions(storage, versions, promoted)
         raise
-    _promote(storage, versions, promoted)
+    _commit_recorded_versions(storage, versions, promoted)
 
 
-def release(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
+def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
     """Release the locks and memory of versions. The next process settles versions that are still staged."""
     for version in versions:
         if version.staged is not None:
-            storage.leave(version.staged)
+            storage.release_staged(version.staged)
         version.prepared = version.staged = None
 
 
@@ -145,7 +145,7 @@ def _send_subject_index(version: NewVersion) -> None:
     """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
     if version.problem is None and version.measured is not None:
         try:
-            version.measured = version.output.indexed(version.measured)
+            version.measured = version.output.upload_subject_index(version.measured)
         except NodeError as exc:
             message = f"The node did not accept the subject index: {exc}"
             version.problem = UnwritableError(CodedReason("subjects_not_indexed", message=message))
@@ -160,54 +160,58 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
     first = versions[0]
     output, asset = first.output, first.permitted.asset
     if first.problem is not None or first.measured is None:
-        raise _discard_for_problem(storage, first)
+        raise _discard_failed_version(storage, first)
     if output.answer.way == "dry_run":
         try:
-            first.actuation = output.discard(first.measured, CodedReason("dry_run"), passed=True)
+            first.actuation = output.record_discard(first.measured, CodedReason("dry_run"), passed=True)
         except NodeError as exc:
-            raise unanswered(
+            raise translate_node_error(
                 WriteRefused, f"Cannot record the dry run of {asset}", exc, output.answer
             ) from exc
         first.became = "taken_away"
         return 1
-    form, *also = fitting_together(_actuation_forms(versions, worked_ms))
+    form, *also = select_request_batch(_iter_materialization_requests(versions, worked_ms))
     asked = versions[: 1 + len(also)]
     for version in asked:
         version.became = "unanswered"
     try:
-        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
+        answer = output.client.record_materialization(
+            replace(form, also=also, partitioning=output.partitioning)
+        )
     except NodeError as exc:
         raise _handle_failed_request(asked, first.measured, exc) from exc
     answers = (answer, *answer.also)
     for version, recorded in zip(asked, answers, strict=False):
-        version.actuation, version.sidecar = recorded.actuation, decoded_sidecar(recorded.sidecar)
+        version.actuation, version.sidecar = recorded.actuation, decode_base64_sidecar(recorded.sidecar)
         version.became, version.not_shared = "not_in_place", answer.not_shared
     for version in asked[len(answers) :]:
         version.became = "not_made"
     return len(answers)
 
 
-def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[MaterializationRequest]:
+def _iter_materialization_requests(
+    versions: Iterable[NewVersion], worked_ms: int
+) -> Iterator[MaterializationRequest]:
     for version in versions:
         if version.problem is not None or version.measured is None:
             return
-        yield version.output.actuation(version.measured, worked_ms, version.restricted)
+        yield version.output.build_materialization_request(version.measured, worked_ms, version.restricted)
 
 
-def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> StepError:
+def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
     problem, asset, answer = version.problem, version.permitted.asset, version.output.answer
     if problem is None:
         raise ValueError(f"{asset} was not verified")
-    measured = storage.describe(version.staged)
+    measured = storage.measure_staged(version.staged)
     # Before the node is asked: the version may hold what the permit withholds.
     storage.discard(version.staged)
     version.became = "discarded"
     try:
         with contextlib.suppress(*DENIED):
-            version.output.discard(measured, problem.cause)
+            version.output.record_discard(measured, problem.cause)
     except NodeError as exc:
-        return unanswered(
+        return translate_node_error(
             WriteRefused,
             f"The new version of {asset} was discarded: {as_sentence(problem)} The node could not record"
             " this",
@@ -230,7 +234,7 @@ def _handle_failed_request(
         for version in asked:
             version.became = "not_recorded"
         with contextlib.suppress(NodeError):
-            output.discard(measured, CodedReason(error.code, message=format_clause(error.message)))
+            output.record_discard(measured, CodedReason(error.code, message=format_clause(error.message)))
     elif isinstance(error, NodeNotRunningError):
         for version in asked[1:]:
             version.became = "not_recorded"
@@ -239,10 +243,10 @@ def _handle_failed_request(
             f"Cannot confirm that {asset} was recorded (the next step that reads or writes it will check"
             " with the node)"
         )
-    return unanswered(WriteRefused, what, error, output.answer)
+    return translate_node_error(WriteRefused, what, error, output.answer)
 
 
-def _promote(
+def _commit_recorded_versions(
     storage: Storage[Any, Any], versions: Sequence[NewVersion], promoted: Callable[[NewVersion], None]
 ) -> None:
     """Promote the recorded versions, discard dry runs and unrecorded versions, and leave unanswered versions staged.
@@ -251,18 +255,20 @@ def _promote(
     """
     in_place: list[NewVersion] = []
     failures: list[FileError | StepError] = []
-    with storage.together() as store:
+    with storage.open_batch() as store:
         for version in versions:
             if version.became in ("not_made", "not_recorded", "taken_away"):
                 store.discard(version.staged)
             elif version.became == "not_in_place":
                 try:
-                    store.promote(version.slot, version.staged, version.sidecar)
+                    store.commit_version(version.slot, version.staged, version.sidecar)
                     in_place.append(version)
                 except FileError as exc:
                     failures.append(exc)
     for version in in_place:
-        version.became = "kept_apart" if is_kept_apart(kept_in(version.output.answer)) else "promoted"
+        version.became = (
+            "kept_apart" if is_isolated_folder(get_output_folder(version.output.answer)) else "promoted"
+        )
         try:
             promoted(version)
         except (FileError, StepError) as exc:
@@ -271,7 +277,7 @@ def _promote(
         raise failures[0]
 
 
-def fitting_together(forms: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
+def select_request_batch(forms: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
     """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
     batch: list[MaterializationRequest] = []
     size = 0
@@ -283,18 +289,20 @@ def fitting_together(forms: Iterable[MaterializationRequest]) -> list[Materializ
     return batch
 
 
-def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
+def record_stored_versions(versions: Sequence[NewVersion], worked_ms: int) -> None:
     """Have the node record measured versions of one asset that are in their place already.
 
     Raises:
         NodeError: a version is not recorded. Those before it may be.
     """
     for version in versions:
-        version.measured = version.measured and version.output.indexed(version.measured)
+        version.measured = version.measured and version.output.upload_subject_index(version.measured)
     while unrecorded := [version for version in versions if not version.actuation]:
-        form, *also = fitting_together(_actuation_forms(unrecorded, worked_ms))
+        form, *also = select_request_batch(_iter_materialization_requests(unrecorded, worked_ms))
         output = unrecorded[0].output
-        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
+        answer = output.client.record_materialization(
+            replace(form, also=also, partitioning=output.partitioning)
+        )
         for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
             version.actuation, version.became = recorded.actuation, "promoted"
             version.not_shared = answer.not_shared

@@ -6,52 +6,60 @@ import logging
 from collections.abc import Iterable, Iterator
 
 from comity.node.client.export_schemas import ExportTerms
-from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
-from comity.protocol.serialization.name_escaping import asset_word, column_in_term
+from comity.protocol.decision_inputs.value_obligations import (
+    REPLACEMENTS,
+    describe_value_obligation,
+    expand_class_to_columns,
+    resolve_obligation_columns,
+)
+from comity.protocol.serialization.name_escaping import escape_column_for_rule, quote_asset_for_shell
 from comity.steps.enforcement.column_names import any_case
-from comity.steps.enforcement.export_checks import columns_in_words, undecided_among
-from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, counts_persons
+from comity.steps.enforcement.export_checks import find_undecided_columns, format_column_names
+from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, has_person_count_obligation
 from comity.steps.lifecycle.versions import NewVersion
 
 
-def _replacements_in_words(version: NewVersion) -> Iterator[str]:
+def _describe_masking(version: NewVersion) -> Iterator[str]:
     withheld = version.restricted.columns_withheld if version.restricted is not None else ()
     dropped = set(map(any_case, withheld))
     for term in version.permitted.obligations:
         if term.code not in REPLACEMENTS:
             continue
-        columns = columns_of(term.parameters)
+        columns = resolve_obligation_columns(term.parameters)
         kept = [name for name in columns if any_case(name) not in dropped]
         if kept == columns:
             yield term.message
         else:
-            phrases = (in_words(term.code, parameters) for parameters in for_columns(term.parameters, kept))
+            phrases = (
+                describe_value_obligation(term.code, parameters)
+                for parameters in expand_class_to_columns(term.parameters, kept)
+            )
             yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
 
 
-def _group_may_be_one_person(version: NewVersion) -> bool:
+def _can_group_be_one_person(version: NewVersion) -> bool:
     """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
     has_minimum = any(term.code == MIN_GROUP_ROWS for term in version.permitted.obligations)
-    if not has_minimum or counts_persons(version.permitted):
+    if not has_minimum or has_person_count_obligation(version.permitted):
         return False
     return bool(version.measured and version.measured.index)
 
 
-def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
     """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
     undeclared, withheld = set[str](), set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
-    rows, subject, typed = 0, "", asset_word(name)
+    rows, subject, typed = 0, "", quote_asset_for_shell(name)
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
-        changes |= dict.fromkeys(_replacements_in_words(version))
-        if _group_may_be_one_person(version):
-            subject = column_in_term(version.declared.subject) or "COLUMN"
+        changes |= dict.fromkeys(_describe_masking(version))
+        if _can_group_be_one_person(version):
+            subject = escape_column_for_rule(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
             gone = version.restricted.columns_withheld
-            unlisted |= dict.fromkeys(undecided_among(gone, permitted), permitted.export)
+            unlisted |= dict.fromkeys(find_undecided_columns(gone, permitted), permitted.export)
             (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
     for change in changes:
         yield (
@@ -67,7 +75,8 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
     if export := next(iter(unlisted.values()), None):
         sentence = (
             f"{name} was written without the following columns, which are not in its `keep` allowlist:"
-            f" {columns_in_words(list(unlisted))}. To review them, run {export.review_for(list(unlisted))}."
+            f" {format_column_names(list(unlisted))}. To review them,"
+            f" run {export.format_review_commands(list(unlisted))}."
         )
         yield logging.WARNING, sentence
     if undeclared:
@@ -81,7 +90,7 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
     if withheld:
         sentence = (
             f"{name} was written without the following columns, which its permit does not allow:"
-            f" {columns_in_words(sorted(withheld))}. To see the rule, run `comity why {typed}`."
+            f" {format_column_names(sorted(withheld))}. To see the rule, run `comity why {typed}`."
         )
         yield logging.INFO, sentence
     if rows:

@@ -17,27 +17,35 @@ import msgspec
 
 from comity.node.client import CodedReason
 from comity.protocol.serialization.identifiers import AssetId
-from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, has_member
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name, has_member_prefix
 from comity.steps.node_access.governed_assets import GovernedAssets
-from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
-from comity.steps.storage.interfaces import words_of
+from comity.steps.storage.disk.asset_folder import (
+    get_sidecar_path,
+    list_earlier_versions,
+    read_materialization_record,
+)
+from comity.steps.storage.interfaces import describe_asset_partition
 
 _SHOWN_MAX: Final = 80
 _SOMEBODY: Final = "a.example"
 """Stands for the member when the name of an own asset is checked as a whole id."""
 
 
-def name_problem(asset: str, governed: GovernedAssets | None) -> str:
+def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> str:
     """Why a name is no asset's, or differs only in capitals from one that policy covers; empty if it is right."""
     try:
-        msgspec.convert(AssetName.typed(asset, _SOMEBODY).id, AssetId)
+        msgspec.convert(AssetName.from_user_input(asset, _SOMEBODY).id, AssetId)
     except msgspec.ValidationError:
         return (
             f"Invalid asset name {asset[:_SHOWN_MAX]!r}. Specify your organization's assets by path, such as"
             " 'released' or 'study/released'. Prefix a partner's asset with the member name, such as"
             " 'clinic-north.example/released'."
         )
-    if governed is not None and not governed.name([asset]) and _lower_cased(governed).name([asset.lower()]):
+    if (
+        governed is not None
+        and not governed.is_any_enforced([asset])
+        and _lowercase_patterns(governed).is_any_enforced([asset.lower()])
+    ):
         return (
             f"{asset!r} differs from a governed asset's name only by case. Asset names are case-sensitive,"
             " so it would be treated as a different asset."
@@ -45,7 +53,7 @@ def name_problem(asset: str, governed: GovernedAssets | None) -> str:
     return ""
 
 
-def file_problem(
+def explain_file_asset_mismatch(
     name: str, partition: str, file: Path, governed: GovernedAssets | None, *, is_input: bool
 ) -> str:
     """Why a file is not the asset that a step names; empty if its records say that it is, or if it has none.
@@ -56,28 +64,29 @@ def file_problem(
     if is_input:
         # Its records may be lost, and those of its earlier versions still there.
         with contextlib.suppress(OSError):
-            places += reversed(kept_versions(file))
-    recorded = next((place for place in places if os.path.lexists(sidecar_of(place))), None)
+            places += reversed(list_earlier_versions(file))
+    recorded = next((place for place in places if os.path.lexists(get_sidecar_path(place))), None)
     if recorded is None:
         return ""
-    beside, body = sidecar_of(recorded), actuation_beside(recorded)
+    beside, body = get_sidecar_path(recorded), read_materialization_record(recorded)
     if body is None:
-        is_covered = governed is None or governed.name([name])
+        is_covered = governed is None or governed.is_any_enforced([name])
         if is_covered or not is_input:
             return ""
         return f"Cannot read {beside}. Restore it, or regenerate the file."
-    asset, stored = asset_spelled(name), AssetName.of_id(body.asset)
-    members = _own_members(governed)
+    asset, stored = escape_asset_name(name), AssetName.from_id(body.asset)
+    members = _get_own_namespaces(governed)
     is_same = asset == body.asset or (asset == stored.path and (stored.member in members or "" in members))
     if is_same and partition == body.partition:
         return ""
     return (
-        f"According to its sidecar ({beside}), this file contains {words_of(body.asset, body.partition)}."
+        f"According to its sidecar ({beside}),"
+        f" this file contains {describe_asset_partition(body.asset, body.partition)}."
         " Correct `asset`, `partition`, or `file`."
     )
 
 
-def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[CodedReason]:
+def find_foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[CodedReason]:
     """A cause for each output that belongs to another organization: only its writer makes an asset."""
     member = governed.member if governed is not None else ""
     return [
@@ -85,26 +94,26 @@ def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | Non
             "not_the_writer",
             {"asset": asset, "member": member},
             message=(
-                f"{asset} belongs to another organization, and only {AssetName.of_id(asset).member} can"
+                f"{asset} belongs to another organization, and only {AssetName.from_id(asset).member} can"
                 " write it. If the first segment of the name is not meant to be a domain, prefix the name"
                 " with your own domain"
             ),
         )
         for asset in outputs
-        if not is_own(asset, governed)
+        if not is_own_asset(asset, governed)
     ]
 
 
-def is_own(asset: str, governed: GovernedAssets | None) -> bool:
+def is_own_asset(asset: str, governed: GovernedAssets | None) -> bool:
     """Whether a name has no member, or that of this organization."""
-    return not has_member(asset) or AssetName.of_id(asset).member in _own_members(governed)
+    return not has_member_prefix(asset) or AssetName.from_id(asset).member in _get_own_namespaces(governed)
 
 
-def _own_members(governed: GovernedAssets | None) -> set[str]:
+def _get_own_namespaces(governed: GovernedAssets | None) -> set[str]:
     """The first parts of the whole ids of own assets."""
     return {governed.member, *governed.namespaces} if governed is not None else {""}
 
 
-def _lower_cased(governed: GovernedAssets) -> GovernedAssets:
+def _lowercase_patterns(governed: GovernedAssets) -> GovernedAssets:
     patterns = [pattern.lower() for pattern in governed.patterns]
-    return replace(governed, patterns=patterns, observed=governed.observed.in_lower_case())
+    return replace(governed, patterns=patterns, observed=governed.observed.to_lowercase())

@@ -25,7 +25,7 @@ from comity.node.client.evidence_schemas import (
     EvidenceRequest,
     EvidenceResponse,
 )
-from comity.protocol.decision_inputs.evidence import binding_of, output_statement
+from comity.protocol.decision_inputs.evidence import compute_evidence_binding, encode_output_statement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 
@@ -49,19 +49,19 @@ class DeviceFailedError(NodeError):
     default_code = "device_failed"
 
 
-def own_device() -> AttestationDevice | None:
+def get_configured_device() -> AttestationDevice | None:
     """The device that `COMITY_ATTESTER` names. An unknown kind raises `ConfigError`."""
     named = os.environ.get(ATTESTER_VARIABLE, "").strip()
     if named in ("", "software"):
         return None
-    from comity.steps.evidence.devices import device_of
+    from comity.steps.evidence.devices import parse_attester
 
-    return device_of(named, os.environ.get(CERTIFICATE_VARIABLE, ""))
+    return parse_attester(named, os.environ.get(CERTIFICATE_VARIABLE, ""))
 
 
-def with_device(context: StepMeasurement) -> StepMeasurement:
+def with_device_kind(context: StepMeasurement) -> StepMeasurement:
     """Raises: ConfigError: as `own_device`."""
-    device = own_device()
+    device = get_configured_device()
     return context if device is None else replace(context, device=device.kind)
 
 
@@ -75,7 +75,7 @@ class AttestingClient(NodeClient):
 
     def submit_step(self, form: StepRequest) -> StepResponse:
         """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
-        self._form, self._context, self._device = form, form.context, own_device()
+        self._form, self._context, self._device = form, form.context, get_configured_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
         from nacl.signing import SigningKey
@@ -86,46 +86,52 @@ class AttestingClient(NodeClient):
         if not answer.intent or answer.outcome == "refuse":
             return answer
         self._attest(answer.intent, self._context)
-        return super().step(answer.intent, max(form.wait_s, ANSWER_S))
+        return super().get_step(answer.intent, max(form.wait_s, ANSWER_S))
 
-    def step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
-        answer = super().step(intent, wait_s)
+    def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
+        answer = super().get_step(intent, wait_s)
         if not answer.attest or self._context is None:
             return answer
         self._attest(intent, self._context)
-        return super().step(intent, min(wait_s, ANSWER_S))
+        return super().get_step(intent, min(wait_s, ANSWER_S))
 
-    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
-        return super().actuate(self._signed(form))
+    def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
+        return super().record_materialization(self._sign_materialization(form))
 
-    def vouched(self, statement: bytes) -> bytes:
+    def sign_statement(self, statement: bytes) -> bytes:
         """The signature of the attested context over a statement; empty if no device attests this process."""
         return self._key.sign(statement).signature if self._key is not None else b""
 
-    def _signed(self, form: MaterializationRequest) -> MaterializationRequest:
+    def _sign_materialization(self, form: MaterializationRequest) -> MaterializationRequest:
         if self._key is None:
             return form
-        statement = output_statement(
+        statement = encode_output_statement(
             form.asset, form.partition, bytes.fromhex(form.digest), form.size, form.bound_by
         )
         return replace(
-            form, signature=self._key.sign(statement).signature, also=list(map(self._signed, form.also))
+            form,
+            signature=self._key.sign(statement).signature,
+            also=list(map(self._sign_materialization, form.also)),
         )
 
     def _attest(self, intent: str, context: StepMeasurement) -> None:
         """Give evidence in each coalition that decides on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
         code = self._form.sources if self._form is not None else None
-        digests = {digest.hex() for digest in code.digests(code.assets).values()} if code else set[str]()
+        digests = (
+            {digest.hex() for digest in code.compute_digests(code.assets).values()} if code else set[str]()
+        )
         try:
-            asked = ChallengesRequest(intent, *(device.identity() if device is not None else ()))
+            asked = ChallengesRequest(intent, *(device.get_identity() if device is not None else ()))
             for request in self._post("/v1/challenges", asked, list[CoalitionChallenges]):
                 named, node_key = bytes.fromhex(request.intent), bytes.fromhex(request.node_key)
                 answered = [bytes.fromhex(challenge) for challenge in request.challenges]
                 sources = sorted(digests.intersection(request.sources))
-                measured = context.measurement(map(bytes.fromhex, sources))
-                binding = binding_of(named, node_key, key, measured, answered)
-                quoted = encode(device.quote(binding, request.wrapped)) if device is not None else b""
+                measured = context.to_context_measurement(map(bytes.fromhex, sources))
+                binding = compute_evidence_binding(named, node_key, key, measured, answered)
+                quoted = (
+                    encode(device.generate_quote(binding, request.wrapped)) if device is not None else b""
+                )
                 form = EvidenceRequest(request.intent, context, request.challenges, key, quoted, sources)
                 self._post("/v1/evidence", form, EvidenceResponse)
         except ConfigError as exc:

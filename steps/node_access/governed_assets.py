@@ -17,12 +17,12 @@ from typing import Final
 import msgspec
 
 from comity.node.client import NodeClient, NodeError, WorkerAccess
-from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns, read_observed
+from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns, read_audit_mode_patterns
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import asset_spelled, has_member
-from comity.steps.node_access.node_location import NodeLocation, client_of
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
+from comity.steps.node_access.node_location import NodeLocation, create_node_client
 from comity.steps.node_access.retrying_client import RetryingClient
 
 GOVERNED_FILE: Final = "governed.json"
@@ -49,27 +49,27 @@ class GovernedAssets:
     observed: AuditModePatterns = field(default_factory=AuditModePatterns)
     signed: tuple[str, ...] | None = None
 
-    def name(self, assets: Iterable[str]) -> bool:
+    def is_any_enforced(self, assets: Iterable[str]) -> bool:
         """Whether policy is enforced for any of these ids. Own assets are named without the member."""
         return any(
-            pattern_matches(pattern, asset) or pattern_matches(pattern, f"{self.member}/{asset}")
-            for asset in map(asset_spelled, assets)
-            if not self._observes(asset)
+            matches_pattern(pattern, asset) or matches_pattern(pattern, f"{self.member}/{asset}")
+            for asset in map(escape_asset_name, assets)
+            if not self._is_in_audit_mode(asset)
             for pattern in self.patterns
         )
 
-    def concerns(self, outputs: Iterable[str], origins: Iterable[str]) -> bool:
+    def is_enforced_for_step(self, outputs: Iterable[str], origins: Iterable[str]) -> bool:
         """Whether policy is enforced for an output or an origin of a step. Never, if all outputs are in audit mode."""
         assets = set(outputs)
-        return not self.observes(assets) and self.name(assets.union(origins))
+        return not self.are_all_in_audit_mode(assets) and self.is_any_enforced(assets.union(origins))
 
-    def observes(self, outputs: Iterable[str]) -> bool:
+    def are_all_in_audit_mode(self, outputs: Iterable[str]) -> bool:
         """Whether a step has outputs, and all of them are in audit mode."""
-        assets = {asset_spelled(asset) for asset in outputs}
-        return bool(assets) and all(map(self._observes, assets))
+        assets = {escape_asset_name(asset) for asset in outputs}
+        return bool(assets) and all(map(self._is_in_audit_mode, assets))
 
-    def _observes(self, asset: str) -> bool:
-        return self.observed.covers(asset if has_member(asset) else f"{self.member}/{asset}")
+    def _is_in_audit_mode(self, asset: str) -> bool:
+        return self.observed.covers(asset if has_member_prefix(asset) else f"{self.member}/{asset}")
 
 
 def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
@@ -87,11 +87,11 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
     if isinstance(home, LocalNode):
         if not home.ruled:
             return GovernedAssets("", [EVERYTHING], observed=AuditModePatterns((EVERYTHING,)))
-        if home.digest_in_force() != home.rules_digest():
+        if home.read_active_digest() != home.compute_rules_digest():
             # The node has not taken the present rules, so any asset may be governed.
             return GovernedAssets("", [EVERYTHING])
         home = home.home
-    path, observed = home / GOVERNED_FILE, read_observed(home)
+    path, observed = home / GOVERNED_FILE, read_audit_mode_patterns(home)
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)
@@ -111,24 +111,24 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
     )
 
 
-def may_govern(home: NodeLocation | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
+def may_be_governed(home: NodeLocation | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
     """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
     try:
         governed = read_governed_assets(home)
     except ConfigError:
         return True
-    return governed is None or governed.concerns(outputs, origins)
+    return governed is None or governed.is_enforced_for_step(outputs, origins)
 
 
 def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
     try:
-        return governed_at(RetryingClient(client_of(access), WORKER_WAIT_S))
+        return fetch_governed_assets(RetryingClient(create_node_client(access), WORKER_WAIT_S))
     except NodeError as exc:
         raise ConfigError(f"Cannot get the list of governed assets from the node: {exc}") from exc
 
 
-def governed_at(client: NodeClient) -> GovernedAssets:
-    form = client.governed_assets()
+def fetch_governed_assets(client: NodeClient) -> GovernedAssets:
+    form = client.get_governed_assets()
     return GovernedAssets(
         form.member, form.patterns, form.namespaces, AuditModePatterns(tuple(form.observed))
     )

@@ -18,7 +18,7 @@ from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.steps.node_access.node_location import NodeLocation
-from comity.steps.node_access.preview_selection import PREVIEW, preview_of, require_filled
+from comity.steps.node_access.preview_selection import PREVIEW, detect_preview, require_nonempty_if_set
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
 """Environment variable: the path to a launch ticket that authorizes the runs in this process."""
@@ -52,22 +52,22 @@ class Requester:
     sign_ticket: Callable[[TicketFacts], bytes]
 
 
-def who_asks(
+def resolve_requester(
     credential: str, requester: Requester | None, ticket: Path | str | None, place: NodeLocation | None
 ) -> tuple[str, Requester | None]:
     """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
     if isinstance(place, LocalNode):
         # It knows no credential but its own.
         return "", None
-    chosen = preview_of(os.environ) or credential
+    chosen = detect_preview(os.environ) or credential
     if chosen.startswith(PREVIEW):
         return chosen, None
-    return credential, requester if requester is not None else _requester_from_file(ticket)
+    return credential, requester if requester is not None else _build_ticket_file_requester(ticket)
 
 
-def _requester_from_file(ticket: Path | str | None) -> Requester | None:
+def _build_ticket_file_requester(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
-        require_filled(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
+        require_nonempty_if_set(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
     named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
     # The ticket names its credential.
     return Requester(credential="", sign_ticket=_TicketFileReader(Path(named))) if named else None
@@ -87,7 +87,7 @@ class _TicketFileReader:
             raise ConfigError(f"Cannot read the launch ticket {self.path}: {exc.strerror}") from exc
 
 
-def encoded_ticket(ticket: bytes) -> str:
+def encode_ticket(ticket: bytes) -> str:
     """A ticket in the encoding of the node's API. An empty or oversized ticket raises `ConfigError`."""
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
         raise ConfigError(
@@ -97,7 +97,7 @@ def encoded_ticket(ticket: bytes) -> str:
     return base64.b64encode(ticket).decode("ascii")
 
 
-def authority(credential: str, ticket: str) -> tuple[str, str]:
+def select_credential_or_ticket(credential: str, ticket: str) -> tuple[str, str]:
     """The credential and the ticket for a request to the node. A ticket brings its credential; a preview has none."""
     if credential.startswith(PREVIEW):
         return credential, ""

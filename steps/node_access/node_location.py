@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from comity.node.client import NodeClient, WorkerAccess, worker_access
+from comity.node.client import NodeClient, WorkerAccess, read_worker_access
 from comity.node.client.connections import HOME_VARIABLE, WORKER_TIMEOUT_S, WORKER_VARIABLES
 from comity.node.client.local_node import (
     LAUNCHED_VARIABLE,
@@ -21,13 +21,13 @@ from comity.node.client.local_node import (
     POLICY_FILE,
     RULES_FOLDER,
     LocalNode,
+    find_local_node_for_code,
     is_development,
-    local_node_for,
 )
 from comity.node.client.node_client import TIMEOUT_S
 from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.disk.local_paths import parse_local_path
 
 NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
 
@@ -40,7 +40,7 @@ NO_NODE: Final = (
 )
 
 
-def node_place(home: Path | str | None = None) -> NodeLocation | None:
+def find_configured_node(home: Path | str | None = None) -> NodeLocation | None:
     """The node that an option names, else the environment; None if neither does.
 
     Raises:
@@ -48,54 +48,56 @@ def node_place(home: Path | str | None = None) -> NodeLocation | None:
     """
     if home:
         return Path(home)
-    access = worker_access()
+    access = read_worker_access()
     if access is not None:
         return access
     named = os.environ.get(HOME_VARIABLE, "")
     return Path(named) if named else None
 
 
-def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> NodeLocation | None:
+def resolve_project_node(home: Path | str | None, code: Path, *, notebook: bool) -> NodeLocation | None:
     """The node of the project in the folder `code`: a named node, or a local one. None if another node may be meant.
 
     Raises:
         ConfigError: as `node_place`, or the home is no place on this machine.
     """
-    place = node_place(home) or (local_node_for(code) if is_local(notebook=notebook) else None)
+    place = find_configured_node(home) or (
+        find_local_node_for_code(code) if should_use_local_node(notebook=notebook) else None
+    )
     if isinstance(place, WorkerAccess):
         # A wrong variable is reported now, and not by the first step.
-        place.address()
-    return Path(local_path("home", place)) if isinstance(place, Path) else place
+        place.parse_address()
+    return Path(parse_local_path("home", place)) if isinstance(place, Path) else place
 
 
-def project_policies(code: Path) -> list[ProjectPolicyFiles]:
+def read_project_policies(code: Path) -> list[ProjectPolicyFiles]:
     """The policies of the project with some code, as its files are now."""
     try:
-        project = local_node_for(code).project
+        project = find_local_node_for_code(code).project
         paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
         paths += sorted(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}"))
     except OSError:
         return []
-    return [_policy_texts(project, path.relative_to(project)) for path in paths]
+    return [_read_policy_files(project, path.relative_to(project)) for path in paths]
 
 
-def _policy_texts(project: Path, policy: Path) -> ProjectPolicyFiles:
+def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
     files, times = dict[str, str](), [0]
 
-    def read(path: Path) -> str:
+    def read_file(path: Path) -> str:
         with contextlib.suppress(OSError, ValueError):
             if (project / path).is_file() and (project / path).stat().st_size <= TEXT_BYTES_MAX:
                 files[str(path)] = (project / path).read_bytes().decode()
                 times.append(int((project / path).stat().st_mtime))
         return files.get(str(path), "")
 
-    for name in _files_named(read(policy)):
-        read(policy.parent / name)
+    for name in _list_referenced_files(read_file(policy)):
+        read_file(policy.parent / name)
     return ProjectPolicyFiles(str(policy), files, "".join(policy.parts[1:-1]), max(times))
 
 
 @lru_cache(maxsize=8)
-def _files_named(policy: str) -> tuple[str, ...]:
+def _list_referenced_files(policy: str) -> tuple[str, ...]:
     """The files that the text of a policy names. If the text is malformed, the node says how."""
     try:
         values = tomllib.loads(policy.removeprefix("\ufeff"))
@@ -105,14 +107,14 @@ def _files_named(policy: str) -> tuple[str, ...]:
     return str(values.get("rules") or "policy.cedar"), *roots
 
 
-def is_local(*, notebook: bool = False) -> bool:
+def should_use_local_node(*, notebook: bool = False) -> bool:
     """Whether a project whose options name no node gets a local node."""
     # An empty variable is usually one that could not be filled.
     is_named = any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES))
     return not is_named and is_development(os.environ, notebook=notebook)
 
 
-def _why_no_local_node() -> str:
+def _explain_no_local_node() -> str:
     """Name the variable that keeps a local node from starting, if somebody has asked for one."""
     if os.environ.get(LOCAL_VARIABLE) != "1":
         return ""
@@ -123,7 +125,7 @@ def _why_no_local_node() -> str:
     )
 
 
-def client_of(place: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
+def create_node_client(place: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
     """A client of the node. A worker waits longer for an answer, because there is a network in between.
 
     Raises:
@@ -131,10 +133,10 @@ def client_of(place: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeC
             local node does not start.
     """
     if place is None:
-        raise ConfigError(NO_NODE + _why_no_local_node())
+        raise ConfigError(NO_NODE + _explain_no_local_node())
     if isinstance(place, WorkerAccess):
-        return NodeClient.of_worker(place, max(timeout_s, WORKER_TIMEOUT_S))
+        return NodeClient.from_worker_access(place, max(timeout_s, WORKER_TIMEOUT_S))
     if isinstance(place, LocalNode):
         place.start()
         place = place.home
-    return NodeClient.of_home(place, timeout_s=timeout_s)
+    return NodeClient.from_directory(place, timeout_s=timeout_s)

@@ -26,7 +26,7 @@ NAME_CHARS_MAX: Final = 100
 """Characters of a preview's name that are taken from a branch."""
 
 
-def preview_of(environment: Mapping[str, str]) -> str:
+def detect_preview(environment: Mapping[str, str]) -> str:
     """The realm of the preview that a process works in, such as `preview/pr-12`; empty for production.
 
     A branch deployment of Dagster+ is always a preview: of its pull request, or else of its branch.
@@ -37,7 +37,7 @@ def preview_of(environment: Mapping[str, str]) -> str:
     """
     name = environment.get(PREVIEW_VARIABLE, "")
     if not name and not is_branch_deployment(environment):
-        require_filled(environment, PREVIEW_VARIABLE, "to run in production")
+        require_nonempty_if_set(environment, PREVIEW_VARIABLE, "to run in production")
         return ""
     if not name:
         number, branch = environment.get(PULL_REQUEST, ""), environment.get(BRANCH, "")
@@ -58,7 +58,7 @@ def parse_preview(name: str, source: str) -> str:
         ) from exc
 
 
-def require_filled(environment: Mapping[str, str], variable: str, unset: str) -> None:
+def require_nonempty_if_set(environment: Mapping[str, str], variable: str, unset: str) -> None:
     """Raise `ConfigError` if a variable is set and empty. `unset` says why somebody would remove the variable."""
     if environment.get(variable) == "":
         raise ConfigError(f"{variable} is set but empty. Give it a value, or unset it {unset}.")

@@ -56,7 +56,7 @@ class RetryingClient(AttestingClient):
         self._missed_at: float | None = None
         self._warned: set[str] = set()
 
-    def work_begins(self, say: Callable[[str], None]) -> None:
+    def enable_retries(self, say: Callable[[str], None]) -> None:
         """From now on wait for the node, and tell `say` about it."""
         self._say = say
 
@@ -64,16 +64,16 @@ class RetryingClient(AttestingClient):
         """Tell the people who run the work of something that does not stop it."""
         (self._say_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
-    def actuate(self, form: MaterializationRequest) -> MaterializationResponse:
+    def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a result, and log each of the node's warnings once, however many partitions the step has."""
-        answer = super().actuate(form)
+        answer = super().record_materialization(form)
         for text in answer.warnings:
             if text not in self._warned:
                 self._warned.add(text)
                 self.warn(text)
         return answer
 
-    def _exchange(
+    def _request_bytes(
         self,
         method: str,
         path: str,
@@ -88,20 +88,20 @@ class RetryingClient(AttestingClient):
             if sent_at is not None:
                 repeats_s = began - sent_at
             try:
-                answer = super()._exchange(method, path, body, wait_s, bytes_max, repeats_s)
+                answer = super()._request_bytes(method, path, body, wait_s, bytes_max, repeats_s)
             except NodeNotRunningError as exc:
-                self._wait(exc)
+                self._wait_before_retry(exc)
             except (NodeUnreachableError, InvalidResponseError) as exc:
                 if isinstance(exc, NodeTimeoutError) and not self.is_worker:
                     raise
                 # The request may have arrived.
                 sent_at = began if sent_at is None else sent_at
-                self._wait(exc)
+                self._wait_before_retry(exc)
             else:
                 self._missed_at = None
                 return answer
 
-    def _wait(self, missed: NodeError) -> None:
+    def _wait_before_retry(self, missed: NodeError) -> None:
         """Pause before a retry. Raise `missed` if this client does not wait yet, or the outage has lasted `wait_s`."""
         if self._say is None and not self.is_worker:
             raise missed

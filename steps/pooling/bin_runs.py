@@ -15,13 +15,16 @@ RUNS_MAX: Final = 50
 """A run has at least this part of its group. Thin tails tell nothing of a quartile."""
 
 
-def bin_runs(measure: Measure, cells: GroupedRows, least: int) -> dict[int, Bins]:
+def merge_bins_into_runs(measure: Measure, cells: GroupedRows, least: int) -> dict[int, Bins]:
     """The runs of each group. The counts below each border are rounded down to a multiple of the least group."""
     width = len(measure.column.edges) + 1
     slots = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
-    bins, runs = GroupedRows.ordered(cells.rows, slots, cells.person, cells.end * width), dict[int, Bins]()
+    bins, runs = (
+        GroupedRows.from_unsorted(cells.rows, slots, cells.person, cells.end * width),
+        dict[int, Bins](),
+    )
     for group in np.flatnonzero(cells.sizes).tolist():
-        lasts = _last_bins(bins, group * width, width, least)
+        lasts = _find_run_ends(bins, group * width, width, least)
         *below, total = np.cumsum(bins.sizes[group * width :][:width])[lasts].tolist()
         sizes = [
             end - start for start, end in pairwise([0, *(count - count % least for count in below), total])
@@ -34,7 +37,7 @@ def bin_runs(measure: Measure, cells: GroupedRows, least: int) -> dict[int, Bins
     return runs
 
 
-def _last_bins(bins: GroupedRows, start: int, width: int, least: int) -> list[int]:
+def _find_run_ends(bins: GroupedRows, start: int, width: int, least: int) -> list[int]:
     """The last bin of each run of one group.
 
     Runs grow from both ends towards the median. So at least `least` persons lie beyond each border, and no border
@@ -45,7 +48,7 @@ def _last_bins(bins: GroupedRows, start: int, width: int, least: int) -> list[in
     bounds, filled = bins.identified.bounds[start:], np.flatnonzero(sizes).tolist()
     persons = {at: set(bins.identified.person[bounds[at] : bounds[at + 1]][:least].tolist()) for at in filled}
 
-    def closing(places: Sequence[int], least_rows: int = 0) -> list[int]:
+    def find_closing_bins(places: Sequence[int], least_rows: int = 0) -> list[int]:
         closed, seen, rows = list[int](), set[int](), 0
         for place in places:
             seen |= persons[place]
@@ -56,10 +59,12 @@ def _last_bins(bins: GroupedRows, start: int, width: int, least: int) -> list[in
         return closed
 
     middle, share = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
-    below = closing(filled[:middle], share)
-    above = [first - 1 for first in closing(filled[:middle:-1], share)]
-    if closing([median]):
+    below = find_closing_bins(filled[:middle], share)
+    above = [first - 1 for first in find_closing_bins(filled[:middle:-1], share)]
+    if find_closing_bins([median]):
         below, above = below and [*below[:-1], median - 1], above and [*above[:-1], median]
-    elif not closing([at for at in filled if max(below, default=-1) < at <= min(above, default=width)]):
+    elif not find_closing_bins(
+        [at for at in filled if max(below, default=-1) < at <= min(above, default=width)]
+    ):
         (below or above).pop()
     return [*below, *reversed(above), width - 1]

@@ -11,13 +11,24 @@ from itertools import islice
 from typing import Any, Final
 
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.steps.pooling.offered_files import read_offered
-from comity.steps.pooling.time_zones import days_of_texts, days_of_times, has_zone
-from comity.steps.tables.arrow import Table, without_views
+from comity.steps.pooling.offered_files import read_offered_file
+from comity.steps.pooling.time_zones import (
+    convert_timestamp_strings_to_dates,
+    convert_timestamps_to_dates,
+    has_time_zone,
+)
+from comity.steps.tables.arrow import Table, replace_view_types
 from comity.steps.tables.csv_normalization import BETWEEN, MINUS, NOTHING, NUMBERS
-from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pc
+from comity.steps.tables.pandas_types import TEXTS, decode_dictionary, pa, pc
 
-__all__ = ["ConvertedColumns", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]
+__all__ = [
+    "ConvertedColumns",
+    "as_text",
+    "convert_to_table_terms",
+    "find_site_column",
+    "read_offered_file",
+    "replace_placeholders_with_null",
+]
 
 FLOAT_MAX: Final = 1e140
 """The sum of the squares of larger numbers may be infinite."""
@@ -46,7 +57,7 @@ class _ColumnMismatchError(Exception):
     """A column does not fit. The message continues a sentence that begins with the column."""
 
 
-def fit(
+def convert_to_table_terms(
     table: Table,
     terms: TableTerms,
     columns: Mapping[str, str],
@@ -64,25 +75,32 @@ def fit(
     zoned: list[str] = []
     mappings = {name.casefold(): mapping for name, mapping in values.items()}
     for name in terms.names:
-        column, source = terms.column(name), site_name(table, name, columns)
-        leave_out = f" Alternatively, exclude the column with {_flag('without', name)}." if column else ""
+        column, source = terms.find_column(name), find_site_column(table, name, columns)
+        leave_out = (
+            f" Alternatively, exclude the column with {_format_cli_option('without', name)}."
+            if column
+            else ""
+        )
         if source is None:
-            yours = _likely_name(name, table.column_names)
+            yours = _guess_site_column(name, table.column_names)
             misfits[name] = (
-                f"Column {_mapped_name(name, columns)!r} is missing from the table or is ambiguous. Map one"
-                f" of your columns to it with {_flag('column', f'{name}={yours}')}.{leave_out} The table's"
-                f" columns are {_excerpt(table.column_names, _SHOWN_NAMES)}."
+                f"Column {_map_column_name(name, columns)!r} is missing from the table or is ambiguous. Map one"
+                f" of your columns to it with {_format_cli_option('column', f'{name}={yours}')}.{leave_out} The table's"
+                f" columns are {_format_value_excerpt(table.column_names, _SHOWN_NAMES)}."
             )
             continue
-        cells = decoded(without_views(table.select([source])).column(0))
+        cells = decode_dictionary(replace_view_types(table.select([source])).column(0))
         try:
             mapping = mappings.get(name.casefold(), {})
-            cells = _mapped(cells, mapping)
+            cells = _apply_value_mapping(cells, mapping)
             fitted = fitted.append_column(
-                name, _fit_column(cells, column, zone, mapping) if column else _person_ids(cells)
+                name,
+                _convert_and_validate_column(cells, column, zone, mapping)
+                if column
+                else _normalize_person_ids(cells),
             )
             sources[name] = source
-            if column and column.type == "date" and has_zone(cells):
+            if column and column.type == "date" and has_time_zone(cells):
                 zoned.append(source)
         except _ColumnMismatchError as exc:
             misfits[name] = f"Column {source!r} {exc}.{leave_out}"
@@ -94,9 +112,9 @@ def fit(
     )
 
 
-def site_name(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
+def find_site_column(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
     """The one column of a table that stands for a column of the terms."""
-    wanted = _mapped_name(name, columns)
+    wanted = _map_column_name(name, columns)
     names: list[str] = table.column_names
     matches = [own for own in names if own == wanted]
     matches = matches or [own for own in names if own.strip().casefold() == wanted.casefold()]
@@ -113,146 +131,157 @@ def as_text(cells: Any) -> Any:
     return pc.if_else(pc.equal(texts, ""), None, texts)
 
 
-def without_placeholders(texts: Any) -> Any:
+def replace_placeholders_with_null(texts: Any) -> Any:
     """Texts in which `NA`, `-` and the like are missing."""
     return pc.if_else(pc.match_substring_regex(texts, rf"{NOTHING}|^(\\N|NaT)$"), None, texts)
 
 
-def _likely_name(name: str, own_names: list[str]) -> str:
+def _guess_site_column(name: str, own_names: list[str]) -> str:
     """A wrong guess would pool another column, as `Tage` for `age`. So the first letters have to agree."""
     alike = [own for own in own_names if own[:2].casefold() == name[:2].casefold()]
     return next(iter(get_close_matches(name, alike, 1)), "YOURS")
 
 
-def _mapped_name(name: str, columns: Mapping[str, str]) -> str:
+def _map_column_name(name: str, columns: Mapping[str, str]) -> str:
     return next((own for theirs, own in columns.items() if theirs.casefold() == name.casefold()), name)
 
 
-def _flag(flag: str, value: str) -> str:
+def _format_cli_option(flag: str, value: str) -> str:
     return f"`--{flag} {shlex.quote(value)}`"
 
 
-def _mapped(cells: Any, mapping: Mapping[str, str]) -> Any:
+def _apply_value_mapping(cells: Any, mapping: Mapping[str, str]) -> Any:
     if not mapping:
         return cells
     texts = as_text(cells).fill_null("")
     yours = pa.array([value.strip() for value in mapping])
     places = pc.coalesce(
-        *(pc.index_in(form, value_set=yours) for form in (texts, _without_zero_fraction(texts)))
+        *(pc.index_in(form, value_set=yours) for form in (texts, _strip_zero_fraction(texts)))
     )
     return pc.coalesce(pa.array(list(mapping.values())).take(places), texts)
 
 
-def _without_zero_fraction(texts: Any) -> Any:
+def _strip_zero_fraction(texts: Any) -> Any:
     return pc.replace_substring_regex(texts, r"^(-?\d+)\.0*$", r"\1")
 
 
-def _person_ids(cells: Any) -> Any:
+def _normalize_person_ids(cells: Any) -> Any:
     if any(word in str(cells.type) for word in ("binary", "uuid")):
         cells = pa.array([str(value) if value else None for value in cells.to_pylist()], pa.string())
-    ids = _without_zero_fraction(without_placeholders(as_text(cells)))
+    ids = _strip_zero_fraction(replace_placeholders_with_null(as_text(cells)))
     if 0 < len(ids) == ids.null_count:
         raise _ColumnMismatchError("is empty, so people cannot be counted. Fill it with person IDs")
     return ids
 
 
-def _fit_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str]) -> Any:
+def _convert_and_validate_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str]) -> Any:
     """The typed values, if the terms list them all."""
-    typed = _typed(cells, column, zone)
+    typed = _cast_to_column_type(cells, column, zone)
     if not column.values:
         return typed
-    is_listed = pc.is_in(typed, value_set=_typed(pa.array(column.values), column))
+    is_listed = pc.is_in(typed, value_set=_cast_to_column_type(pa.array(column.values), column))
     if column.type == "text":
         typed = pc.if_else(pc.and_not(pc.equal(typed, "NA"), is_listed), None, typed)
     others: list[str] = sorted(as_text(pc.unique(typed.filter(pc.invert(is_listed))).drop_null()).to_pylist())
     if not others:
         return typed
     cure = (
-        _code_cure(column, cells, typed, mapping) if column.type == "integer" else _value_cure(column, others)
+        _suggest_code_mapping(column, cells, typed, mapping)
+        if column.type == "integer"
+        else _suggest_value_mapping(column, others)
     )
     raise _ColumnMismatchError(
-        f"contains {_excerpt(others)}, but the table definition allows only"
-        f" {_excerpt(list(column.values), _SHOWN_NAMES)}. Ask the member who invited you to add your values"
+        f"contains {_format_value_excerpt(others)}, but the table definition allows only"
+        f" {_format_value_excerpt(list(column.values), _SHOWN_NAMES)}."
+        " Ask the member who invited you to add your values"
         f" to the definition, or {cure}"
     )
 
 
-def _value_cure(column: Column, others: list[str]) -> str:
+def _suggest_value_mapping(column: Column, others: list[str]) -> str:
     flags: list[str] = []
     for value in others[:_SHOWN_VALUES]:
         alike = [theirs for theirs in column.values if theirs.casefold().startswith(value.casefold())]
-        flags.append(_flag("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}"))
+        flags.append(
+            _format_cli_option("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}")
+        )
     return f"map them with {' '.join(flags)}"
 
 
-def _code_cure(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str]) -> str:
+def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str]) -> str:
     """Advice for numbers as codes. If a site has 1 and 2 for 0 and 1, its 1 is listed and needs a mapping, too."""
-    pairs = pa.table({"code": typed, "spelling": _without_zero_fraction(as_text(cells))}).drop_null()
+    pairs = pa.table({"code": typed, "spelling": _strip_zero_fraction(as_text(cells))}).drop_null()
     pairs = pairs.group_by(["code", "spelling"]).aggregate([]).sort_by("code")
     own: dict[str, int] = dict(zip(pairs["spelling"].to_pylist(), pairs["code"].to_pylist(), strict=True))
     codes, listed = sorted(set(own.values())), sorted(map(int, column.values))
     shift = listed[0] - codes[0]
     is_mapped = any(mapping.values())
 
-    def flags(targets: Mapping[str, object]) -> str:
+    def format_value_options(targets: Mapping[str, object]) -> str:
         options = (shlex.quote(f"{column.name}:{yours}={theirs}") for yours, theirs in targets.items())
         return f"`--value {' --value '.join(islice(options, _SHOWN_NAMES))}`"
 
     if all((not is_mapped, [code + shift for code in codes] == listed)):
         shifted = {spelling: code + shift for spelling, code in own.items()}
         return (
-            f"map all of your codes. If they have the same meanings in the same order, add {flags(shifted)}"
+            "map all of your codes. If they have the same meanings in the same order,"
+            f" add {format_value_options(shifted)}"
         )
     if any((is_mapped, set(listed) <= set(codes))):
         further = [spelling for spelling, code in own.items() if code not in listed]
         return (
-            f"map them with {flags(dict.fromkeys(further, 'THEIRS'))}. If they represent missing values, add"
-            f" {flags(dict.fromkeys(further, ''))}"
+            f"map them with {format_value_options(dict.fromkeys(further, 'THEIRS'))}."
+            " If they represent missing values, add"
+            f" {format_value_options(dict.fromkeys(further, ''))}"
         )
     return (
         "map each of your codes to the code with the same meaning, using"
-        f" {flags(dict.fromkeys(own, 'THEIRS'))}"
+        f" {format_value_options(dict.fromkeys(own, 'THEIRS'))}"
     )
 
 
-def _excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
+def _format_value_excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
     more = f" and {len(values) - shown} more" if values[shown:] else ""
     return ", ".join(repr(value[:60]) for value in values[:shown]) + more
 
 
-def _typed(cells: Any, column: Column, zone: str = "") -> Any:
+def _cast_to_column_type(cells: Any, column: Column, zone: str = "") -> Any:
     if column.type == "text":
         return as_text(cells)
     if (column.type, cells.type) == ("float", pa.float64()):
-        return _finite(cells, column)
+        return _require_finite(cells, column)
     if column.type == "date" and pa.types.is_timestamp(cells.type):
-        return days_of_times(cells, zone)
+        return convert_timestamps_to_dates(cells, zone)
     distinct = pc.unique(cells.cast(pa.string()) if pa.types.is_null(cells.type) else cells)
-    texts = without_placeholders(as_text(distinct))
+    texts = replace_placeholders_with_null(as_text(distinct))
     if column.type == "date":
-        typed = days_of_texts(texts, _dates(texts, column), zone)
+        typed = convert_timestamp_strings_to_dates(texts, _parse_dates(texts, column), zone)
     elif column.type == "boolean":
         lower = pc.utf8_lower(texts)
-        _require(pc.is_in(lower, value_set=pa.array(_TRUE + _FALSE)), texts, column, "true or false")
+        _require_valid_values(
+            pc.is_in(lower, value_set=pa.array(_TRUE + _FALSE)), texts, column, "true or false"
+        )
         typed = pc.if_else(texts.is_valid(), pc.is_in(lower, value_set=pa.array(_TRUE)), None)
     else:
-        typed = _numbers(_with_points(texts) if cells.type in TEXTS else texts, column)
+        typed = _parse_numbers(_normalize_number_separators(texts) if cells.type in TEXTS else texts, column)
     return typed.take(pc.index_in(cells.cast(distinct.type), value_set=distinct))
 
 
-def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
+def _require_valid_values(fits: Any, cells: Any, column: Column, wanted: str) -> None:
     others = as_text(pc.unique(cells.filter(pc.invert(fits))).drop_null()).to_pylist()
     if others:
-        wanted = f"one of {_excerpt(list(column.values), _SHOWN_NAMES)}" if column.values else wanted
-        flag = _flag("value", f"{column.name}:{others[0]}=")
-        mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
+        wanted = (
+            f"one of {_format_value_excerpt(list(column.values), _SHOWN_NAMES)}" if column.values else wanted
+        )
+        flag = _format_cli_option("value", f"{column.name}:{others[0]}=")
+        mapping = _format_cli_option("value", f"{column.name}:{others[0]}=THEIRS")
         raise _ColumnMismatchError(
-            f"contains {_excerpt(others)}, but the table definition requires {wanted}. Correct the table,"
+            f"contains {_format_value_excerpt(others)}, but the table definition requires {wanted}. Correct the table,"
             f" map a value with {mapping}, or treat a value as missing with {flag}"
         )
 
 
-def _with_points(texts: Any) -> Any:
+def _normalize_number_separators(texts: Any) -> Any:
     """Numbers as programs write them, if only one decimal sign fits them all."""
     texts = pc.replace_substring(texts, MINUS, "-")
     signs = [sign for sign, form in NUMBERS.items() if pc.all(pc.match_substring_regex(texts, form)).as_py()]
@@ -264,36 +293,40 @@ def _with_points(texts: Any) -> Any:
     return pc.replace_substring(texts, ",", "") if signs == ["."] else texts
 
 
-def _finite(numbers: Any, column: Column) -> Any:
+def _require_finite(numbers: Any, column: Column) -> Any:
     # Adding zero turns -0.0 into 0.0, so that both are one group.
     numbers = pc.add(pc.if_else(pc.is_nan(numbers), None, numbers), 0.0)
-    _require(pc.less(pc.abs(numbers), FLOAT_MAX), numbers, column, f"finite numbers below {FLOAT_MAX}")
+    _require_valid_values(
+        pc.less(pc.abs(numbers), FLOAT_MAX), numbers, column, f"finite numbers below {FLOAT_MAX}"
+    )
     return numbers
 
 
-def _numbers(texts: Any, column: Column) -> Any:
+def _parse_numbers(texts: Any, column: Column) -> Any:
     is_number = pc.match_substring_regex(texts, r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?$")
-    _require(is_number, texts, column, "numbers such as 1234.5")
-    floats = _finite(texts.cast(pa.float64()), column)
+    _require_valid_values(is_number, texts, column, "numbers such as 1234.5")
+    floats = _require_finite(texts.cast(pa.float64()), column)
     if column.type == "float":
         return floats
     places = column.places if column.type == "decimal" else 0
     end = 10.0 ** (18 - places) if column.type == "decimal" else 2.0**63
-    _require(pc.less_equal(pc.abs(floats), end), texts, column, f"numbers below {end:.0f}")
+    _require_valid_values(pc.less_equal(pc.abs(floats), end), texts, column, f"numbers below {end:.0f}")
     wanted = f"at most {places} decimal places" if places else "integers"
-    _require(pc.or_(pc.equal(floats, 0), pc.greater(pc.abs(floats), 1e-10)), texts, column, wanted)
+    _require_valid_values(
+        pc.or_(pc.equal(floats, 0), pc.greater(pc.abs(floats), 1e-10)), texts, column, wanted
+    )
     exact = texts.cast(pa.decimal256(76, 50))
-    _require(pc.equal(exact, pc.round(exact, places)), texts, column, wanted)
+    _require_valid_values(pc.equal(exact, pc.round(exact, places)), texts, column, wanted)
     return exact.cast(pa.decimal128(18, places) if column.type == "decimal" else pa.int64())
 
 
-def _dates(texts: Any, column: Column) -> Any:
+def _parse_dates(texts: Any, column: Column) -> Any:
     days = pc.replace_substring_regex(texts, _TIME, "")
     days = pc.replace_substring_regex(days, r"^(\d{4})[./](\d\d?)[./](\d\d?)$", r"\1-\2-\3")
     days = pc.replace_substring_regex(days, r"^((?:19|20)\d\d)(\d\d)(\d\d)$", r"\1-\2-\3")
     days = pc.replace_substring_regex(days, r"^(\d\d?)\.(\d\d?)\.(\d{4})$", r"\3-\2-\1")
     is_date = pc.match_substring_regex(days, rf"^\d{{4}}-\d\d?-\d\d?$|{_YEAR_LAST}")
-    _require(is_date, texts, column, "dates with a four-digit year, such as 2024-01-31")
+    _require_valid_values(is_date, texts, column, "dates with a four-digit year, such as 2024-01-31")
     readings: list[Any] = []
     for order in (r"\3-\2-\1", r"\3-\1-\2"):
         ordered = pc.replace_substring_regex(days, _YEAR_LAST, order)

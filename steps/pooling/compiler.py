@@ -20,12 +20,28 @@ from comity.protocol.pooling.aggregates import (
     PooledQueryError,
     QueryPlan,
 )
-from comity.protocol.pooling.table_one import grouping_of, groupings, totals_of
+from comity.protocol.pooling.table_one import (
+    get_column_grouping,
+    get_total_aggregates,
+    iter_table_one_groupings,
+)
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.steps.pooling.group_and_filter_sql import group_of, key_or_measure, suggestion, where_of
+from comity.steps.pooling.group_and_filter_sql import (
+    compile_group_expression,
+    compile_where_clause,
+    require_key_or_measure,
+    suggest_name,
+)
 from comity.steps.pooling.sql_tokens import DESCRIPTION, SHARE, TOO_DEEP
-from comity.steps.pooling.sql_tree import ALL, TRUE, ParsedSelect, SqlNode, read_select, require_small
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.pooling.sql_tree import (
+    ALL,
+    TRUE,
+    ParsedSelect,
+    SqlNode,
+    parse_select,
+    require_within_size_limit,
+)
+from comity.steps.tables.duckdb_types import quote_identifier
 
 KEYS_MAX: Final = 16
 """Groups of one question. So many keys of two values give more rows than an answer holds."""
@@ -114,30 +130,30 @@ class CompiledPooledQuery:
         return any(statistic.function == "histogram" for statistic in self.statistics)
 
 
-def compile_question(sql: str, tables: Sequence[TableTerms]) -> CompiledPooledQuery:
+def compile_pooled_query(sql: str, tables: Sequence[TableTerms]) -> CompiledPooledQuery:
     """Raises: QuestionError: saying what to write instead."""
-    select = read_select(sql)
+    select = parse_select(sql)
     for terms in tables:
         if terms.name == select.table.lower():
             compiler = _QueryCompiler(terms, select)
-            return compiler.described() if select.describes else compiler.compiled()
+            return compiler.compile_describe() if select.describes else compiler.compile_select()
     names = [terms.name for terms in tables]
     raise PooledQueryError(
-        f"The policy does not define a table named {select.table!r:.80}. {suggestion(select.table, names)}"
+        f"The policy does not define a table named {select.table!r:.80}. {suggest_name(select.table, names)}"
     )
 
 
-def site_sql(plan: QueryPlan, terms: TableTerms) -> str:
+def format_site_sql(plan: QueryPlan, terms: TableTerms) -> str:
     """A SELECT for the plan and for each part. They show people what a site computes, before its checks."""
-    return ";\n".join(_select_of(part, terms) for part in (plan, *plan.parts))
+    return ";\n".join(_format_plan_select(part, terms) for part in (plan, *plan.parts))
 
 
-def _select_of(plan: QueryPlan, terms: TableTerms) -> str:
-    persons = f"count(DISTINCT {quoted(terms.person)})" if terms.person else "count(*)"
+def _format_plan_select(plan: QueryPlan, terms: TableTerms) -> str:
+    persons = f"count(DISTINCT {quote_identifier(terms.person)})" if terms.person else "count(*)"
     items = [group.sql for group in plan.groups]
     for figure in plan.figures:
-        name = quoted(figure.column)
-        edges = ", ".join(key_or_measure(terms, figure.column).edges) if figure.kind == "bins" else ""
+        name = quote_identifier(figure.column)
+        edges = ", ".join(require_key_or_measure(terms, figure.column).edges) if figure.kind == "bins" else ""
         forms = {
             "rows": "count(*)",
             "persons": persons,
@@ -152,7 +168,7 @@ def _select_of(plan: QueryPlan, terms: TableTerms) -> str:
         items.append(forms[figure.kind])
     clauses = {
         "SELECT": ",\n       ".join(items),
-        "FROM": quoted(plan.table),
+        "FROM": quote_identifier(plan.table),
         "WHERE": plan.where,
         "GROUP BY": ", ".join(str(place + 1) for place in range(len(plan.groups))),
         "HAVING": f"{persons} >= {terms.least_group}",
@@ -161,16 +177,16 @@ def _select_of(plan: QueryPlan, terms: TableTerms) -> str:
 
 
 def _has_aggregate(node: SqlNode) -> bool:
-    return any(name in _AGGREGATES for name in node.texts("call"))
+    return any(name in _AGGREGATES for name in node.collect_texts("call"))
 
 
-def _follows_from(node: SqlNode, groups: Sequence[SqlNode]) -> bool:
+def _is_derived_from_groups(node: SqlNode, groups: Sequence[SqlNode]) -> bool:
     return node in groups or (
-        node.kind != "column" and all(_follows_from(part, groups) for part in node.parts)
+        node.kind != "column" and all(_is_derived_from_groups(part, groups) for part in node.parts)
     )
 
 
-def _at_place(node: SqlNode, items: Sequence[SqlNode]) -> SqlNode:
+def _resolve_ordinal(node: SqlNode, items: Sequence[SqlNode]) -> SqlNode:
     """The item of the SELECT that a number names. Any other node stands for itself."""
     if node.kind != "number":
         return node
@@ -192,44 +208,49 @@ class _QueryCompiler:
         self._figures: dict[Aggregate, int] = {}
         self._statistics: dict[Statistic, int] = {}
 
-    def compiled(self) -> CompiledPooledQuery:
+    def compile_select(self) -> CompiledPooledQuery:
         select, items = self._select, list[SqlNode]()
         for item in select.items:
-            items.append(self._resolved(item.node))
+            items.append(self._resolve_names(item.node))
             self._aliases |= {item.alias.casefold(): items[-1]} if item.alias else {}
-        where, having = self._resolved(select.where), self._resolved(select.having)
-        groups = [_at_place(self._resolved(node), items) for node in select.groups]
-        order = [self._resolved(node) for node, _ in select.order]
-        require_small([*items, where, having, *groups, *order])
+        where, having = self._resolve_names(select.where), self._resolve_names(select.having)
+        groups = [_resolve_ordinal(self._resolve_names(node), items) for node in select.groups]
+        order = [self._resolve_names(node) for node, _ in select.order]
+        require_within_size_limit([*items, where, having, *groups, *order])
         if groups == [ALL]:
             groups = [item for item in items if not _has_aggregate(item)]
         if any(map(_has_aggregate, (where, *groups))):
             raise PooledQueryError(
                 "WHERE and GROUP BY cannot contain aggregates. To filter on an aggregate, use HAVING."
             )
-        self._group_by(list(dict.fromkeys(groups)))
-        outputs = [self._pooled(item) for item in items]
+        self._compile_group_by(list(dict.fromkeys(groups)))
+        outputs = [self._to_result_expression(item) for item in items]
         pairs = zip(select.items, outputs, strict=True)
         self._outputs = {item.alias.casefold(): output for item, output in pairs if item.alias}
-        having = self._pooled(having)
+        having = self._to_result_expression(having)
         keys = tuple(
-            (key, direction) for node, direction in select.order for key in self._sort_keys(node, outputs)
+            (key, direction)
+            for node, direction in select.order
+            for key in self._resolve_sort_keys(node, outputs)
         )
-        require_small([*outputs, having, *(key for key, _ in keys)])
+        require_within_size_limit([*outputs, having, *(key for key, _ in keys)])
         headings = (
             item.alias or (node.text if node.kind == "column" else item.written)
             for item, node in zip(select.items, items, strict=True)
         )
-        named = self._with_intervals(list(zip(headings, outputs, strict=True)))
-        plan, statistics = self._plan(where), tuple(self._statistics)
+        named = self._insert_histogram_bounds(list(zip(headings, outputs, strict=True)))
+        plan, statistics = self._build_plan(where), tuple(self._statistics)
         return CompiledPooledQuery(
             self._terms, plan, statistics, named, having, keys, select.limit, select.offset
         )
 
-    def described(self) -> CompiledPooledQuery:
+    def compile_describe(self) -> CompiledPooledQuery:
         select, terms = self._select, self._terms
-        items, where = [self._resolved(item.node) for item in select.items], self._resolved(select.where)
-        groups = [_at_place(self._resolved(node), items) for node in select.groups]
+        items, where = (
+            [self._resolve_names(item.node) for item in select.items],
+            self._resolve_names(select.where),
+        )
+        groups = [_resolve_ordinal(self._resolve_names(node), items) for node in select.groups]
         mistakes = (
             items != [SqlNode("star")] and any(item.kind != "column" for item in items),
             any(item.alias for item in select.items),
@@ -242,10 +263,15 @@ class _QueryCompiler:
                 "DESCRIBE supports only * or plain column names, an optional WHERE clause, and at most one"
                 f" GROUP BY key. For example: {DESCRIPTION}"
             )
-        by, condition = tuple(group_of(node, terms) for node in groups), where_of(where, terms)
-        named = [key_or_measure(terms, item.text) for item in items if item.kind == "column"]
+        by, condition = (
+            tuple(compile_group_expression(node, terms) for node in groups),
+            compile_where_clause(where, terms),
+        )
+        named = [require_key_or_measure(terms, item.text) for item in items if item.kind == "column"]
         columns = [
-            key for key in dict.fromkeys(named or terms.columns) if not by or grouping_of(key)[0] != by
+            key
+            for key in dict.fromkeys(named or terms.columns)
+            if not by or get_column_grouping(key)[0] != by
         ]
         if not 0 < len(columns) <= DESCRIBED_MAX:
             raise PooledQueryError(
@@ -253,16 +279,20 @@ class _QueryCompiler:
                 " List the columns explicitly."
             )
         parts: list[QueryPlan] = []
-        for name, (keys, figures) in groupings(terms, by, columns):
+        for name, (keys, figures) in iter_table_one_groupings(terms, by, columns):
             nodes = (where, SqlNode("column", text=name), *(groups if keys[:1] == by else ()))
-            parts.append(QueryPlan(terms.name, self._used(nodes, ()), condition, keys, figures))
-        used = self._used((where, *groups, *(SqlNode("column", text=key.name) for key in columns)), ())
-        plan = QueryPlan(terms.name, used, condition, (), totals_of(terms), tuple(parts), describes=True)
+            parts.append(QueryPlan(terms.name, self._list_used_columns(nodes, ()), condition, keys, figures))
+        used = self._list_used_columns(
+            (where, *groups, *(SqlNode("column", text=key.name) for key in columns)), ()
+        )
+        plan = QueryPlan(
+            terms.name, used, condition, (), get_total_aggregates(terms), tuple(parts), describes=True
+        )
         if len(msgspec.json.encode(plan)) > PLAN_BYTES_MAX:
             raise PooledQueryError(TOO_DEEP)
         return CompiledPooledQuery(terms, plan)
 
-    def _with_intervals(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
+    def _insert_histogram_bounds(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
         """The outputs. The bounds of a histogram's intervals stand before its counts."""
         if any(statistic.function == "histogram" for statistic in self._statistics):
             if len(self._statistics) > 1:
@@ -272,13 +302,13 @@ class _QueryCompiler:
                 )
             name, first = next(iter(self._figures)).column, len(self._groups)
             place = next(
-                (at for at, (_, node) in enumerate(outputs) if node.texts("statistic")), len(outputs)
+                (at for at, (_, node) in enumerate(outputs) if node.collect_texts("statistic")), len(outputs)
             )
             bounds = enumerate((f"{name}_from", f"{name}_below"), first)
             outputs[place:place] = [(heading, SqlNode("group", text=str(at))) for at, heading in bounds]
         return tuple(outputs)
 
-    def _plan(self, where: SqlNode) -> QueryPlan:
+    def _build_plan(self, where: SqlNode) -> QueryPlan:
         if not self._figures:
             raise PooledQueryError(
                 "Sites return only aggregates. Add an aggregate to the query, such as count(*)."
@@ -287,7 +317,7 @@ class _QueryCompiler:
             raise PooledQueryError(
                 f"A pooled query can request at most {FIGURES_MAX} aggregates. Split it into several queries."
             )
-        condition, figures = where_of(where, self._terms), tuple(self._figures)
+        condition, figures = compile_where_clause(where, self._terms), tuple(self._figures)
         totals: dict[tuple[int, ...], dict[Aggregate, None]] = {}
         for statistic in self._statistics:
             if statistic.over is not None:
@@ -301,22 +331,22 @@ class _QueryCompiler:
         if len(sql.encode()) * (1 + len(totals)) > PLAN_BYTES_MAX:
             raise PooledQueryError(TOO_DEEP)
 
-        def plan(
+        def build_grouping_plan(
             places: Sequence[int], given: tuple[Aggregate, ...], parts: tuple[QueryPlan, ...] = ()
         ) -> QueryPlan:
-            columns = self._used((where, *(self._grouped[place] for place in places)), given)
+            columns = self._list_used_columns((where, *(self._grouped[place] for place in places)), given)
             groups = tuple(self._groups[place] for place in places)
             return QueryPlan(self._terms.name, columns, condition, groups, given, parts)
 
-        parts = tuple(plan(places, tuple(given)) for places, given in totals.items())
-        return plan(range(len(self._groups)), figures, parts)
+        parts = tuple(build_grouping_plan(places, tuple(given)) for places, given in totals.items())
+        return build_grouping_plan(range(len(self._groups)), figures, parts)
 
-    def _used(self, nodes: Sequence[SqlNode], figures: Sequence[Aggregate]) -> tuple[str, ...]:
-        used = {name for node in nodes for name in node.texts("column")}
+    def _list_used_columns(self, nodes: Sequence[SqlNode], figures: Sequence[Aggregate]) -> tuple[str, ...]:
+        used = {name for node in nodes for name in node.collect_texts("column")}
         used.update(figure.column for figure in figures)
         return tuple(column.name for column in self._terms.columns if column.name in used)
 
-    def _resolved(self, node: SqlNode) -> SqlNode:
+    def _resolve_names(self, node: SqlNode) -> SqlNode:
         """The node with columns as the terms name them, and with the expression of each alias."""
         name = node.text.casefold()
         match node.kind:
@@ -329,60 +359,60 @@ class _QueryCompiler:
                 hint = (
                     "If you meant a string value, put it in single quotes."
                     if is_value
-                    else suggestion(name, self._terms.names)
+                    else suggest_name(name, self._terms.names)
                 )
                 raise PooledQueryError(
                     f"The definition of table {self._terms.name} has no column {node.text!r:.80}. {hint}"
                 )
             case "call" if node.text not in (*_AGGREGATES, *_FUNCTIONS):
-                instead = _INSTEAD.get(name) or suggestion(name, (*_AGGREGATES, *_FUNCTIONS))
+                instead = _INSTEAD.get(name) or suggest_name(name, (*_AGGREGATES, *_FUNCTIONS))
                 raise PooledQueryError(f"Pooled queries do not support the function {name!r:.80}. {instead}")
             case _:
-                return SqlNode(node.kind, tuple(map(self._resolved, node.parts)), node.text)
+                return SqlNode(node.kind, tuple(map(self._resolve_names, node.parts)), node.text)
 
-    def _group_by(self, nodes: Sequence[SqlNode]) -> None:
+    def _compile_group_by(self, nodes: Sequence[SqlNode]) -> None:
         if len(nodes) > KEYS_MAX:
             raise PooledQueryError(
                 f"A pooled query can group by at most {KEYS_MAX} keys. Split it into several queries."
             )
         if ALL in nodes:
             raise PooledQueryError("GROUP BY cannot combine ALL with explicit keys. Use one or the other.")
-        for node in (node for node in nodes if node.texts("column")):
+        for node in (node for node in nodes if node.collect_texts("column")):
             try:
-                self._groups.append(group_of(node, self._terms))
+                self._groups.append(compile_group_expression(node, self._terms))
                 self._grouped.append(node)
             except PooledQueryError:
                 # The asker computes a label of other groups.
-                if not _follows_from(node, [other for other in nodes if other is not node]):
+                if not _is_derived_from_groups(node, [other for other in nodes if other is not node]):
                     raise
 
-    def _sort_keys(self, node: SqlNode, outputs: Sequence[SqlNode]) -> Sequence[SqlNode]:
+    def _resolve_sort_keys(self, node: SqlNode, outputs: Sequence[SqlNode]) -> Sequence[SqlNode]:
         match node.kind:
             case "all":
                 return outputs
             case "number":
-                return [_at_place(node, outputs)]
+                return [_resolve_ordinal(node, outputs)]
             case "name" if node.text.casefold() in self._outputs:
                 return [self._outputs[node.text.casefold()]]
             case _:
-                return [self._pooled(self._resolved(node))]
+                return [self._to_result_expression(self._resolve_names(node))]
 
-    def _pooled(self, node: SqlNode) -> SqlNode:
+    def _to_result_expression(self, node: SqlNode) -> SqlNode:
         """The node as an expression over groups and statistics."""
         if node in self._grouped:
             return SqlNode("group", text=str(self._grouped.index(node)))
         match node.kind:
             case "call" if node.text in _AGGREGATES:
-                return self._node(self._statistic(node))
+                return self._register_statistic(self._compile_aggregate_call(node))
             case "over":
-                return self._node(self._total(*node.parts))
+                return self._register_statistic(self._compile_window_total(*node.parts))
             case "/":
-                parts = tuple(map(self._pooled, node.parts))
-                return self._share(*parts) or SqlNode("/", parts)
+                parts = tuple(map(self._to_result_expression, node.parts))
+                return self._compile_proportion(*parts) or SqlNode("/", parts)
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
-                is_key = key_or_measure(self._terms, node.text).key
+                is_key = require_key_or_measure(self._terms, node.text).key
                 instead = "Add it to GROUP BY." if is_key else f"Use an aggregate such as avg({node.text})."
                 raise PooledQueryError(
                     f"{node.text} must appear in GROUP BY or inside an aggregate function. {instead}"
@@ -392,16 +422,16 @@ class _QueryCompiler:
                     "Sites do not return individual rows. Select keys and aggregates, such as count(*)."
                 )
             case _:
-                return SqlNode(node.kind, tuple(map(self._pooled, node.parts)), node.text)
+                return SqlNode(node.kind, tuple(map(self._to_result_expression, node.parts)), node.text)
 
-    def _node(self, statistic: Statistic) -> SqlNode:
+    def _register_statistic(self, statistic: Statistic) -> SqlNode:
         return SqlNode("statistic", text=str(self._statistics.setdefault(statistic, len(self._statistics))))
 
-    def _total(self, call: SqlNode, *partition: SqlNode) -> Statistic:
+    def _compile_window_total(self, call: SqlNode, *partition: SqlNode) -> Statistic:
         """The total of a count or a sum. Sites give it, because the listed rows lack the small groups."""
         match call:
             case SqlNode("call", (SqlNode("call", _, "count" | "sum") as inner,), "sum"):
-                statistic = self._statistic(inner)
+                statistic = self._compile_aggregate_call(inner)
             case _:
                 raise PooledQueryError(
                     "OVER can be used only with the sum of a count or the sum of a sum, such as"
@@ -424,33 +454,33 @@ class _QueryCompiler:
         over = tuple(sorted(set(map(self._grouped.index, partition))))
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
-    def _share(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
+    def _compile_proportion(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
         """A count, perhaps scaled, divided by its own total. As one statistic, the quotient has bounds."""
         match dividend, divisor:
             case SqlNode("cast", (count,), "DOUBLE" | "FLOAT"), _:
-                return self._share(count, divisor)
+                return self._compile_proportion(count, divisor)
             case _, SqlNode("cast", (total,), "DOUBLE" | "FLOAT"):
-                return self._share(dividend, total)
+                return self._compile_proportion(dividend, total)
             case SqlNode("*", (SqlNode("number") as factor, count) | (count, SqlNode("number") as factor)), _:
-                share = self._share(count, divisor)
+                share = self._compile_proportion(count, divisor)
                 return share and SqlNode("*", (share, factor))
             case SqlNode("statistic"), SqlNode("statistic"):
                 own, whole = (list(self._statistics)[int(node.text)] for node in (dividend, divisor))
                 is_share = own != whole and own == replace(whole, over=None) and own.function == "count"
-                return self._node(replace(whole, function="share")) if is_share else None
+                return self._register_statistic(replace(whole, function="share")) if is_share else None
             case _:
                 return None
 
-    def _place(self, figure: Aggregate) -> int:
+    def _register_aggregate(self, figure: Aggregate) -> int:
         return self._figures.setdefault(figure, len(self._figures))
 
-    def _statistic(self, call: SqlNode) -> Statistic:
+    def _compile_aggregate_call(self, call: SqlNode) -> Statistic:
         function, person = call.text, self._terms.person
         match function, call.parts:
             case "count", () | (SqlNode("star" | "number"),):
-                return Statistic(function, self._place(Aggregate("rows")))
+                return Statistic(function, self._register_aggregate(Aggregate("rows")))
             case "count", (SqlNode("distinct", (SqlNode("column", _, name),)),) if name == person:
-                return Statistic(function, self._place(Aggregate("persons")))
+                return Statistic(function, self._register_aggregate(Aggregate("persons")))
             case _, (SqlNode("distinct"), *_):
                 persons = f"count(DISTINCT {person})" if person else "count(*)"
                 raise PooledQueryError(
@@ -459,23 +489,27 @@ class _QueryCompiler:
                 )
             case "count", (SqlNode("column", _, name),):
                 return Statistic(
-                    function, self._place(Aggregate("values", key_or_measure(self._terms, name).name))
+                    function,
+                    self._register_aggregate(
+                        Aggregate("values", require_key_or_measure(self._terms, name).name)
+                    ),
                 )
             case "histogram", (SqlNode("column", _, name),):
-                return Statistic(function, self._bins(name, "A histogram"))
+                return Statistic(function, self._register_bins_aggregate(name, "A histogram"))
             case "median", (SqlNode("column", _, name),):
-                return self._quantile(name, Fraction(1, 2))
+                return self._compile_quantile(name, Fraction(1, 2))
             case "quantile_cont" | "quantile_disc", (SqlNode("column", _, name), SqlNode("number", _, share)):
-                return self._quantile(name, Fraction(share))
+                return self._compile_quantile(name, Fraction(share))
             case "quantile_cont" | "quantile_disc", _:
                 raise PooledQueryError(
                     f"{function} requires a plain column name and a single quantile, such as {function}(x,"
                     " 0.25)."
                 )
             case _, (SqlNode("column", _, name),):
-                total = self._place(Aggregate("sum", self._measure(name).name))
+                total = self._register_aggregate(Aggregate("sum", self._require_measure(name).name))
                 return Statistic(
-                    function, self._place(Aggregate("squares", name)) if function in _SPREADS else total
+                    function,
+                    self._register_aggregate(Aggregate("squares", name)) if function in _SPREADS else total,
                 )
             case _:
                 raise PooledQueryError(
@@ -484,8 +518,8 @@ class _QueryCompiler:
                     " by the condition."
                 )
 
-    def _measure(self, name: str) -> Column:
-        column = key_or_measure(self._terms, name)
+    def _require_measure(self, name: str) -> Column:
+        column = require_key_or_measure(self._terms, name)
         if not column.measure:
             raise PooledQueryError(
                 f"{name} is a key, not a measure, so queries cannot compute statistics such as its sum or"
@@ -493,16 +527,16 @@ class _QueryCompiler:
             )
         return column
 
-    def _bins(self, name: str, what: str) -> int:
-        if not self._measure(name).edges:
+    def _register_bins_aggregate(self, name: str, what: str) -> int:
+        if not self._require_measure(name).edges:
             raise PooledQueryError(
                 f"{what} requires bins, but the table definition has none for {name}. Bins are the value"
                 f" ranges in which sites count rows. Use avg({name}) instead, or add bins to the policy."
             )
-        return self._place(Aggregate("bins", name))
+        return self._register_aggregate(Aggregate("bins", name))
 
-    def _quantile(self, name: str, share: Fraction) -> Statistic:
-        place = self._bins(name, "A quantile")
+    def _compile_quantile(self, name: str, share: Fraction) -> Statistic:
+        place = self._register_bins_aggregate(name, "A quantile")
         if not 0 < share < 1:
             raise PooledQueryError(
                 "A quantile must be strictly between 0 and 1. To approximate the extremes, use 0.05 or 0.95."

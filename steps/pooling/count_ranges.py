@@ -7,19 +7,19 @@ from itertools import chain
 from typing import Final
 
 from comity.protocol.pooling.aggregates import InexactCause
-from comity.steps.pooling.layers import COUNTS, AggregateLayer, Array, CountRange, np, unpacked
+from comity.steps.pooling.layers import COUNTS, AggregateLayer, Array, CountRange, np, unpack_cell_labels
 from comity.steps.pooling.span_cache import LedgerContext
 
 _MARGINS_MAX: Final = 32
 """Only this many of the coarsest and of the latest layers are searched for totals: each search reads all rows."""
 
 
-def on_grid(count: int, step: int, least: int, cause: InexactCause) -> CountRange:
+def round_to_range(count: int, step: int, least: int, cause: InexactCause) -> CountRange:
     low = count - count % step
     return max(low, least), low + step, cause
 
 
-def ranges_of(
+def compute_count_ranges(
     new: AggregateLayer,
     causes: Mapping[int, InexactCause],
     exact: Array,
@@ -37,14 +37,18 @@ def ranges_of(
     usual_rows = 1 << (int(rows_of_persons[-least:][:1].max(initial=1)) - 1).bit_length()
     scale = 1 if new.unit == "persons" else usual_rows
     before = {
-        int(old.marks[cell]): bounds for old in reversed(earlier) for cell, bounds in old.ranges.items()
+        int(old.fingerprints[cell]): bounds
+        for old in reversed(earlier)
+        for cell, bounds in old.ranges.items()
     }
-    ranges = {cell: before[int(new.marks[cell])] for cell in causes if int(new.marks[cell]) in before}
+    ranges = {
+        cell: before[int(new.fingerprints[cell])] for cell in causes if int(new.fingerprints[cell]) in before
+    }
     is_open = np.zeros(new.end, bool)
     is_open[[cell for cell, cause in causes.items() if cell not in ranges if cause != "full"]] = True
     reach = int(rows_of_persons[1 - least :].sum() + (context.owners == 0).sum())
     anchors = chain(
-        _neighbours(new, is_open, earlier, reach, context),
+        _find_similar_counts(new, is_open, earlier, reach, context),
         _find_remainders(new, exact, is_open, earlier, reach, context),
     )
     for cell, known, added, removed in anchors:
@@ -57,7 +61,8 @@ def ranges_of(
         if low <= count <= (high or count):
             ranges[cell] = low, high and max(high, low + 1), causes[cell]
     grid = {
-        cell: on_grid(int(new.counts[cell]), least * scale, least, cause) for cell, cause in causes.items()
+        cell: round_to_range(int(new.counts[cell]), least * scale, least, cause)
+        for cell, cause in causes.items()
     }
     return grid | ranges
 
@@ -75,7 +80,7 @@ def _find_remainders(
     The asker can compute that difference. If it is 11, the grid's range "10 to 15" would reveal a group of one.
     """
     owners = context.owners
-    labels = unpacked(context.read(new.planes), new.end, len(owners))
+    labels = unpack_cell_labels(context.read(new.planes), new.end, len(owners))
     is_released = exact[labels]
     released, others = np.flatnonzero(is_released), np.flatnonzero(~is_released)
     margins = [old for old in earlier if old.families == (COUNTS,) and old.exact.any()]
@@ -84,7 +89,7 @@ def _find_remainders(
     for old in (*coarsest[:_MARGINS_MAX], *margins[-_MARGINS_MAX:]):
         if not is_open.any():
             return
-        theirs = unpacked(context.read(old.planes), old.end, len(owners))
+        theirs = unpack_cell_labels(context.read(old.planes), old.end, len(owners))
         total_of = np.zeros(new.end, np.intp)
         total_of[labels[others]] = theirs[others]
         surplus = np.bincount(theirs[others], minlength=old.end)[total_of] - new.sizes
@@ -105,12 +110,12 @@ def _find_remainders(
                 yield cell, known, False, True
 
 
-def _neighbours(
+def _find_similar_counts(
     new: AggregateLayer, is_open: Array, earlier: Sequence[AggregateLayer], reach: int, context: LedgerContext
 ) -> Iterator[tuple[int, int, bool, bool]]:
     """For open cells, the first exact count whose rows differ in a few persons, and whether some are added or gone."""
     owners = context.owners
-    labels = unpacked(context.read(new.planes), new.end, len(owners))
+    labels = unpack_cell_labels(context.read(new.planes), new.end, len(owners))
     rows = np.flatnonzero(is_open[labels])
     for old in earlier:
         sizes = np.sort(old.sizes[old.exact])
@@ -121,7 +126,7 @@ def _neighbours(
             is_wanted &= new.counts == new.sizes if new.unit == "persons" else False
         if not is_wanted.any():
             continue
-        theirs = unpacked(context.read(old.planes), old.end, len(owners))
+        theirs = unpack_cell_labels(context.read(old.planes), old.end, len(owners))
         chosen = rows[is_wanted[labels[rows]]]
         pairs, shared = np.unique(
             labels[chosen].astype(np.int64) * old.end + theirs[chosen], return_counts=True

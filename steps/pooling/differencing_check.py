@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import InexactCause
-from comity.steps.pooling.count_ranges import ranges_of
+from comity.steps.pooling.count_ranges import compute_count_ranges
 from comity.steps.pooling.layers import (
     GROUPS,
     AggregateKind,
@@ -19,8 +19,8 @@ from comity.steps.pooling.layers import (
     CountRange,
     GroupedRows,
     np,
-    packed,
-    unpacked,
+    pack_cell_labels,
+    unpack_cell_labels,
 )
 from comity.steps.pooling.levels import split_by_value
 from comity.steps.pooling.measures import Measure
@@ -66,7 +66,7 @@ class AggregateCandidate:
     causes: dict[int, InexactCause] = field(default_factory=dict[int, InexactCause])
     sum_of: tuple[str, AggregateRows] | None = None
 
-    def refuse(self, is_refused: Array, cause: InexactCause) -> None:
+    def reject_groups(self, is_refused: Array, cause: InexactCause) -> None:
         self.causes.update(dict.fromkeys(np.flatnonzero(self.exact & is_refused).tolist(), cause))
         self.exact = self.exact & ~is_refused
 
@@ -79,60 +79,74 @@ class DifferencingChecker:
     ) -> None:
         self._table, self._memory, self._let_go = table, memory, let_go
         self._entry = HistoryEntry(
-            memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {}, True
+            memory.name,
+            numbering.ledger,
+            numbering.person,
+            least,
+            memory.latest_layer_id,
+            let_go,
+            [],
+            {},
+            True,
         )
-        self._context = memory.context(self._entry)
+        self._context = memory.build_ledger_context(self._entry)
         memory.drafted_spans.clear()
         self._planes: dict[GroupedRows, AggregateLayer] = {}
         self._amounts: dict[bytes, bytes] = {b"": b""}
         self._solvable_rows: dict[Measure, Array] = {}
 
-    def entry(self) -> bytes:
-        return self._memory.encoded(self._entry)
+    def encode_history_entry(self) -> bytes:
+        return self._memory.encode_entry(self._entry)
 
-    def settle(self, claims: Sequence[AggregateCandidate]) -> None:
+    def check_candidates(self, claims: Sequence[AggregateCandidate]) -> None:
         """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
         kinds = dict.fromkeys(basis.kind for claim in claims for basis in claim.bases)
-        totals = {GROUPS: self._test(GROUPS, claims, with_total=not self._let_go)}
+        totals = {GROUPS: self._test_aggregate_kind(GROUPS, claims, with_total=not self._let_go)}
         # The total of any other span has the total of the rows as its group.
         totals |= {
-            kind: self._test(kind, claims, with_total=bool(totals[GROUPS]))
+            kind: self._test_aggregate_kind(kind, claims, with_total=bool(totals[GROUPS]))
             for kind in kinds
             if kind != GROUPS
         }
         self._test_related_sums(claims)
         for kind, total in totals.items():
-            self._entry.layers.extend([*total, *self._exact_layers(kind, claims).values()])
+            self._entry.layers.extend([*total, *self._build_exact_layers(kind, claims).values()])
 
-    def ranges(self, claim: AggregateCandidate) -> dict[int, CountRange]:
+    def compute_fallback_ranges(self, claim: AggregateCandidate) -> dict[int, CountRange]:
         """The ranges for the cells of a count that are not exact."""
         if not claim.causes:
             return {}
-        layer = self._layer(claim.bases[-1], np.zeros_like(claim.exact))
-        earlier = [] if self._let_go else self._memory.layers(self._entry.ledger)
-        ranges = ranges_of(layer, claim.causes, claim.exact, [*earlier, *self._entry.layers], self._context)
+        layer = self._build_layer(claim.bases[-1], np.zeros_like(claim.exact))
+        earlier = [] if self._let_go else self._memory.list_layers(self._entry.ledger)
+        ranges = compute_count_ranges(
+            layer, claim.causes, claim.exact, [*earlier, *self._entry.layers], self._context
+        )
         self._entry.layers.append(replace(layer, ranges=ranges))
         return ranges
 
-    def flag_solving_groups(self, category: Measure, groups: GroupedRows) -> Array:
+    def flag_code_revealing_groups(self, category: Measure, groups: GroupedRows) -> Array:
         """Flag new groups whose counts could be combined with a sum of codes from before 0.6.0 to count a rare code."""
-        earlier = [] if self._let_go else self._memory.layers(self._entry.ledger)
+        earlier = [] if self._let_go else self._memory.list_layers(self._entry.ledger)
         if category not in self._solvable_rows:
             table, is_solvable = self._table, np.zeros(self._table.rows, bool)
-            for old in (old for old in filter(category.kind("sum").includes, earlier) if not old.summed):
-                labels = unpacked(self._context.read(old.planes), old.end, len(self._context.owners))
+            for old in (
+                old for old in filter(category.get_aggregate_kind("sum").includes, earlier) if not old.summed
+            ):
+                labels = unpack_cell_labels(
+                    self._context.read(old.planes), old.end, len(self._context.owners)
+                )
                 labels = labels[table.numbers]
                 rows = np.flatnonzero(old.exact[labels] & table.filled[category.column.name])
-                cells = GroupedRows.ordered(rows, labels[rows], table.person[rows], old.end)
+                cells = GroupedRows.from_unsorted(rows, labels[rows], table.person[rows], old.end)
                 is_solvable |= split_by_value(category, cells).flag_rare(self._context.least)[labels]
             self._solvable_rows[category] = is_solvable
-        overlaps = groups.reduce(self._solvable_rows[category][groups.rows], np.logical_or)
+        overlaps = groups.reduce_by_cell(self._solvable_rows[category][groups.rows], np.logical_or)
         if not overlaps.any():
             return overlaps
         released = [
             checksum for old in filter(GROUPS.includes, earlier) for checksum in old.checksums[old.exact]
         ]
-        return overlaps & ~np.isin(groups.reduce(self._table.mixed_numbers[groups.rows]), released)
+        return overlaps & ~np.isin(groups.reduce_by_cell(self._table.mixed_numbers[groups.rows]), released)
 
     def _test_related_sums(self, claims: Sequence[AggregateCandidate]) -> None:
         sums: dict[str, dict[AggregateCandidate, AggregateLayer]] = {}
@@ -141,7 +155,7 @@ class DifferencingChecker:
             if claim.sum_of and claim.exact.any():
                 name, basis = claim.sum_of
                 if columns := self._table.relations.find_related(name):
-                    sums.setdefault(name, {})[claim] = self._layer(basis, claim.exact)
+                    sums.setdefault(name, {})[claim] = self._build_layer(basis, claim.exact)
                     related |= columns
         if not sums:
             return
@@ -149,42 +163,46 @@ class DifferencingChecker:
         joint = RelatedSumsChecker(self._table, self._memory, self._context, let_go=self._let_go)
         # Measures with released sums go first, so that a site keeps withholding the same measure.
         for name in sorted(sums, key=lambda name: not joint.list_released(name)):
-            for claim, admitted in zip(sums[name], joint.admit(name, list(sums[name].values())), strict=True):
-                claim.refuse(~admitted, "values")
+            for claim, admitted in zip(
+                sums[name], joint.accept_safe_sums(name, list(sums[name].values())), strict=True
+            ):
+                claim.reject_groups(~admitted, "values")
 
-    def _test(
+    def _test_aggregate_kind(
         self, kind: AggregateKind, claims: Sequence[AggregateCandidate], *, with_total: bool
     ) -> list[AggregateLayer]:
         """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
-        layers = self._exact_layers(kind, claims)
+        layers = self._build_exact_layers(kind, claims)
         if not layers:
             return []
         basis = next(basis for claim in claims for basis in claim.bases if basis.kind == kind)
-        total = self._layer(
+        total = self._build_layer(
             AggregateRows(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
         )
         # If the total is asked for, it stands only once.
         tried = {basis.total: total} | layers
-        precedence = [np.full(2, _FIRST), *(_precedence(cells, claims) for cells in list(tried)[1:])]
+        precedence = [np.full(2, _FIRST), *(_compute_precedence(cells, claims) for cells in list(tried)[1:])]
 
-        def spans(*, is_fresh: bool) -> SpanBuilder:
+        def create_span_builder(*, is_fresh: bool) -> SpanBuilder:
             return SpanBuilder(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
 
-        earlier = spans(is_fresh=self._let_go)
-        verdicts = alone = earlier.verdicts(list(tried.values()), precedence)
+        earlier = create_span_builder(is_fresh=self._let_go)
+        verdicts = alone = earlier.evaluate_layers(list(tried.values()), precedence)
         places = {cells: place for place, cells in enumerate(tried) if cells in layers}
         is_refused = any((verdicts[place] == IsolationVerdict.ISOLATES).any() for place in places.values())
         if is_refused and not earlier.is_empty:
-            alone = spans(is_fresh=True).verdicts(list(tried.values()), precedence)
+            alone = create_span_builder(is_fresh=True).evaluate_layers(list(tried.values()), precedence)
         for claim in (claim for claim in claims if claim.exact.any()):
             for basis in (basis for basis in claim.bases if basis.kind == kind):
                 place, groups = places[basis.cells], basis.groups
                 for cell in np.flatnonzero(claim.exact[groups] & (verdicts[place] > 0)).tolist():
                     claim.exact[groups[cell]] = False
-                    claim.causes[int(groups[cell])] = _cause(verdicts[place][cell], alone[place][cell])
+                    claim.causes[int(groups[cell])] = _get_withholding_cause(
+                        verdicts[place][cell], alone[place][cell]
+                    )
         return [total] if total.exact[1] and verdicts[0][1] == IsolationVerdict.PASSES else []
 
-    def _exact_layers(
+    def _build_exact_layers(
         self, kind: AggregateKind, claims: Sequence[AggregateCandidate]
     ) -> dict[GroupedRows, AggregateLayer]:
         exact: dict[GroupedRows, tuple[AggregateRows, Array, Array]] = {}
@@ -193,25 +211,25 @@ class DifferencingChecker:
                 _, shown, summed = exact.get(basis.cells, (basis, False, False))
                 passed = claim.exact[basis.groups]
                 exact[basis.cells] = basis, passed | shown, (passed & bool(claim.sum_of)) | summed
-        return {cells: self._layer(*parts) for cells, parts in exact.items()}
+        return {cells: self._build_layer(*parts) for cells, parts in exact.items()}
 
-    def _layer(self, basis: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
+    def _build_layer(self, basis: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
         summed = np.zeros_like(exact) if summed is None else summed
         cells, table = basis.cells, self._table
         if cells not in self._planes:
             labels = np.zeros(len(self._context.owners), cells.cell.dtype)
             labels[table.numbers[cells.rows]] = cells.cell
             totals = np.array(
-                [cells.sizes, cells.sizes, cells.reduce(table.mixed_numbers[cells.rows])], "<i8"
+                [cells.sizes, cells.sizes, cells.reduce_by_cell(table.mixed_numbers[cells.rows])], "<i8"
             )
-            planes = self._store_array(packed(labels, cells.end))
+            planes = self._store_array(pack_cell_labels(labels, cells.end))
             self._planes[cells] = AggregateLayer(
                 (), "rows", planes, b"", totals.tobytes(), b"", bytes(cells.end), {}
             )
         if basis.amounts not in self._amounts:
             self._amounts[basis.amounts] = self._store_array(basis.amounts)
         plain = self._planes[cells]
-        counts = cells.persons if basis.kind.unit == "persons" else plain.sizes
+        counts = cells.person_counts if basis.kind.unit == "persons" else plain.sizes
         return replace(
             plain,
             families=basis.kind.families,
@@ -228,16 +246,16 @@ class DifferencingChecker:
         return name
 
 
-def _precedence(cells: GroupedRows, claims: Sequence[AggregateCandidate]) -> Array:
+def _compute_precedence(cells: GroupedRows, claims: Sequence[AggregateCandidate]) -> Array:
     """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
-    persons = cells.persons
+    persons = cells.person_counts
     if not any(claim.bases[0].cells is cells for claim in claims if claim.bases and claim.bases[-1].amounts):
         return persons
     is_similar = persons <= _SIMILAR * persons[persons > 0].min()
     return np.where(is_similar, persons[is_similar].max(), persons)
 
 
-def _cause(verdict: int, without_earlier_answers: int) -> InexactCause:
+def _get_withholding_cause(verdict: int, without_earlier_answers: int) -> InexactCause:
     if verdict == IsolationVerdict.FULL:
         return "full"
     return "remainder" if without_earlier_answers == IsolationVerdict.ISOLATES else "earlier"

@@ -31,15 +31,15 @@ from comity.protocol.pooling.aggregates import (
     Sum,
     WithheldCell,
 )
-from comity.steps.pooling.bin_runs import bin_runs
-from comity.steps.pooling.count_ranges import on_grid
+from comity.steps.pooling.bin_runs import merge_bins_into_runs
+from comity.steps.pooling.count_ranges import round_to_range
 from comity.steps.pooling.differencing_check import AggregateCandidate, AggregateRows, DifferencingChecker
 from comity.steps.pooling.layers import GROUPS, PERSONS, Array, GroupedRows
-from comity.steps.pooling.levels import flag_countable, split_by_value
-from comity.steps.pooling.measures import SOLVABLE_VALUES, Measure, is_dominated
+from comity.steps.pooling.levels import flag_countable_groups, split_by_value
+from comity.steps.pooling.measures import SOLVABLE_VALUES, Measure, flag_dominated_groups
 from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.duckdb_types import quote_identifier
 
 WITHHELD_MAX: Final = 200
 """Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
@@ -70,7 +70,7 @@ class ResponseDraft:
     entry: bytes
 
 
-def draft_answer(
+def draft_response(
     table: SiteTable, plan: QueryPlan, least: int, memory: ResponseHistory | None, *, let_go: bool = False
 ) -> ResponseDraft:
     """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
@@ -87,7 +87,10 @@ def draft_answer(
                 f"The site cannot provide column {name!r}. Remove it from the query, or query other sites."
             )
     least = max(least, table.terms.least_group)
-    checker, totals = _checker(table, memory, least, let_go=let_go), _GroupRows(table, table.all_rows)
+    checker, totals = (
+        _create_differencing_checker(table, memory, least, let_go=let_go),
+        _GroupRows(table, table.all_rows),
+    )
     groupings: dict[tuple[str, tuple[GroupExpression, ...]], _Grouping] = {}
     figures: list[_AggregateBuilder] = []
     for part in (plan, *plan.parts):
@@ -97,42 +100,42 @@ def draft_answer(
             _AggregateBuilder(table, part, groupings[part.where, part.groups], totals, least, checker)
         )
     if checker is not None:
-        checker.settle([claim for part in figures for claim in part.claims.values()])
-    rows, *parts = (part.rows() for part in figures)
+        checker.check_candidates([claim for part in figures for claim in part.claims.values()])
+    rows, *parts = (part.build_rows() for part in figures)
     no_others = table.terms.zeros and not figures[0].grouping.small
     answer = SiteResponse(
         plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons
     )
     if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
         raise PooledQueryError(f"The response exceeds {ANSWER_BYTES_MAX:,} bytes. {_FEWER_GROUPS}")
-    inexact = map(_inexact_lines, (answer, *map(answer.of_part, range(len(parts)))))
+    inexact = map(_describe_inexact_cells, (answer, *map(answer.get_part_response, range(len(parts)))))
     small_groups = (
-        (_group_text(label), "all aggregates", f"withheld: the group has fewer than {least} people")
+        (_format_group_label(label), "all aggregates", f"withheld: the group has fewer than {least} people")
         for grouping in groupings.values()
         for label in grouping.small
     )
     withheld = list(islice(chain(*inexact, small_groups), WITHHELD_MAX + 1))
     if len(withheld) > WITHHELD_MAX:
         withheld[WITHHELD_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
-    return ResponseDraft(answer, withheld, checker.entry() if checker else b"")
+    return ResponseDraft(answer, withheld, checker.encode_history_entry() if checker else b"")
 
 
-def in_fifth_edition(answer: SiteResponse) -> SiteResponse:
+def downgrade_to_fifth_edition(answer: SiteResponse) -> SiteResponse:
     """The same answer with only those causes and fields that Comity 0.4 reads."""
 
-    def older(cell: Any) -> Any:
+    def downgrade_cell(cell: Any) -> Any:
         if isinstance(cell, Bins):
-            return Bins(tuple((last, older(count)) for last, count in cell.runs))
+            return Bins(tuple((last, downgrade_cell(count)) for last, count in cell.runs))
         if isinstance(cell, Sum):
             return cell
         return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
 
-    rows = tuple(AggregateRow(row.group, tuple(map(older, row.cells))) for row in answer.rows)
+    rows = tuple(AggregateRow(row.group, tuple(map(downgrade_cell, row.cells))) for row in answer.rows)
     # Only a later release asks for parts.
     return answer if answer.parts else replace(answer, rows=rows, one_row_each=False)
 
 
-def _checker(
+def _create_differencing_checker(
     table: SiteTable, memory: ResponseHistory | None, least: int, *, let_go: bool
 ) -> DifferencingChecker | None:
     if memory is None or table.numbering is None:
@@ -144,13 +147,16 @@ def _checker(
     )
 
 
-def _listed_only(groups: GroupedRows, is_listed: Array) -> GroupedRows:
+def _select_listed_groups(groups: GroupedRows, is_listed: Array) -> GroupedRows:
     """The listed groups, numbered without gaps."""
     if is_listed[1:].all():
         return groups
-    kept, end = groups.where(groups.spread(is_listed)), int(is_listed.sum()) + 1
+    kept, end = groups.filter_rows(groups.broadcast_to_rows(is_listed)), int(is_listed.sum()) + 1
     return GroupedRows(
-        kept.rows, kept.spread(np.cumsum(is_listed).astype(np.min_scalar_type(end))), kept.person, end
+        kept.rows,
+        kept.broadcast_to_rows(np.cumsum(is_listed).astype(np.min_scalar_type(end))),
+        kept.person,
+        end,
     )
 
 
@@ -161,10 +167,10 @@ class _GroupRows:
         self._table, self.cells = table, cells
         self._behind = {"": cells}
 
-    def behind(self, column: str) -> GroupedRows:
+    def get_non_null_rows(self, column: str) -> GroupedRows:
         if column not in self._behind:
             cells, is_person = self.cells, column == self._table.terms.person
-            self._behind[column] = cells.where(
+            self._behind[column] = cells.filter_rows(
                 cells.person > 0 if is_person else self._table.filled[column][cells.rows]
             )
         return self._behind[column]
@@ -174,19 +180,19 @@ class _Grouping:
     """The groups of a plan that have enough persons, with their `labels`. `small` are the labels of some others."""
 
     def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, least: int) -> None:
-        groups, texts = table.grouped(plan)
-        is_listed = groups.persons >= least
+        groups, texts = table.filter_and_group(plan)
+        is_listed = groups.person_counts >= least
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
             raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS}")
         self.groups = (
             totals
             if groups is totals.cells and len(listed)
-            else _GroupRows(table, _listed_only(groups, is_listed))
+            else _GroupRows(table, _select_listed_groups(groups, is_listed))
         )
         self.labels, self.small = (
-            _labels(groups, texts, listed),
-            _labels(groups, texts, small[: WITHHELD_MAX + 1]),
+            _build_group_labels(groups, texts, listed),
+            _build_group_labels(groups, texts, small[: WITHHELD_MAX + 1]),
         )
 
 
@@ -213,78 +219,85 @@ class _AggregateBuilder:
         }
         self.claims: dict[Aggregate, AggregateCandidate] = {}
         for figure in plan.figures:
-            behind = self._groups.behind(figure.column)
-            passes = behind.persons >= least
+            behind = self._groups.get_non_null_rows(figure.column)
+            passes = behind.person_counts >= least
             if table.terms.zeros:
-                self._set(figure, behind.sizes == 0, self._zero(figure))
+                self._set_cells(figure, behind.sizes == 0, self._build_zero_cell(figure))
             if not passes.any():
                 continue
             if checker is None:
-                self._without_memory(figure, passes)
+                self._fill_cells_without_history(figure, passes)
             elif figure.kind != "squares":
-                self.claims[figure] = self._claim(figure, passes)
+                self.claims[figure] = self._build_candidate(figure, passes)
         if checker is not None:
-            self._refuse_solving_groups(checker)
+            self._reject_code_revealing_groups(checker)
             for figure in (figure for figure in plan.figures if figure.kind == "squares"):
                 if of_sum := self.claims.get(Aggregate("sum", figure.column)):
-                    self.claims[figure] = self._claim_squares(table.measures[figure.column], of_sum.exact)
+                    self.claims[figure] = self._build_squares_candidate(
+                        table.measures[figure.column], of_sum.exact
+                    )
 
-    def rows(self) -> tuple[AggregateRow, ...]:
+    def build_rows(self) -> tuple[AggregateRow, ...]:
         """The rows of the answer, once the claims are settled."""
         for figure, claim in self.claims.items():
-            behind = self._groups.behind(figure.column)
+            behind = self._groups.get_non_null_rows(figure.column)
             if figure.kind == "squares":
                 continue
             if figure.kind in _COUNTS:
                 self._add_counts(figure, claim)
                 continue
             for cell, cause in claim.causes.items():
-                self._withhold(figure, np.arange(behind.end) == cell, cause)
+                self._withhold_cells(figure, np.arange(behind.end) == cell, cause)
             if not claim.exact.any():
                 continue
             if figure.kind == "sum":
                 self._add_sums(figure, behind, claim.exact)
                 continue
-            measure, leaving = self._table.measures[figure.column], behind.where(behind.spread(claim.exact))
-            for cell, runs in bin_runs(measure, leaving, self._least).items():
+            measure, leaving = (
+                self._table.measures[figure.column],
+                behind.filter_rows(behind.broadcast_to_rows(claim.exact)),
+            )
+            for cell, runs in merge_bins_into_runs(measure, leaving, self._least).items():
                 self._cells[figure][cell] = runs
         return tuple(
             AggregateRow(label, tuple(self._cells[figure][cell] for figure in self._plan.figures))
             for cell, label in enumerate(self.grouping.labels, 1)
         )
 
-    def _set(self, figure: Aggregate, is_chosen: Array, content: Cell) -> None:
-        for cell in _numbers(is_chosen):
+    def _set_cells(self, figure: Aggregate, is_chosen: Array, content: Cell) -> None:
+        for cell in _list_true_indexes(is_chosen):
             self._cells[figure][cell] = content
 
-    def _withhold(self, figure: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
+    def _withhold_cells(self, figure: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
         """Squares never leave without their sum."""
-        self._set(figure, is_chosen, WithheldCell(cause))
+        self._set_cells(figure, is_chosen, WithheldCell(cause))
         if figure.kind == "sum" and Aggregate("squares", figure.column) in self._cells:
-            self._set(Aggregate("squares", figure.column), is_chosen, WithheldCell(cause))
+            self._set_cells(Aggregate("squares", figure.column), is_chosen, WithheldCell(cause))
 
-    def _zero(self, figure: Aggregate) -> Cell:
-        column = self._table.terms.column(figure.column)
+    def _build_zero_cell(self, figure: Aggregate) -> Cell:
+        column = self._table.terms.find_column(figure.column)
         if column and figure.kind == "bins":
-            return Bins(((len(column.edges), _count(0, 0)),))
-        return _count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
+            return Bins(((len(column.edges), _build_count(0, 0)),))
+        return _build_count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
 
-    def _counts(self, figure: Aggregate) -> list[int]:
-        behind = self._groups.behind(figure.column)
-        counts: list[int] = (behind.persons if figure.kind == "persons" else behind.sizes).tolist()
+    def _count_by_group(self, figure: Aggregate) -> list[int]:
+        behind = self._groups.get_non_null_rows(figure.column)
+        counts: list[int] = (behind.person_counts if figure.kind == "persons" else behind.sizes).tolist()
         return counts
 
-    def _without_memory(self, figure: Aggregate, passes: Array) -> None:
+    def _fill_cells_without_history(self, figure: Aggregate, passes: Array) -> None:
         if figure.kind not in _COUNTS:
-            self._set(figure, passes, WithheldCell("memory"))
+            self._set_cells(figure, passes, WithheldCell("memory"))
             return
-        counts = self._counts(figure)
-        for cell in _numbers(passes):
-            self._cells[figure][cell] = _count(*on_grid(counts[cell], self._least, self._least, "memory"))
+        counts = self._count_by_group(figure)
+        for cell in _list_true_indexes(passes):
+            self._cells[figure][cell] = _build_count(
+                *round_to_range(counts[cell], self._least, self._least, "memory")
+            )
 
-    def _claim(self, figure: Aggregate, passes: Array) -> AggregateCandidate:
+    def _build_candidate(self, figure: Aggregate, passes: Array) -> AggregateCandidate:
         """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
-        behind, all_rows = self._groups.behind(figure.column), self._totals.cells
+        behind, all_rows = self._groups.get_non_null_rows(figure.column), self._totals.cells
         group, measure = (
             AggregateRows(GROUPS, self._groups.cells, all_rows),
             self._table.measures.get(figure.column),
@@ -293,101 +306,107 @@ class _AggregateBuilder:
             return AggregateCandidate([group, AggregateRows(PERSONS, behind, all_rows)], passes)
         if measure is None:
             return AggregateCandidate([AggregateRows(GROUPS, behind, all_rows)], passes)
-        total = self._totals.behind(figure.column)
+        total = self._totals.get_non_null_rows(figure.column)
         claim = AggregateCandidate(
-            [group, AggregateRows(measure.kind("sum"), behind, total, measure.hashes)], passes
+            [group, AggregateRows(measure.get_aggregate_kind("sum"), behind, total, measure.hashes)], passes
         )
         if figure.kind != "sum":
             return claim
         claim.sum_of = figure.column, claim.bases[-1]
-        is_telling = self._has_telling_values(measure, behind)
+        is_telling = self._flag_revealing_sums(measure, behind)
         if measure.is_category:
             # The sum and variance of codes follow from the count of each code, so those counts have to pass.
             levels = split_by_value(measure, behind)
             is_telling |= levels.flag_rare(self._least)
             claim.bases.insert(1, AggregateRows(GROUPS, levels.cells, all_rows, parent=levels.parent))
         if measure.is_unusual is not None:
-            unusual, of_all = (cells.where(measure.is_unusual[cells.rows]) for cells in (behind, total))
-            is_telling |= (unusual.sizes > 0) & (unusual.persons < self._least)
-            claim.bases.append(AggregateRows(measure.kind("unusual"), unusual, of_all, measure.hashes))
-        self._withhold(figure, passes & is_telling, "values")
+            unusual, of_all = (cells.filter_rows(measure.is_unusual[cells.rows]) for cells in (behind, total))
+            is_telling |= (unusual.sizes > 0) & (unusual.person_counts < self._least)
+            claim.bases.append(
+                AggregateRows(measure.get_aggregate_kind("unusual"), unusual, of_all, measure.hashes)
+            )
+        self._withhold_cells(figure, passes & is_telling, "values")
         claim.exact &= ~is_telling
         return claim
 
-    def _claim_squares(self, measure: Measure, passes: Array) -> AggregateCandidate:
+    def _build_squares_candidate(self, measure: Measure, passes: Array) -> AggregateCandidate:
         """Return the checks that squares need in addition to those of their sum."""
-        behind, total = (groups.behind(measure.column.name) for groups in (self._groups, self._totals))
-        claim = AggregateCandidate([], passes & ~flag_countable(measure, behind, self._least))
+        behind, total = (
+            groups.get_non_null_rows(measure.column.name) for groups in (self._groups, self._totals)
+        )
+        claim = AggregateCandidate([], passes & ~flag_countable_groups(measure, behind, self._least))
         if len(measure.frequencies) <= SOLVABLE_VALUES and not measure.is_category:
             levels = split_by_value(measure, behind)
             claim.bases.append(
-                AggregateRows(measure.kind("levels"), levels.cells, total, measure.hashes, levels.parent)
+                AggregateRows(
+                    measure.get_aggregate_kind("levels"), levels.cells, total, measure.hashes, levels.parent
+                )
             )
         return claim
 
-    def _refuse_solving_groups(self, checker: DifferencingChecker) -> None:
+    def _reject_code_revealing_groups(self, checker: DifferencingChecker) -> None:
         for measure in filter(None, map(self._table.measures.get, self._plan.columns)):
-            if self.claims and self._is_selected_by(measure) and measure.is_category:
-                is_solving = checker.flag_solving_groups(measure, self._groups.cells)
+            if self.claims and self._is_used_in_filter_or_grouping(measure) and measure.is_category:
+                is_solving = checker.flag_code_revealing_groups(measure, self._groups.cells)
                 for claim in self.claims.values():
-                    claim.refuse(is_solving, "earlier")
+                    claim.reject_groups(is_solving, "earlier")
 
-    def _is_selected_by(self, measure: Measure) -> bool:
+    def _is_used_in_filter_or_grouping(self, measure: Measure) -> bool:
         expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
-        return any(quoted(measure.column.name) in sql for sql in expressions)
+        return any(quote_identifier(measure.column.name) in sql for sql in expressions)
 
-    def _has_telling_values(self, measure: Measure, behind: GroupedRows) -> Array:
+    def _flag_revealing_sums(self, measure: Measure, behind: GroupedRows) -> Array:
         if measure.has_two_values:
             return np.ones(behind.end, bool)
-        is_telling = is_dominated(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
-        if measure.column.key or self._is_selected_by(measure):
-            is_telling |= flag_countable(measure, behind, self._least)
+        is_telling = flag_dominated_groups(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
+        if measure.column.key or self._is_used_in_filter_or_grouping(measure):
+            is_telling |= flag_countable_groups(measure, behind, self._least)
         return is_telling
 
     def _add_counts(self, figure: Aggregate, claim: AggregateCandidate) -> None:
-        counts = self._counts(figure)
-        for cell in _numbers(claim.exact):
-            self._cells[figure][cell] = _count(counts[cell], counts[cell])
+        counts = self._count_by_group(figure)
+        for cell in _list_true_indexes(claim.exact):
+            self._cells[figure][cell] = _build_count(counts[cell], counts[cell])
         if self._checker:
-            for cell, bounds in self._checker.ranges(claim).items():
-                self._cells[figure][cell] = _count(*bounds)
+            for cell, bounds in self._checker.compute_fallback_ranges(claim).items():
+                self._cells[figure][cell] = _build_count(*bounds)
 
     def _add_sums(self, figure: Aggregate, behind: GroupedRows, leaves: Array) -> None:
         measure = self._table.measures[figure.column]
-        totals = measure.totals(behind)
-        for cell in _numbers(leaves):
-            self._cells[figure][cell] = Sum(measure.total_text(totals[cell]), str(behind.sizes[cell]))
+        totals = measure.compute_sums(behind)
+        for cell in _list_true_indexes(leaves):
+            self._cells[figure][cell] = Sum(measure.format_sum(totals[cell]), str(behind.sizes[cell]))
         if (of_squares := Aggregate("squares", figure.column)) in self._cells:
-            squares = measure.squared_deviations(behind, totals)
-            is_spread = leaves & ~is_dominated(behind, squares, zeros=self._table.terms.zeros)
-            self._set(of_squares, leaves, WithheldCell("values"))
-            texts = measure.squares_texts(behind, squares)
-            for cell in _numbers(is_spread & self.claims[of_squares].exact):
+            squares = measure.compute_squared_deviations(behind, totals)
+            is_spread = leaves & ~flag_dominated_groups(behind, squares, zeros=self._table.terms.zeros)
+            self._set_cells(of_squares, leaves, WithheldCell("values"))
+            texts = measure.format_sums_of_squares(behind, squares)
+            for cell in _list_true_indexes(is_spread & self.claims[of_squares].exact):
                 self._cells[of_squares][cell] = Sum(texts[cell], str(behind.sizes[cell]))
 
 
-def _numbers(is_chosen: Array) -> list[int]:
+def _list_true_indexes(is_chosen: Array) -> list[int]:
     numbers: list[int] = np.flatnonzero(is_chosen).tolist()
     return numbers
 
 
-def _count(low: int, high: int | None, cause: InexactCause = "") -> Count:
+def _build_count(low: int, high: int | None, cause: InexactCause = "") -> Count:
     return Count(str(low), None if high is None else str(high), cause)
 
 
-def _labels(groups: GroupedRows, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:
+def _build_group_labels(groups: GroupedRows, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:
     parts = [part.take(groups.rows[groups.bounds[cells]]).to_pylist() for part in texts]
     return [tuple(part[place] for part in parts) for place in range(len(cells))]
 
 
-def _group_text(label: tuple[str | None, ...]) -> str:
+def _format_group_label(label: tuple[str | None, ...]) -> str:
     return ", ".join("missing" if text is None else text for text in label) or "all rows"
 
 
-def _inexact_lines(answer: SiteResponse) -> Iterator[tuple[str, str, str]]:
+def _describe_inexact_cells(answer: SiteResponse) -> Iterator[tuple[str, str, str]]:
     for row in answer.rows:
         for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
             if isinstance(cell, Count | WithheldCell) and cell.cause:
                 name = f"{figure.kind} of {figure.column}" if figure.column else figure.kind
                 fate = "reported as a range" if isinstance(cell, Count) else "withheld"
-                yield _group_text(row.group), name, f"{fate}: {_REASONS[cell.cause]}"
+                yield _format_group_label(row.group), name, f"{fate}: {_REASONS[cell.cause]}"

@@ -22,7 +22,7 @@ from typing import Final
 from comity.protocol.pooling.aggregates import GroupExpression, PooledQueryError
 from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
 from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, SqlNode
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 _NAMED_MAX: Final = 12
 _COMPARED_MAX: Final = 2_000
@@ -48,7 +48,7 @@ _CONSTANTS: Final = {
 }
 
 
-def suggestion(name: str, known: Sequence[str]) -> str:
+def suggest_name(name: str, known: Sequence[str]) -> str:
     """The name that was probably meant, or the first known names."""
     folded = {other.casefold()[:64]: other for other in known[:_COMPARED_MAX]}
     if near := get_close_matches(name.casefold()[:64], folded, 1):
@@ -57,9 +57,9 @@ def suggestion(name: str, known: Sequence[str]) -> str:
     return f"Available: {', '.join(known[:_NAMED_MAX]) or 'none'}{more}."
 
 
-def key_or_measure(terms: TableTerms, name: str) -> Column:
+def require_key_or_measure(terms: TableTerms, name: str) -> Column:
     """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
-    if column := terms.column(name):
+    if column := terms.find_column(name):
         return column
     raise PooledQueryError(
         f"{name} identifies individuals, so it can only be counted. Use count(DISTINCT {name}) to count"
@@ -67,27 +67,27 @@ def key_or_measure(terms: TableTerms, name: str) -> Column:
     )
 
 
-def group_of(node: SqlNode, terms: TableTerms) -> GroupExpression:
+def compile_group_expression(node: SqlNode, terms: TableTerms) -> GroupExpression:
     return _ColumnExpressionCompiler(
         node, terms, "GROUP BY expression", "Group by each key separately."
-    ).value(node)
+    ).compile_value(node)
 
 
-def where_of(node: SqlNode, terms: TableTerms) -> str:
+def compile_where_clause(node: SqlNode, terms: TableTerms) -> str:
     """The filter, which is empty if all rows count."""
     instead = (
         "Compare each key with constants, and combine conditions on different keys with AND. Instead of OR,"
         " group by both keys."
     )
     return " AND ".join(
-        _ColumnExpressionCompiler(part, terms, "condition", instead).condition(part)
-        for part in _conjuncts(node)
+        _ColumnExpressionCompiler(part, terms, "condition", instead).compile_condition(part)
+        for part in _iter_conjuncts(node)
     )
 
 
-def _conjuncts(node: SqlNode) -> Iterator[SqlNode]:
+def _iter_conjuncts(node: SqlNode) -> Iterator[SqlNode]:
     if node.kind == "AND":
-        yield from (inner for part in node.parts for inner in _conjuncts(part))
+        yield from (inner for part in node.parts for inner in _iter_conjuncts(part))
     elif node not in (TRUE, SqlNode("=", (SqlNode("number", text="1"),) * 2)):
         yield node
 
@@ -96,16 +96,16 @@ class _ColumnExpressionCompiler:
     """Writes expressions over the one key or measure that a node has."""
 
     def __init__(self, node: SqlNode, terms: TableTerms, what: str, instead: str) -> None:
-        columns = [key_or_measure(terms, name) for name in node.texts("column")]
+        columns = [require_key_or_measure(terms, name) for name in node.collect_texts("column")]
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
             raise PooledQueryError(
                 f"Each {what} must reference exactly one key or measure (a column that the table definition"
                 f" allows you to group by or aggregate), but this one references {names}. {instead}"
             )
-        self._column, self._sql = columns[0], quoted(columns[0].name)
+        self._column, self._sql = columns[0], quote_identifier(columns[0].name)
 
-    def _refusal(self) -> PooledQueryError:
+    def _build_unsupported_error(self) -> PooledQueryError:
         name, edges = self._column.name, self._column.cutoffs
         if not self._column.key:
             instead = "add `edges` to its definition"
@@ -121,32 +121,36 @@ class _ColumnExpressionCompiler:
             " constants."
         )
 
-    def value(self, node: SqlNode) -> GroupExpression:
+    def compile_value(self, node: SqlNode) -> GroupExpression:
         match node:
             case SqlNode("column") if not self._column.key:
-                raise self._refusal()
+                raise self._build_unsupported_error()
             case SqlNode("column"):
                 return GroupExpression(self._sql, self._column.type)
             case SqlNode(kind) if kind in _CONDITIONS:
-                return GroupExpression(f"({self.condition(node)})", "boolean")
+                return GroupExpression(f"({self.compile_condition(node)})", "boolean")
             case SqlNode("case", parts):
-                values, result = self._case_values([*parts[1::2], parts[-1]])
+                values, result = self._compile_case_results([*parts[1::2], parts[-1]])
                 pairs = zip(parts[:-1:2], values, strict=False)
-                branches = " ".join(f"WHEN {self.condition(test)} THEN {value}" for test, value in pairs)
+                branches = " ".join(
+                    f"WHEN {self.compile_condition(test)} THEN {value}" for test, value in pairs
+                )
                 return GroupExpression(f"CASE {branches} ELSE {values[-1]} END", result)
             case SqlNode("call", (_, _), "coalesce"):
-                values, result = self._case_values(node.parts)
+                values, result = self._compile_case_results(node.parts)
                 return GroupExpression(f"coalesce({', '.join(values)})", result)
             case SqlNode("cast", (operand,), target):
-                return self._cast(self.value(operand), target)
+                return self._compile_cast(self.compile_value(operand), target)
             case SqlNode("call", (SqlNode("column"), length), "left") if self._column.type == "text":
-                return GroupExpression(f"left({self._sql}, {self._width(length, '[0-9]{1,3}')})", "text")
+                return GroupExpression(
+                    f"left({self._sql}, {self._parse_positive_number(length, '[0-9]{1,3}')})", "text"
+                )
             case SqlNode("call", _, name) if name != "floor":
-                return self._period(node)
+                return self._compile_date_function(node)
             case _:
-                return self._bins(node)
+                return self._compile_binning(node)
 
-    def _cast(self, operand: GroupExpression, target: str) -> GroupExpression:
+    def _compile_cast(self, operand: GroupExpression, target: str) -> GroupExpression:
         match operand.type, target:
             case ("date", "DATE") | ("text", "TEXT" | "VARCHAR") | ("integer", "INT" | "BIGINT"):
                 return operand
@@ -155,11 +159,11 @@ class _ColumnExpressionCompiler:
             case "integer" | "boolean", "TEXT" | "VARCHAR":
                 return GroupExpression(f"CAST({operand.sql} AS VARCHAR)", "text")
             case _:
-                raise self._refusal()
+                raise self._build_unsupported_error()
 
-    def _period(self, node: SqlNode) -> GroupExpression:
+    def _compile_date_function(self, node: SqlNode) -> GroupExpression:
         if self._column.type != "date":
-            raise self._refusal()
+            raise self._build_unsupported_error()
         day = self._sql
         guard = f"CASE WHEN {day} BETWEEN DATE '0001-01-01' AND DATE '9999-12-31' THEN"
         match node.text, node.parts:
@@ -174,16 +178,16 @@ class _ColumnExpressionCompiler:
             case "strftime", (SqlNode("column"), SqlNode("string", _, "%Y" | "%Y-%m" | "%m" as form)):
                 return GroupExpression(f"{guard} strftime({day}, '{form}') END", "text")
             case _:
-                raise self._refusal()
+                raise self._build_unsupported_error()
 
-    def _bins(self, node: SqlNode, factor: SqlNode | None = None) -> GroupExpression:
+    def _compile_binning(self, node: SqlNode, factor: SqlNode | None = None) -> GroupExpression:
         """A quotient, which may be multiplied by its own divisor."""
         operands = node, factor
         match operands:
             case SqlNode("*", (SqlNode("number") as width, quotient) | (quotient, width)), None:
-                return self._bins(quotient, width)
+                return self._compile_binning(quotient, width)
             case SqlNode("cast", (quotient,), "INT" | "BIGINT"), SqlNode(_, _, digits) if digits.isdecimal():
-                return self._cast(self._bins(quotient, factor), "BIGINT")
+                return self._compile_cast(self._compile_binning(quotient, factor), "BIGINT")
             case SqlNode("call", (SqlNode("column") as operand,), "floor"), None:
                 width = SqlNode("number", text="1")
             case SqlNode("//", (operand, width)) | SqlNode(
@@ -191,27 +195,30 @@ class _ColumnExpressionCompiler:
             ), _:
                 pass
             case _:
-                raise self._refusal()
+                raise self._build_unsupported_error()
         is_whole = node.kind == "//"
-        dividend, divisor = self.value(operand), self._width(width, "[0-9]+" if is_whole else "[0-9.]+")
+        dividend, divisor = (
+            self.compile_value(operand),
+            self._parse_positive_number(width, "[0-9]+" if is_whole else "[0-9.]+"),
+        )
         if dividend.type not in (("integer",) if is_whole else _NUMERIC):
-            raise self._refusal()
-        if factor is not None and self._width(factor, "[0-9.]+") != divisor:
-            raise self._refusal()
+            raise self._build_unsupported_error()
+        if factor is not None and self._parse_positive_number(factor, "[0-9.]+") != divisor:
+            raise self._build_unsupported_error()
         scaled = f" * {divisor}" if factor is not None else ""
         if is_whole:
             return GroupExpression(f"({dividend.sql} // {divisor}{scaled})", "integer")
         return GroupExpression(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
 
-    def _width(self, node: SqlNode, form: str) -> str:
+    def _parse_positive_number(self, node: SqlNode, form: str) -> str:
         is_positive = node.kind == "number" and re.fullmatch(form, node.text) and Decimal(node.text) > 0
         if not is_positive:
-            raise self._refusal()
-        return _number(node.text)
+            raise self._build_unsupported_error()
+        return _normalize_number(node.text)
 
-    def _case_values(self, nodes: Sequence[SqlNode]) -> tuple[list[str], ColumnType]:
+    def _compile_case_results(self, nodes: Sequence[SqlNode]) -> tuple[list[str], ColumnType]:
         """The values of a CASE, in one type."""
-        values = {node: self._case_value(node) for node in nodes if node != NULL}
+        values = {node: self._compile_case_result(node) for node in nodes if node != NULL}
         types: set[ColumnType] = {
             "float" if value.type == "decimal" else value.type for value in values.values()
         }
@@ -226,87 +233,87 @@ class _ColumnExpressionCompiler:
         form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
         return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
 
-    def _case_value(self, node: SqlNode) -> GroupExpression:
-        if node.texts("column"):
-            return self.value(node)
+    def _compile_case_result(self, node: SqlNode) -> GroupExpression:
+        if node.collect_texts("column"):
+            return self.compile_value(node)
         types: dict[str, ColumnType] = {"string": "text", "boolean": "boolean", "cast": "date"}
         result = types.get(node.kind, "integer" if node.text.lstrip("-").isdecimal() else "float")
-        return GroupExpression(_in_sql(self._constant(node, result), result), result)
+        return GroupExpression(_format_sql_literal(self._parse_constant(node, result), result), result)
 
-    def condition(self, node: SqlNode) -> str:
+    def compile_condition(self, node: SqlNode) -> str:
         match node:
             case SqlNode("AND" | "OR", parts):
-                return f"({f' {node.kind} '.join(map(self.condition, parts))})"
+                return f"({f' {node.kind} '.join(map(self.compile_condition, parts))})"
             case SqlNode("NOT", (operand,)):
-                return f"NOT ({self.condition(operand)})"
+                return f"NOT ({self.compile_condition(operand)})"
             case SqlNode("IS", (SqlNode("column"), SqlNode("null"))):
                 return f"{self._sql} IS NULL"
             case SqlNode("IS", (operand, SqlNode("null"))):
-                return f"{self.value(operand).sql} IS NULL"
+                return f"{self.compile_value(operand).sql} IS NULL"
             case SqlNode("IS", (operand, SqlNode("boolean", _, truth))):
-                return f"({self.condition(operand)}) IS {truth}"
+                return f"({self.compile_condition(operand)}) IS {truth}"
             case SqlNode("IS"):
-                raise self._refusal()
+                raise self._build_unsupported_error()
             case SqlNode("LIKE", (operand, pattern)):
-                return self._prefix(self.value(operand), pattern)
+                return self._compile_like_prefix(self.compile_value(operand), pattern)
             case SqlNode("IN" | "BETWEEN", parts):
-                return self._comparison(node.kind, *parts)
+                return self._compile_comparison(node.kind, *parts)
             case SqlNode(kind, (left, right)) if kind in COMPARISONS.values():
-                if left.texts("column"):
-                    return self._comparison(kind, left, right)
-                return self._comparison(_MIRRORED.get(kind, kind), right, left)
+                if left.collect_texts("column"):
+                    return self._compile_comparison(kind, left, right)
+                return self._compile_comparison(_MIRRORED.get(kind, kind), right, left)
             case _:
-                value = self.value(node)
+                value = self.compile_value(node)
         if value.type != "boolean":
             raise PooledQueryError(f"{self._column.name} is not a boolean. Compare it with a constant.")
         return value.sql
 
-    def _prefix(self, operand: GroupExpression, pattern: SqlNode) -> str:
-        prefix = self._constant(pattern, "text")
+    def _compile_like_prefix(self, operand: GroupExpression, pattern: SqlNode) -> str:
+        prefix = self._parse_constant(pattern, "text")
         if operand.type != "text":
-            raise self._refusal()
+            raise self._build_unsupported_error()
         if not re.fullmatch("[^%_]+%", prefix):
             raise PooledQueryError(
                 "LIKE supports only prefix patterns, such as LIKE 'I2%'. For anything else, list the values"
                 " with IN."
             )
-        return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
+        return f"starts_with({operand.sql}, {quote_literal(prefix[:-1])})"
 
-    def _comparison(self, operator: str, subject: SqlNode, *others: SqlNode) -> str:
+    def _compile_comparison(self, operator: str, subject: SqlNode, *others: SqlNode) -> str:
         if subject.kind == "column" and not self._column.key:
-            return self._at_edge(operator, others[0])
-        value = self.value(subject)
-        texts = [self._constant(other, value.type) for other in others]
+            return self._compile_cutoff_comparison(operator, others[0])
+        value = self.compile_value(subject)
+        texts = [self._parse_constant(other, value.type) for other in others]
         if subject.kind == "column" and operator in ("=", "<>", "IN"):
-            self._require_listed(texts)
-        constants = [_in_sql(text, value.type) for text in texts]
+            self._require_allowed_values(texts)
+        constants = [_format_sql_literal(text, value.type) for text in texts]
         listed = f"({', '.join(constants)})" if operator == "IN" else " AND ".join(constants)
         return f"{value.sql} {operator} {listed}"
 
-    def _at_edge(self, operator: str, constant: SqlNode) -> str:
+    def _compile_cutoff_comparison(self, operator: str, constant: SqlNode) -> str:
         """A comparison of a measure. Its SQL has the terms' own text of the edge."""
-        value: Fraction = Fraction(self._constant(constant, self._column.type))
+        value: Fraction = Fraction(self._parse_constant(constant, self._column.type))
         if self._column.type == "integer" and operator in _NEXT_INTEGER:
             operator, value = _NEXT_INTEGER[operator], Fraction(math.floor(value) + 1)
         if operator not in (">=", "<"):
-            raise self._refusal()
+            raise self._build_unsupported_error()
         for edge in self._column.cutoffs:
             if Fraction(edge) == value:
                 return f"{self._sql} {operator} {edge}"
-        raise self._refusal()
+        raise self._build_unsupported_error()
 
-    def _require_listed(self, texts: Sequence[str]) -> None:
+    def _require_allowed_values(self, texts: Sequence[str]) -> None:
         column = self._column
-        listed = _listed_values(column)
+        listed = _get_allowed_values(column)
         if not listed:
             return
         for text in texts:
             if text not in listed:
                 raise PooledQueryError(
-                    f"{text!r:.80} is not a valid value for {column.name}. {suggestion(text, column.values)}"
+                    f"{text!r:.80} is not a valid value for {column.name}. {suggest_name(text, column.values)}"
                 )
 
-    def _constant(self, node: SqlNode, wanted: ColumnType) -> str:
+    def _parse_constant(self, node: SqlNode, wanted: ColumnType) -> str:
         match wanted, node:
             case _, SqlNode("null"):
                 raise PooledQueryError(
@@ -320,7 +327,7 @@ class _ColumnExpressionCompiler:
                 with suppress(ValueError):
                     return date.fromisoformat(text).isoformat()
             case "integer" | "decimal" | "float", SqlNode("number" | "string", _, text):
-                if NUMBER.fullmatch(number := _number(text)):
+                if NUMBER.fullmatch(number := _normalize_number(text)):
                     return number
             case _:
                 pass
@@ -331,15 +338,15 @@ class _ColumnExpressionCompiler:
 
 
 @lru_cache(maxsize=64)
-def _listed_values(column: Column) -> frozenset[str]:
-    return frozenset(map(_number, column.values) if column.type in _NUMERIC else column.values)
+def _get_allowed_values(column: Column) -> frozenset[str]:
+    return frozenset(map(_normalize_number, column.values) if column.type in _NUMERIC else column.values)
 
 
-def _number(text: str) -> str:
+def _normalize_number(text: str) -> str:
     """A number without exponent and needless zeros. Any other text gives an empty one."""
     digits = format(Decimal(text) or Decimal(0), "f") if NUMBER.fullmatch(text) else ""
     return digits.rstrip("0").rstrip(".") if "." in digits else digits
 
 
-def _in_sql(text: str, column_type: ColumnType) -> str:
-    return {"text": literal(text), "date": f"DATE {literal(text)}"}.get(column_type, text)
+def _format_sql_literal(text: str, column_type: ColumnType) -> str:
+    return {"text": quote_literal(text), "date": f"DATE {quote_literal(text)}"}.get(column_type, text)

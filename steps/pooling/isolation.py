@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from comity.steps.pooling.layers import Array, distinct_pairs, np, starts_of
+from comity.steps.pooling.layers import Array, find_distinct_pairs, find_run_starts, np
 
 EIGENVALUE_MAX: Final = 0.99
 """The distance to 1 is far above all errors of rounding."""
@@ -27,7 +27,7 @@ class _PersonAtomPairs(NamedTuple):
     atom: Array
     size: Array
 
-    def where(self, wanted: Array) -> _PersonAtomPairs:
+    def filter(self, wanted: Array) -> _PersonAtomPairs:
         return _PersonAtomPairs(self.person[wanted], self.atom[wanted], self.size[wanted])
 
 
@@ -43,9 +43,9 @@ class IsolationCheck:
         holdings = _PersonAtomPairs(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
         persons = np.bincount(holdings.atom[holdings.person > 0], minlength=atoms)
         self._is_common = ~may_be_rare | (persons >= least)
-        self._holdings = holdings.where(~self._is_common[holdings.atom])
+        self._holdings = holdings.filter(~self._is_common[holdings.atom])
 
-    def passes(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
+    def is_safe(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
         """Whether no sum rests on fewer than the least group.
 
         Args:
@@ -53,61 +53,63 @@ class IsolationCheck:
             diagonal: P's diagonal entry for a coordinate of each atom.
             projection: P for one coordinate of each of some atoms.
         """
-        if self._trace_bound(self._holdings, diagonal) < EIGENVALUE_MAX:
+        if self._compute_trace_bound(self._holdings, diagonal) < EIGENVALUE_MAX:
             return True
-        rare = self._rare(merged)
-        if self._trace_bound(rare, diagonal) < EIGENVALUE_MAX:
+        rare = self._select_rare_pairs(merged)
+        if self._compute_trace_bound(rare, diagonal) < EIGENVALUE_MAX:
             return True
         if (diagonal[rare.atom] * rare.size).max() >= EIGENVALUE_MAX:
             return False
         bounds = (
-            bound for rows in CIRCLES for bound in self._circle_bounds(rare, diagonal, projection, rows)
+            bound
+            for rows in CIRCLES
+            for bound in self._iter_gershgorin_bounds(rare, diagonal, projection, rows)
         )
         return any(bound < EIGENVALUE_MAX for bound in bounds)
 
-    def most_exposed(self, merged: Array, diagonal: Array) -> Array:
+    def rank_exposed_persons(self, merged: Array, diagonal: Array) -> Array:
         """The persons in rare atoms, by falling trace."""
-        persons, traces, _ = _traces(self._rare(merged), diagonal)
+        persons, traces, _ = _compute_person_traces(self._select_rare_pairs(merged), diagonal)
         return persons[np.argsort(-traces, kind="stable")]
 
-    def _rare(self, merged: Array) -> _PersonAtomPairs:
+    def _select_rare_pairs(self, merged: Array) -> _PersonAtomPairs:
         holdings = self._holdings
-        identified = holdings.where(holdings.person > 0)
-        atoms, _ = distinct_pairs(merged[identified.atom], identified.person)
+        identified = holdings.filter(holdings.person > 0)
+        atoms, _ = find_distinct_pairs(merged[identified.atom], identified.person)
         is_rare = np.bincount(atoms, minlength=len(merged)) < self._least
         is_rare[merged[self._is_common]] = False
-        return holdings.where(is_rare[merged[holdings.atom]])
+        return holdings.filter(is_rare[merged[holdings.atom]])
 
-    def _trace_bound(self, holdings: _PersonAtomPairs, diagonal: Array) -> float:
-        persons, traces, _ = _traces(holdings, diagonal)
-        return float(traces[persons == 0].sum() + _largest(traces[persons > 0], self._least - 1))
+    def _compute_trace_bound(self, holdings: _PersonAtomPairs, diagonal: Array) -> float:
+        persons, traces, _ = _compute_person_traces(holdings, diagonal)
+        return float(traces[persons == 0].sum() + _sum_largest(traces[persons > 0], self._least - 1))
 
-    def _circle_bounds(
+    def _iter_gershgorin_bounds(
         self, rare: _PersonAtomPairs, diagonal: Array, projection: Callable[[Array], Array], rows: int
     ) -> Iterator[float]:
         """Gershgorin's bounds on the heaviest persons. Each other person adds at most the largest other trace.
 
         Any positive scale of the coordinates keeps the eigenvalues. Each round scales them up by their last circle.
         """
-        persons, traces, lengths = _traces(rare, diagonal)
+        persons, traces, lengths = _compute_person_traces(rare, diagonal)
         order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
         order = order[lengths[order] <= rows]
         is_heavy = np.zeros(len(persons), bool)
         is_heavy[order[np.cumsum(lengths[order]) <= rows]] = True
         light = traces[~is_heavy & (persons > 0)].max(initial=0)
         light_without_id = traces[~is_heavy & (persons == 0)].sum()
-        heavy = rare.where(np.repeat(is_heavy, lengths))
+        heavy = rare.filter(np.repeat(is_heavy, lengths))
         if not len(heavy.atom) or (self._least - 1) * light + light_without_id >= EIGENVALUE_MAX:
             return
         entries, scale = abs(projection(heavy.atom)) * heavy.size, np.ones(len(heavy.atom))
         for _ in range(SCALINGS):
-            circles = self._circles(heavy.person, entries * scale / scale[:, None], light)
+            circles = self._compute_gershgorin_sums(heavy.person, entries * scale / scale[:, None], light)
             yield float(circles.max() + light_without_id)
             scale *= np.maximum(circles, _SCALE_MIN)
 
-    def _circles(self, person: Array, entries: Array, light: float) -> Array:
+    def _compute_gershgorin_sums(self, person: Array, entries: Array, light: float) -> Array:
         """For each row, the largest sum of its entries over any few persons that include its own."""
-        starts = starts_of(person)
+        starts = find_run_starts(person)
         by_person = np.add.reduceat(entries, starts, axis=1)
         own_places = (
             np.arange(len(person)),
@@ -119,19 +121,19 @@ class IsolationCheck:
         if is_without_id.any():
             circles += by_person[:, 0]
             by_person[:, 0] = 0
-        circles[is_without_id] += _largest(by_person[is_without_id], self._least - 1, light)
-        circles[~is_without_id] += _largest(by_person[~is_without_id], self._least - 2, light)
+        circles[is_without_id] += _sum_largest(by_person[is_without_id], self._least - 1, light)
+        circles[~is_without_id] += _sum_largest(by_person[~is_without_id], self._least - 2, light)
         return circles
 
 
-def _traces(holdings: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
+def _compute_person_traces(holdings: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
     """The persons, the sum of their diagonal entries, and the number of their atoms."""
-    starts = starts_of(holdings.person)
+    starts = find_run_starts(holdings.person)
     traces = np.add.reduceat(diagonal[holdings.atom] * holdings.size, starts)
     return holdings.person[starts], traces, np.diff(starts, append=len(holdings.person))
 
 
-def _largest(values: Array, count: int, floor: float = 0.0) -> Array:
+def _sum_largest(values: Array, count: int, floor: float = 0.0) -> Array:
     """The sum of the largest values along the last axis. Smaller and lacking ones count as `floor`."""
     if values.shape[-1] > count:
         values = np.partition(values, -count, axis=-1)[..., -count:]

@@ -43,7 +43,7 @@ GROUPS: Final = AggregateKind((COUNTS,), "rows")
 PERSONS: Final = AggregateKind((COUNTS,), "persons")
 
 
-def mixed(numbers: Array) -> Array:
+def hash_splitmix64(numbers: Array) -> Array:
     """SplitMix64: spreads numbers over 64 bits, and hides nothing."""
     bits = numbers.astype(np.uint64)
     # A piece stays in the processor's cache.
@@ -55,7 +55,7 @@ def mixed(numbers: Array) -> Array:
     return bits
 
 
-def starts_of(*columns: Array) -> Array:
+def find_run_starts(*columns: Array) -> Array:
     """The positions at which a run of equal rows begins."""
     begins = np.zeros(len(columns[0]), bool)
     begins[:1] = True
@@ -64,15 +64,15 @@ def starts_of(*columns: Array) -> Array:
     return np.flatnonzero(begins)
 
 
-def ranks_in(lengths: Array) -> Array:
+def concatenate_ranges(lengths: Array) -> Array:
     """The numbers from 0 up to each length, one run after the other."""
     return np.arange(lengths.sum()) - np.repeat(np.cumsum(lengths) - lengths, lengths)
 
 
-def distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
+def find_distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
     """The distinct pairs of two arrays of 32 bits, in order."""
     pairs = np.sort(cells.astype(np.int64) << 32 | persons)
-    pairs = pairs[starts_of(pairs)]
+    pairs = pairs[find_run_starts(pairs)]
     return pairs >> 32, pairs & 0xFFFFFFFF
 
 
@@ -89,22 +89,22 @@ class GroupedRows:
     end: int
 
     @classmethod
-    def ordered(cls, rows: Array, cell: Array, person: Array, end: int) -> GroupedRows:
+    def from_unsorted(cls, rows: Array, cell: Array, person: Array, end: int) -> GroupedRows:
         """Order rows by their cells. The rows of each cell are already ordered by person."""
         cell = cell.astype(np.min_scalar_type(end))
         order = np.argsort(cell, kind="stable")
         return cls(rows[order], cell[order], person[order], end)
 
-    def where(self, wanted: Array) -> GroupedRows:
+    def filter_rows(self, wanted: Array) -> GroupedRows:
         if wanted.all():
             return self
         return GroupedRows(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
 
-    def spread(self, by_cell: Array) -> Array:
+    def broadcast_to_rows(self, by_cell: Array) -> Array:
         """For each row, the value of its cell."""
         return np.repeat(by_cell, self.sizes)
 
-    def reduce(self, values: Array, operation: Any = np.add) -> Array:
+    def reduce_by_cell(self, values: Array, operation: Any = np.add) -> Array:
         """For each cell, the sum of the values of its rows."""
         totals, is_filled = np.zeros(self.end, values.dtype), self.sizes > 0
         totals[is_filled] = operation.reduceat(values, self.bounds[:-1][is_filled])
@@ -120,7 +120,7 @@ class GroupedRows:
 
     @cached_property
     def person_starts(self) -> Array:
-        return starts_of(self.cell, self.person)
+        return find_run_starts(self.cell, self.person)
 
     @cached_property
     def by_person(self) -> GroupedRows:
@@ -130,10 +130,10 @@ class GroupedRows:
 
     @cached_property
     def identified(self) -> GroupedRows:
-        return self.by_person.where(self.by_person.person > 0)
+        return self.by_person.filter_rows(self.by_person.person > 0)
 
     @property
-    def persons(self) -> Array:
+    def person_counts(self) -> Array:
         return self.identified.sizes
 
 
@@ -187,17 +187,17 @@ class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True)
         return np.frombuffer(self.totals, "<i8")[2 * self.end :]
 
     @cached_property
-    def marks(self) -> Array:
+    def fingerprints(self) -> Array:
         """Equal for two cells that have the same count of the same rows."""
         return self.checksums + self.counts
 
 
-def packed(labels: Array, end: int) -> bytes:
+def pack_cell_labels(labels: Array, end: int) -> bytes:
     """The cell of each row number, as one bitmap for each bit of a cell's number."""
     return b"".join(np.packbits(labels & (1 << bit) > 0).tobytes() for bit in range((end - 1).bit_length()))
 
 
-def unpacked(planes: bytes, end: int, length: int) -> Array:
+def unpack_cell_labels(planes: bytes, end: int, length: int) -> Array:
     """The cells of the first `length` row numbers."""
     labels = np.zeros(length, np.min_scalar_type(end))
     for plane in np.frombuffer(planes, np.uint8).reshape((end - 1).bit_length(), -1)[::-1]:

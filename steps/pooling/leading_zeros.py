@@ -10,30 +10,30 @@ from typing import Final
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 from comity.protocol.errors import ConfigError
-from comity.steps.enforcement.column_names import changes_of_columns
-from comity.steps.enforcement.masking import persons, row_test
-from comity.steps.tables.arrow import Table, without_views
-from comity.steps.tables.pandas_types import decoded, pa, pc
+from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.enforcement.masking import build_row_filter, normalize_person_ids
+from comity.steps.tables.arrow import Table, replace_view_types
+from comity.steps.tables.pandas_types import decode_dictionary, pa, pc
 
 DIGITS_MAX: Final = 12
 """A list holds only hashes, so each width has to be tried."""
 
 
-def require_same_zeros(table: Table, permitted: PermittedOutput) -> None:
+def require_matching_leading_zeros(table: Table, permitted: PermittedOutput) -> None:
     """Raises: ConfigError: a list has an id that the table has only with other leading zeros."""
     if permitted.values is None:
         return
-    for change in changes_of_columns(table.column_names, permitted):
+    for change in resolve_column_obligations(table.column_names, permitted):
         if change.code != WITHOUT_LISTED:
             continue
-        cells = decoded(without_views(table.select([change.column])).column(0))
+        cells = decode_dictionary(replace_view_types(table.select([change.column])).column(0))
         if pa.types.is_null(cells.type) or isinstance(cells.type, pa.BaseExtensionType):
             continue
-        ids = persons(pc.unique(cells), change.column)
+        ids = normalize_person_ids(pc.unique(cells), change.column)
         ids = ids.filter(pc.ascii_is_decimal(ids))
         if not len(ids):
             continue
-        stays = row_test(change, permitted.values)
+        stays = build_row_filter(change, permitted.values)
         bare = pc.ascii_ltrim(ids.filter(stays(ids)), "0")
         for width in range(1, DIGITS_MAX + 1):
             short = bare if width == 1 else bare.filter(pc.less(pc.binary_length(bare), width))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from comity.steps.pooling.layers import Array, GroupedRows, np, ranks_in
+from comity.steps.pooling.layers import Array, GroupedRows, concatenate_ranges, np
 from comity.steps.pooling.measures import CODES_MAX, SOLVABLE_VALUES, Measure
 from comity.steps.tables.pandas_types import pd
 
@@ -24,24 +24,24 @@ class ValueSubgroups(NamedTuple):
 
     def flag_rare(self, least: int) -> Array:
         """Flag the groups in which some value has fewer than `least` persons."""
-        return np.bincount(self.parent[1:][self.cells.persons[1:] < least], minlength=self.end) > 0
+        return np.bincount(self.parent[1:][self.cells.person_counts[1:] < least], minlength=self.end) > 0
 
 
 def split_by_value(measure: Measure, groups: GroupedRows) -> ValueSubgroups:
     codes, distinct = pd.factorize(measure.values[groups.rows], sort=True)
     slots, pairs = pd.factorize(groups.cell.astype(np.int64) * len(distinct) + codes, sort=True)
-    cells = GroupedRows.ordered(groups.rows, slots + 1, groups.person, len(pairs) + 1)
+    cells = GroupedRows.from_unsorted(groups.rows, slots + 1, groups.person, len(pairs) + 1)
     return ValueSubgroups(cells, np.append(0, pairs // max(1, len(distinct))), groups.end)
 
 
-def flag_countable(measure: Measure, groups: GroupedRows, least: int) -> Array:
+def flag_countable_groups(measure: Measure, groups: GroupedRows, least: int) -> Array:
     """Flag the groups with so few values that their sum and variance could reveal the count of a rare value."""
     lengths = np.minimum(groups.sizes, _PREVIEW_ROWS)
-    first = np.repeat(groups.bounds[:-1], lengths) + ranks_in(lengths)
+    first = np.repeat(groups.bounds[:-1], lengths) + concatenate_ranges(lengths)
     preview = GroupedRows(groups.rows[first], groups.cell[first], groups.person[first], groups.end)
     may_have_few = split_by_value(measure, preview).count_values() <= CODES_MAX
-    levels = split_by_value(measure, groups.where(groups.spread(may_have_few)))
-    values, persons = levels.count_values(), levels.cells.persons
+    levels = split_by_value(measure, groups.filter_rows(groups.broadcast_to_rows(may_have_few)))
+    values, persons = levels.count_values(), levels.cells.person_counts
     rare_persons = np.bincount(levels.parent, persons * (persons < least), groups.end)
     is_solvable = (values <= SOLVABLE_VALUES) | ((values <= CODES_MAX) & (rare_persons < least))
     return levels.flag_rare(least) & is_solvable

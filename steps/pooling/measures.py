@@ -59,7 +59,7 @@ class Measure:
         others = known[known != middle]
         self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
-    def kind(self, span: Literal["sum", "unusual", "levels"]) -> AggregateKind:
+    def get_aggregate_kind(self, span: Literal["sum", "unusual", "levels"]) -> AggregateKind:
         return AggregateKind(tuple(f"{span} of {name}" for name in self.names), "values")
 
     @cached_property
@@ -99,34 +99,38 @@ class Measure:
             edges = [max(edge, -(2**63)) for edge in units if edge < 2**63]
         return np.searchsorted(np.array(edges, self.values.dtype), self.values, "right").astype(np.uint16)
 
-    def totals(self, cells: GroupedRows) -> list[Fraction]:
+    def compute_sums(self, cells: GroupedRows) -> list[Fraction]:
         values = self.values[cells.rows]
         if self.column.type == "float":
-            return _float_totals(cells, values)
-        highs, lows = cells.reduce(values >> 32).tolist(), cells.reduce(values & 0xFFFFFFFF).tolist()
+            return _sum_floats_precisely(cells, values)
+        highs, lows = (
+            cells.reduce_by_cell(values >> 32).tolist(),
+            cells.reduce_by_cell(values & 0xFFFFFFFF).tolist(),
+        )
         return [Fraction((high << 32) + low) for high, low in zip(highs, lows, strict=True)]
 
-    def total_text(self, total: Fraction) -> str:
+    def format_sum(self, total: Fraction) -> str:
         if self.column.type == "float":
-            return _rounded(total, SUM_DIGITS)
+            return _format_significant_digits(total, SUM_DIGITS)
         return format(decimal.Decimal(f"{total}e-{self._places}"), "f")
 
-    def squared_deviations(self, cells: GroupedRows, totals: list[Fraction]) -> Array:
+    def compute_squared_deviations(self, cells: GroupedRows, totals: list[Fraction]) -> Array:
         """The squared deviation of each row from the mean of its cell. The mean is subtracted in two parts."""
         means = [total / max(1, size) for total, size in zip(totals, cells.sizes.tolist(), strict=True)]
         values = self.values[cells.rows]
         coarse = [float(mean) if self.column.type == "float" else int(mean) for mean in means]
-        shifts = cells.spread(np.array(coarse, values.dtype))
+        shifts = cells.broadcast_to_rows(np.array(coarse, values.dtype))
         if self.column.type == "float":
             shifted = values - shifts
         else:
             shifted = ((values >> 1) - (shifts >> 1)) * 2.0 + ((values & 1) - (shifts & 1))
         fine = [float(mean - Fraction(shift)) for mean, shift in zip(means, coarse, strict=True)]
-        return (shifted - cells.spread(np.array(fine))) ** 2
+        return (shifted - cells.broadcast_to_rows(np.array(fine))) ** 2
 
-    def squares_texts(self, cells: GroupedRows, squares: Array) -> list[str]:
+    def format_sums_of_squares(self, cells: GroupedRows, squares: Array) -> list[str]:
         return [
-            _rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)
+            _format_significant_digits(total / 100**self._places, SQUARES_DIGITS)
+            for total in _sum_floats_precisely(cells, squares)
         ]
 
 
@@ -140,7 +144,7 @@ def _has_few_codes(frequencies: Array) -> bool:
     return bool(is_repeating and frequencies[:-CODES_MAX].sum() < LEAST_GROUP)
 
 
-def is_dominated(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
+def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
     """For each cell, whether two persons hold too much. Without `zeros`, so does a cell whose amounts are all zero.
 
     Amounts with signs are tested twice: as they are booked, and after each person's amounts have cancelled out.
@@ -149,11 +153,11 @@ def is_dominated(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
     dominated = np.zeros(cells.end, bool)
     for signed in (abs(amounts), amounts) if (amounts < 0).any() else (amounts,):
         held = abs(np.add.reduceat(signed, cells.person_starts))
-        total, largest = persons.reduce(held), persons.reduce(held, np.maximum)
-        is_largest = held == persons.spread(largest)
+        total, largest = persons.reduce_by_cell(held), persons.reduce_by_cell(held, np.maximum)
+        is_largest = held == persons.broadcast_to_rows(largest)
         held[is_largest] = 0
         is_tied = np.bincount(persons.cell[is_largest], minlength=cells.end) > 1
-        second = np.where(is_tied, largest, persons.reduce(held, np.maximum))
+        second = np.where(is_tied, largest, persons.reduce_by_cell(held, np.maximum))
         # The margin keeps rounding, and so the order of the rows, from deciding at exactly the limit.
         dominated |= 100 * (largest + second) > DOMINANT_PERCENT * total * (1 + 1e-12)
         if not zeros:
@@ -161,10 +165,10 @@ def is_dominated(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
     return dominated
 
 
-def _float_totals(cells: GroupedRows, values: Array) -> list[Fraction]:
+def _sum_floats_precisely(cells: GroupedRows, values: Array) -> list[Fraction]:
     """Add floats as integers, down to 124 bits below the largest value of each cell."""
-    _, exponents = np.frexp(cells.reduce(abs(values), np.maximum))
-    rest = np.ldexp(values, cells.spread(-exponents))
+    _, exponents = np.frexp(cells.reduce_by_cell(abs(values), np.maximum))
+    rest = np.ldexp(values, cells.broadcast_to_rows(-exponents))
     totals: Array = np.zeros(cells.end, object)
     for _ in range(_LIMBS):
         if not rest.any():
@@ -173,10 +177,10 @@ def _float_totals(cells: GroupedRows, values: Array) -> list[Fraction]:
         rest *= 2.0**_LIMB_BITS
         limb = rest.astype(np.int64)
         rest -= limb
-        totals = (totals << _LIMB_BITS) + cells.reduce(limb).astype(object)
+        totals = (totals << _LIMB_BITS) + cells.reduce_by_cell(limb).astype(object)
     units = (Fraction(2) ** (exponent - _LIMBS * _LIMB_BITS) for exponent in exponents.tolist())
     return [total * unit for total, unit in zip(totals, units, strict=True)]
 
 
-def _rounded(number: Fraction, digits: int) -> str:
+def _format_significant_digits(number: Fraction, digits: int) -> str:
     return str(decimal.Context(prec=digits).divide(number.numerator, number.denominator))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from comity.protocol.pooling.aggregates import GroupExpression, QueryPlan
-from comity.protocol.pooling.table_one import grouping_of
+from comity.protocol.pooling.table_one import get_column_grouping
 from comity.protocol.pooling.terms import Column
 from comity.steps.pooling.site_table import SiteTable
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.duckdb_types import quote_identifier
 
 
 def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> Iterator[str]:
@@ -41,12 +41,14 @@ def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> I
 
 def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
     """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
-    measure, name = table.measures.get(column.name), quoted(column.name)
+    measure, name = table.measures.get(column.name), quote_identifier(column.name)
     is_category = measure is not None and measure.is_category
     fallback = (
         GroupExpression(name, column.type) if is_category else GroupExpression(f"{name} IS NULL", "boolean")
     )
-    groups, _ = table.grouped(QueryPlan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
-    rare_rows = int(groups.sizes[groups.persons < least].sum())
+    groups, _ = table.filter_and_group(
+        QueryPlan(table.terms.name, (), "", get_column_grouping(column)[0] or (fallback,), ())
+    )
+    rare_rows = int(groups.sizes[groups.person_counts < least].sum())
     # A number that is rare in most rows is a quantity too, and queries will group it into bins.
     return rare_rows > 0 and (column.type == "text" or 2 * rare_rows <= table.rows)

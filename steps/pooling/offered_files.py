@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import Table, written_table
-from comity.steps.tables.csv_normalization import NOTHING, NUMBERS, uniform_csv
-from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, unwritable
-from comity.steps.tables.pandas_types import pc, schema_metadata
+from comity.steps.tables.arrow import Table, parse_written_table
+from comity.steps.tables.csv_normalization import NOTHING, NUMBERS, normalize_csv
+from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, build_unwritable_error
+from comity.steps.tables.pandas_types import get_schema_metadata, pc
 
 _CURE: Final = (
     "Save the file as Parquet, or as UTF-8 CSV with comma separators, decimal points, and column names in"
@@ -24,7 +24,7 @@ _ASSUMED: Final = b"comity: assumed encoding"
 """The entry in a table's metadata with the encoding that was assumed for its file."""
 
 
-def read_offered(path: Path, encoding: str = "") -> Table:
+def read_offered_file(path: Path, encoding: str = "") -> Table:
     """Read a file as people save it. `encoding` is for a CSV file that is not UTF-8, and has no byte-order mark.
 
     Raises:
@@ -33,8 +33,8 @@ def read_offered(path: Path, encoding: str = "") -> Table:
     try:
         data = path.read_bytes()
         if data.startswith(b"PAR1"):
-            return written_table(data, "parquet")
-        return _csv_table(data, CsvSettings(encoding=encoding))
+            return parse_written_table(data, "parquet")
+        return _parse_csv(data, CsvSettings(encoding=encoding))
     except OSError as exc:
         raise ConfigError(f"Cannot read {path}: {exc.strerror}. Specify a CSV or Parquet file.") from exc
     except FileFormatError as exc:
@@ -45,9 +45,9 @@ def read_offered(path: Path, encoding: str = "") -> Table:
         raise ConfigError(f"{path}: {exc}") from None
 
 
-def assumed_encoding(table: Table) -> list[str]:
+def describe_assumed_encoding(table: Table) -> list[str]:
     """A sentence if `read_offered` had to assume the encoding of this table's file."""
-    encoding = schema_metadata(table.schema).get(_ASSUMED, b"").decode(errors="replace")
+    encoding = get_schema_metadata(table.schema).get(_ASSUMED, b"").decode(errors="replace")
     sentence = (
         f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"
         " specify it with --encoding, such as `--encoding cp1250` for Central European Windows."
@@ -55,49 +55,49 @@ def assumed_encoding(table: Table) -> list[str]:
     return [sentence] if encoding else []
 
 
-def _csv_table(data: bytes, settings: CsvSettings) -> Table:
+def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
     try:
-        uniform = uniform_csv(data, settings)
+        uniform = normalize_csv(data, settings)
     except FileFormatError as exc:
         if exc.retry is not None:
-            table = _csv_table(data, exc.retry)
+            table = _parse_csv(data, exc.retry)
             if exc.setting != "encoding" or not exc.retry.encoding:
                 return table
-            metadata = {**schema_metadata(table.schema), _ASSUMED: exc.retry.encoding}
+            metadata = {**get_schema_metadata(table.schema), _ASSUMED: exc.retry.encoding}
             return table.replace_schema_metadata(metadata)
         if exc.setting != "decimal":
             raise
-        table = _evident_reading(*(_csv_table(data, replace(settings, decimal=sign)) for sign in ".,"))
+        table = _choose_decimal_format(*(_parse_csv(data, replace(settings, decimal=sign)) for sign in ".,"))
         if table is None:
             raise
         return table
-    table = written_table(uniform, "csv")
+    table = parse_written_table(uniform, "csv")
     if _TOTAL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
-        raise unwritable(
+        raise build_unwritable_error(
             "not_a_table", "The last row contains totals, which would be counted twice. Delete that row."
         )
-    if _writes_missing_as_na(data, table):
-        return written_table(_BARE_NA.sub(rb"\1", uniform), "csv")
+    if _uses_na_for_null(data, table):
+        return parse_written_table(_BARE_NA.sub(rb"\1", uniform), "csv")
     return table
 
 
-def _writes_missing_as_na(data: bytes, table: Table) -> bool:
+def _uses_na_for_null(data: bytes, table: Table) -> bool:
     """Whether `NA` without quotes is a missing value, as R writes it. In other files it may be Namibia."""
     with_na = [column for column in table.columns if pc.any(pc.equal(column, "NA")).as_py()]
-    are_numbers = list(map(csv_cells.seems_typed, with_na))
+    are_numbers = list(map(csv_cells.looks_numeric_or_boolean, with_na))
     if all(are_numbers) or table.num_columns == 1:
         return False
     return any(are_numbers) or (data.startswith(b'"') and b'"NA"' not in data)
 
 
-def _evident_reading(with_point: Table, with_comma: Table) -> Table | None:
+def _choose_decimal_format(with_point: Table, with_comma: Table) -> Table | None:
     """The reading with the decimal sign that some column proves, as `1,5` does, unless another column disproves it."""
     if with_point.equals(with_comma):
         return with_point
     proven, is_ambiguous = set[str](), False
     for by_point, by_comma in zip(with_point.columns, with_comma.columns, strict=True):
-        if not _are_numbers(by_point):
-            proven.update("," if _are_numbers(by_comma) else "")
+        if not _is_numeric_column(by_point):
+            proven.update("," if _is_numeric_column(by_comma) else "")
         elif by_point.equals(by_comma):
             proven.update("." if pc.any(pc.match_substring(by_point, ".")).as_py() else "")
         elif pc.any(pc.match_substring(by_comma, ",")).as_py():
@@ -109,5 +109,5 @@ def _evident_reading(with_point: Table, with_comma: Table) -> Table | None:
     return with_comma if "," in proven else with_point
 
 
-def _are_numbers(column: Any) -> bool:
+def _is_numeric_column(column: Any) -> bool:
     return bool(pc.all(pc.match_substring_regex(column, f"{NUMBERS['.']}|{NOTHING}")).as_py())

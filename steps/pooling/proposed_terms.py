@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, TableTerms
-from comity.protocol.serialization.toml_document import nearest
-from comity.protocol.serialization.toml_values import quote
-from comity.steps.pooling.column_conversion import as_text, fit
-from comity.steps.tables.csv_cells import any_matches
+from comity.protocol.serialization.toml_document import suggest_closest_name
+from comity.protocol.serialization.toml_values import quote_toml_string
+from comity.steps.pooling.column_conversion import as_text, convert_to_table_terms
+from comity.steps.tables.csv_cells import has_regex_match
 from comity.steps.tables.pandas_types import pa, pc
 
 EACH_ROW: Final = "none"
@@ -81,27 +81,33 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     for name in folded:
         if folded.count(name) > 1:
             raise ConfigError(f"Two columns are named {name!r:.80}, ignoring case. Rename one of them.")
-    proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
+    proposed = ProposedTable(
+        _resolve_person_column(sample, person) if person else _guess_person_column(sample, personal)
+    )
     persons = pa.array(range(len(sample)))
     if proposed.person:
-        fitted = fit(sample, TableTerms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {})
+        fitted = convert_to_table_terms(
+            sample, TableTerms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {}
+        )
         if fitted.misfits:
             raise ConfigError(" ".join(fitted.misfits.values()))
         persons = fitted.table[0]
     for name in (name for name in sample.column_names if name != proposed.person):
-        if reason := personal.get(name) or _unfit_name(name, sample[name], proposed.person):
+        if reason := personal.get(name) or _explain_exclusion_by_name(name, sample[name], proposed.person):
             proposed.left_out[name] = reason
             continue
-        values, column_type = _typed(sample[name])
+        values, column_type = _infer_column_type(sample[name])
         pairs = pa.table({"value": values, "person": persons}).drop_null()
-        if reason := _unfit_identifier(name, pairs, column_type) or _unfit_values(pairs, column_type):
+        if reason := _explain_exclusion_as_identifier(
+            name, pairs, column_type
+        ) or _explain_exclusion_by_values(pairs, column_type):
             proposed.left_out[name] = reason
         else:
             _propose_column(proposed, name, pairs, column_type)
     return proposed
 
 
-def _name_as_words(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return " ".join(re.findall(r"[^\W\d_]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name))).lower()
 
 
@@ -112,25 +118,25 @@ def _count_distinct(values: Any) -> int:
         return len(set(map(str, values.drop_null().to_pylist())))
 
 
-def _named_person(sample: Any, person: str) -> str | None:
+def _resolve_person_column(sample: Any, person: str) -> str | None:
     names: dict[str, str | None] = {EACH_ROW: None, **{name.casefold(): name for name in sample.column_names}}
     if person.casefold() not in names:
         raise ConfigError(
-            f"--person {person}: the sample has no such column; {nearest(person, sample.column_names)}"
+            f"--person {person}: the sample has no such column; {suggest_closest_name(person, sample.column_names)}"
         )
     return names[person.casefold()]
 
 
-def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
+def _guess_person_column(sample: Any, personal: Mapping[str, str]) -> str | None:
     names: list[str] = sample.column_names
     likely = [
         name
         for name in names
-        if _PERSON.fullmatch(_name_as_words(name)) and _count_distinct(sample[name]) > _TWO_VALUES
+        if _PERSON.fullmatch(_normalize_column_name(name)) and _count_distinct(sample[name]) > _TWO_VALUES
     ]
     if len(likely) == 1:
         return likely[0]
-    possible = (name for name in names if name in personal or _may_identify(name, sample[name]))
+    possible = (name for name in names if name in personal or _may_identify_person(name, sample[name]))
     repeating = (name for name in possible if _count_distinct(sample[name]) < len(sample[name].drop_null()))
     if unclear := likely or list(repeating):
         raise ConfigError(
@@ -142,20 +148,20 @@ def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
 
 
 def _is_identifier(name: str) -> bool:
-    return any(pattern.fullmatch(_name_as_words(name)) for pattern in (_PERSON, _IDENTIFIER))
+    return any(pattern.fullmatch(_normalize_column_name(name)) for pattern in (_PERSON, _IDENTIFIER))
 
 
-def _may_identify(name: str, cells: Any) -> bool:
+def _may_identify_person(name: str, cells: Any) -> bool:
     """Whether the column may identify persons. A few codes that many rows share, as in `lesion_number`, do not."""
-    if _MAY_BE_PERSON.fullmatch(_name_as_words(name)):
+    if _MAY_BE_PERSON.fullmatch(_normalize_column_name(name)):
         return True
     if _count_distinct(cells) <= min(LISTED_MAX, len(cells) // LEAST_GROUP):
         return False
     return _is_identifier(name)
 
 
-def _unfit_name(name: str, cells: Any, person: str | None) -> str:
-    words = _name_as_words(name)
+def _explain_exclusion_by_name(name: str, cells: Any, person: str | None) -> str:
+    words = _normalize_column_name(name)
     # Without the person's column, one person's rows would look like persons who share a value.
     names_person = person is None and (_PERSON.fullmatch(words) or _MAY_BE_PERSON.fullmatch(words))
     reasons = {
@@ -168,17 +174,19 @@ def _unfit_name(name: str, cells: Any, person: str | None) -> str:
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
-def _typed(cells: Any) -> tuple[Any, str]:
+def _infer_column_type(cells: Any) -> tuple[Any, str]:
     """The values in the first type that an offer would accept them in, and that type. It is empty if none fits."""
     types: tuple[ColumnType, ...] = ("integer", "float", "date", "boolean", "text")
     columns = [Column("value", column_type) for column_type in types]
     if pa.types.is_decimal(cells.type):
         columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
     for column in columns:
-        fitted = fit(pa.table({"value": cells}), TableTerms("sample", (column,), LEAST_GROUP, 1), {}, {})
+        fitted = convert_to_table_terms(
+            pa.table({"value": cells}), TableTerms("sample", (column,), LEAST_GROUP, 1), {}, {}
+        )
         if fitted.misfits:
             continue
-        is_code = column.type in ("integer", "float") and any_matches(as_text(cells), "^0[0-9]")
+        is_code = column.type in ("integer", "float") and has_regex_match(as_text(cells), "^0[0-9]")
         # A column with only `F` may be a sex.
         is_letter = (
             column.type == "boolean" and cells.type != pa.bool_() and _count_distinct(fitted.table[0]) == 1
@@ -187,14 +195,14 @@ def _typed(cells: Any) -> tuple[Any, str]:
     return cells, ""
 
 
-def _unfit_identifier(name: str, pairs: Any, column_type: str) -> str:
+def _explain_exclusion_as_identifier(name: str, pairs: Any, column_type: str) -> str:
     if not column_type:
         return ""
     distinct = _count_distinct(pairs["value"])
     holders = len(pairs.group_by(["value", "person"]).aggregate([]))
     if _is_identifier(name):
         return "an identifier" if holders < LEAST_GROUP * distinct else ""
-    if not _is_whole(pairs, column_type):
+    if not _is_integer_column(pairs, column_type):
         return ""
     if holders > distinct:
         return ""
@@ -204,11 +212,11 @@ def _unfit_identifier(name: str, pairs: Any, column_type: str) -> str:
     return "an identifier" if lengths[0] >= _ID_DIGITS else ""
 
 
-def _is_whole(pairs: Any, column_type: str) -> bool:
+def _is_integer_column(pairs: Any, column_type: str) -> bool:
     return pairs["value"].type.scale == 0 if column_type == "decimal" else column_type == "integer"
 
 
-def _unfit_values(pairs: Any, column_type: str) -> str:
+def _explain_exclusion_by_values(pairs: Any, column_type: str) -> str:
     values = pairs["value"]
     if not len(values):
         return "no values"
@@ -227,23 +235,23 @@ def _unfit_values(pairs: Any, column_type: str) -> str:
 def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
     shared = pairs.group_by("value").aggregate([("person", "count_distinct")])
     places = f", places = {pairs['value'].type.scale}" if column_type == "decimal" else ""
-    is_whole = _is_whole(pairs, column_type)
-    is_key, is_measure = _roles(name, column_type, len(shared), is_whole=is_whole)
+    is_whole = _is_integer_column(pairs, column_type)
+    is_key, is_measure = _infer_column_roles(name, column_type, len(shared), is_whole=is_whole)
 
-    def entry(more: str) -> str:
-        return f'{{ type = "{column_type}"{more} }}' if more else quote(column_type)
+    def format_toml_value(more: str) -> str:
+        return f'{{ type = "{column_type}"{more} }}' if more else quote_toml_string(column_type)
 
     if is_measure:
-        proposed.measures[name] = entry(places + _bins(pairs, is_whole=is_whole))
+        proposed.measures[name] = format_toml_value(places + _propose_bins(pairs, is_whole=is_whole))
     if is_key:
-        proposed.keys[name] = entry(places)
+        proposed.keys[name] = format_toml_value(places)
     # A single value, such as the name of the site, differs elsewhere.
     if not 1 < len(shared) <= LISTED_MAX:
         return
     values = sorted(shared["value"].to_pylist())
     is_common = pc.min(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
     if all((column_type == "text", is_common)):
-        proposed.keys[name] = f"[{', '.join(map(quote, values))}]"
+        proposed.keys[name] = f"[{', '.join(map(quote_toml_string, values))}]"
     if not is_whole:
         return
     # A list of years would refuse the rows of the next year.
@@ -251,16 +259,16 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         return
     if is_common:
         codes = f"[{', '.join(map(str, values))}]"
-        proposed.keys[name] = entry(f"{places}, values = {codes}") if places else codes
+        proposed.keys[name] = format_toml_value(f"{places}, values = {codes}") if places else codes
         return
     proposed.unlisted.append(name)
     # A Table 1 would average unlisted codes instead of counting them. In a tiny sample, any number has few values.
     is_category = pc.mean(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
-    if is_category and not _AGE_OR_TIME.fullmatch(_name_as_words(name)):
+    if is_category and not _AGE_OR_TIME.fullmatch(_normalize_column_name(name)):
         proposed.measures.pop(name, None)
 
 
-def _roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tuple[bool, bool]:
+def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tuple[bool, bool]:
     """Whether a column is a key, and whether it is a measure."""
     if column_type not in ("integer", "decimal", "float"):
         return True, False
@@ -270,13 +278,13 @@ def _roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tup
         return True, True
     if _is_identifier(name):
         return True, False
-    if _AGE_OR_TIME.fullmatch(_name_as_words(name)):
+    if _AGE_OR_TIME.fullmatch(_normalize_column_name(name)):
         return True, True
-    is_code = is_whole and bool(_CODE.fullmatch(_name_as_words(name)))
+    is_code = is_whole and bool(_CODE.fullmatch(_normalize_column_name(name)))
     return is_code, not is_code
 
 
-def _bins(pairs: Any, *, is_whole: bool) -> str:
+def _propose_bins(pairs: Any, *, is_whole: bool) -> str:
     """Round edges, within the range that is left without the persons with the lowest and the highest values."""
     ends = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
     tail = max(LEAST_GROUP, len(ends) // _TAIL)

@@ -14,23 +14,27 @@ from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.pooling.aggregates import PADDED_SIZE, QueryPlan
 from comity.protocol.pooling.files import AggregatesFile
 from comity.steps.lifecycle.errors import StepRefused
-from comity.steps.lifecycle.permit_requests import listed
+from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.storage.disk.sealed_files import sealing
+from comity.steps.storage.disk.sealed_files import create_sealing_writer
 from comity.steps.storage.interfaces import MeasuredVersion
 
 COUNTS: Final = "counts"
 """The column that figures have even if the question names none."""
 
 
-def output_form(asset: str, media_type: str, plan: QueryPlan, sources: Mapping[str, str]) -> OutputSpec:
+def build_aggregates_output_spec(
+    asset: str, media_type: str, plan: QueryPlan, sources: Mapping[str, str]
+) -> OutputSpec:
     """Rules see figures as a table of the columns that the question uses. `sources` has their names in the input."""
     notes = [ColumnAnnotationSpec(name, sources=[sources[name]]) for name in plan.columns if name in sources]
     columns = list(plan.columns) or [COUNTS]
     return OutputSpec(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
 
 
-def require_whole(course: StepLifecycle, output: PermittedOutput, met: Sequence[CodedReason] = ()) -> None:
+def require_unrestricted_output(
+    course: StepLifecycle, output: PermittedOutput, met: Sequence[CodedReason] = ()
+) -> None:
     """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
 
     The step must be staged and not kept apart, with all columns. Its only obligations may be value obligations in
@@ -48,28 +52,30 @@ def require_whole(course: StepLifecycle, output: PermittedOutput, met: Sequence[
     if unmet or not output.all_columns:
         text = (
             f"The policy restricts {output.asset}, but aggregates cannot be partially withheld once they are"
-            f" computed: {listed(answer.causes)}."
+            f" computed: {format_reasons(answer.causes)}."
         )
         raise StepRefused(text, answer.causes, answer)
 
 
-def with_new_salt(content: bytes) -> AggregatesFile:
+def create_salted_file(content: bytes) -> AggregatesFile:
     return AggregatesFile(content, secrets.token_bytes(CONTENT_SALT_BYTES))
 
 
-def record(
+def record_aggregates(
     course: StepLifecycle, output: PermittedOutput, file: AggregatesFile, media_type: str
 ) -> tuple[str, AggregatesFile]:
     """Have the node record figures, without their size, rows or duration.
 
     Returns the id of the version, and its file as it may be stored: sealed, if policy seals it.
     """
-    begun, digest, seal = course.begun(output), file.digest.hex(), b""
+    begun, digest, seal = course.get_started_output(output), file.digest.hex(), b""
     for heading, key in begun.sealed.items():
         sealed = io.BytesIO()
-        sealing(file.content, digest, heading, key, file.salt)(sealed)
+        create_sealing_writer(file.content, digest, heading, key, file.salt)(sealed)
         file, seal = AggregatesFile(sealed.getvalue()), heading.seal
     measured = MeasuredVersion(
         digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True
     )
-    return course.client.actuate(begun.actuation(measured, 0)).actuation, file
+    return course.client.record_materialization(
+        begun.build_materialization_request(measured, 0)
+    ).actuation, file

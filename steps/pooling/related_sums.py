@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, np, unpacked
+from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, np, unpack_cell_labels
 from comity.steps.pooling.relations import collect_columns
 from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
@@ -30,7 +30,9 @@ class RelatedSumsChecker:
         self, table: SiteTable, memory: ResponseHistory, context: LedgerContext, *, let_go: bool
     ) -> None:
         self._table, self._memory, self._context = table, memory, context
-        self._history = [] if let_go else [old for old in memory.layers(context.ledger) if old.has_sum.any()]
+        self._history = (
+            [] if let_go else [old for old in memory.list_layers(context.ledger) if old.has_sum.any()]
+        )
         self._accepted: dict[str, list[AggregateLayer]] = {}
 
     def list_released(self, *names: str) -> list[AggregateLayer]:
@@ -38,13 +40,13 @@ class RelatedSumsChecker:
         kind = AggregateKind(self._table.list_sum_families(names), "values")
         return list(filter(kind.includes, self._history))
 
-    def admit(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
+    def accept_safe_sums(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
         """Return, for each layer of a measure's sums, which cells may be released."""
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
-        for refusals in self._run_tests(name, layers):
+        for refusals in self._run_differencing_tests(name, layers):
             is_refused = [old | new for old, new in zip(is_refused, refusals, strict=True)]
         admitted = [
-            layer.exact & (~refused | self._flag_repeated(name, layer))
+            layer.exact & (~refused | self._flag_already_released(name, layer))
             for layer, refused in zip(layers, is_refused, strict=True)
         ]
         self._accepted[name] = [
@@ -52,7 +54,7 @@ class RelatedSumsChecker:
         ]
         return admitted
 
-    def _run_tests(self, name: str, layers: Sequence[AggregateLayer]) -> Iterator[list[Array]]:
+    def _run_differencing_tests(self, name: str, layers: Sequence[AggregateLayer]) -> Iterator[list[Array]]:
         """Yield the cells that fail on all rows, on each relation's exceptions, and on corrected rows."""
         table = self._table
         # Counts by a key give its sum, so an asker can always use a key in a relation.
@@ -63,15 +65,17 @@ class RelatedSumsChecker:
         if not relations:
             return
         names, everything = sorted(collect_columns(relations)), [layer.exact for layer in layers]
-        yield self._test(names, layers, None) or everything
+        yield self._test_jointly(names, layers, None) or everything
         for rows in _drop_duplicates([table.numbers[relation.exceptions] for relation in relations]):
-            yield self._test(names, layers, rows) or everything
+            yield self._test_jointly(names, layers, rows) or everything
         for rows in _drop_duplicates(list(self._find_corrections(names))):
             # Sums that were tested together before a correction stay safe until a sum includes a corrected row.
-            affected = [self._flag_containing(layer, rows) for layer in layers]
-            yield self._test(names, layers, rows) or (affected if self.list_released(name) else everything)
+            affected = [self._flag_groups_containing(layer, rows) for layer in layers]
+            yield self._test_jointly(names, layers, rows) or (
+                affected if self.list_released(name) else everything
+            )
 
-    def _test(
+    def _test_jointly(
         self, names: Sequence[str], layers: Sequence[AggregateLayer], rows: Array | None
     ) -> list[Array] | None:
         """Return the cells that fail in the joint span, or None if that span fails even without them.
@@ -84,12 +88,15 @@ class RelatedSumsChecker:
         tried = [*accepted, *(_strip_values(layer, layer.exact) for layer in layers)]
         context, scope = self._context, "all rows"
         if rows is not None:
-            context, scope = _restrict(context, [*history, *tried], rows), hashlib.sha256(rows).hexdigest()
+            context, scope = (
+                _restrict_context_to_rows(context, [*history, *tried], rows),
+                hashlib.sha256(rows).hexdigest(),
+            )
         kind = AggregateKind((scope, *self._table.list_sum_families(names)), "rows")
         spans = SpanBuilder(self._memory, context, kind, b"", is_fresh=not history, history=history)
         precedence = [*(np.full(old.end, _ACCEPTED) for old in accepted), *(new.sizes for new in layers)]
-        verdicts = spans.verdicts(tried, precedence)
-        if spans.current().has_failed or any(cells.any() for cells in verdicts[: len(accepted)]):
+        verdicts = spans.evaluate_layers(tried, precedence)
+        if spans.update_span().has_failed or any(cells.any() for cells in verdicts[: len(accepted)]):
             return None
         return [cells > 0 for cells in verdicts[len(accepted) :]]
 
@@ -102,14 +109,14 @@ class RelatedSumsChecker:
                 then, now = then[: len(now)], now[: len(then)]
                 yield np.flatnonzero((then != now) & (then > 0) & (now > 0))
 
-    def _flag_containing(self, layer: AggregateLayer, rows: Array) -> Array:
-        labels = unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
+    def _flag_groups_containing(self, layer: AggregateLayer, rows: Array) -> Array:
+        labels = unpack_cell_labels(self._context.read(layer.planes), layer.end, len(self._context.owners))
         return np.bincount(labels[rows], minlength=layer.end) > 0
 
-    def _flag_repeated(self, name: str, layer: AggregateLayer) -> Array:
+    def _flag_already_released(self, name: str, layer: AggregateLayer) -> Array:
         """Flag the cells whose sum is known to have been released already."""
         same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
-        return np.isin(layer.marks, [mark for old in same for mark in old.marks[old.has_sum]])
+        return np.isin(layer.fingerprints, [mark for old in same for mark in old.fingerprints[old.has_sum]])
 
 
 def _strip_values(layer: AggregateLayer, cells: Array) -> AggregateLayer:
@@ -121,7 +128,9 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
     return list({rows.tobytes(): np.sort(rows).astype("<i8") for rows in row_sets if len(rows)}.values())
 
 
-def _restrict(context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array) -> LedgerContext:
+def _restrict_context_to_rows(
+    context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array
+) -> LedgerContext:
     """Return a context in which these layers contain only the given row numbers."""
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}

@@ -78,7 +78,7 @@ class RelationFinder:
             name: shuffled[column.is_filled[shuffled]][:SAMPLE_ROWS].copy()
             for name, column in columns.items()
         }
-        self._all = list(self._search(list(columns)))
+        self._all = list(self._search_relations(list(columns)))
         self._by_subset: dict[frozenset[str], list[LinearRelation]] = {}
 
     def find_related(self, name: str) -> frozenset[str]:
@@ -93,36 +93,36 @@ class RelationFinder:
             relations = [relation for relation in self._all if relation.columns <= subset]
             if subset != related:
                 # Two relations that share an unavailable column imply a third relation without it.
-                relations += self._search([other for other in self._columns if other in subset])
+                relations += self._search_relations([other for other in self._columns if other in subset])
             self._by_subset[subset] = relations
         return select_connected(name, self._by_subset[subset])
 
-    def _search(self, names: Sequence[str]) -> Iterator[LinearRelation]:
+    def _search_relations(self, names: Sequence[str]) -> Iterator[LinearRelation]:
         names = [name for name in names if len(self._samples[name]) >= LEAST_GROUP]
         for candidates in self._list_candidates(names) if names[1:] else ():
             rows = self._samples[candidates[0]]
             is_complete = all(self._columns[name].is_filled[rows].all() for name in candidates)
             # A total may treat its missing parts as zero.
             for missing in (np.nan,) if is_complete else (np.nan, 0.0):
-                sample, center, scale = _standardize(self._read(candidates, rows, missing))
+                sample, center, scale = _standardize(self._read_matrix(candidates, rows, missing))
                 fit = _Regression(sample)
-                if fit.run():
+                if fit.fit():
                     used = [0, *fit.predictors]
                     columns = [candidates[index] for index in used]
-                    values = (self._read(columns, slice(None), missing) - center[used]) / scale[used]
+                    values = (self._read_matrix(columns, slice(None), missing) - center[used]) / scale[used]
                     values[~self._columns[columns[0]].is_filled] = np.nan
                     yield LinearRelation(frozenset(columns), np.flatnonzero(fit.flag_exceptions(values)))
 
     def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
         """Yield each column followed by its candidate predictors: its neighbors, then the most correlated columns."""
-        sample = np.nan_to_num(_standardize(self._read(names, self._common_sample, np.nan))[0])
+        sample = np.nan_to_num(_standardize(self._read_matrix(names, self._common_sample, np.nan))[0])
         for index, name in enumerate(names):
             scores = abs(sample[:, index] @ sample)
             scores[abs(np.arange(len(names)) - index) <= CANDIDATES_MAX // 4] = np.inf
             best: list[int] = np.argsort(-scores, kind="stable")[: CANDIDATES_MAX + 1].tolist()
             yield [name, *(names[other] for other in best if other != index)]
 
-    def _read(self, names: Sequence[str], rows: Array, missing: float) -> Array:
+    def _read_matrix(self, names: Sequence[str], rows: Array, missing: float) -> Array:
         return np.array([self._columns[name].read(rows, missing) for name in names], float).T
 
 
@@ -146,14 +146,14 @@ class _Regression:
         self._is_known, self._values = ~np.isnan(sample), np.nan_to_num(sample)
         self._sample = sample
         self.predictors: list[int] = []
-        self._keep_rows(self._is_known[:, 0])
+        self._filter_rows(self._is_known[:, 0])
 
-    def run(self) -> bool:
+    def fit(self) -> bool:
         """Select the predictors, and return whether they determine the first column."""
         for _ in range(_TRIM_ROUNDS):
             while self._add_predictor():
                 pass
-            residuals = abs(self._solve(self.predictors)[1])
+            residuals = abs(self._solve_least_squares(self.predictors)[1])
             is_typical = residuals <= _OUTLIER * np.median(residuals) + _PRECISION
             if is_typical.all() or not self._has_enough_rows(is_typical.sum(), len(self.predictors)):
                 break
@@ -161,7 +161,7 @@ class _Regression:
             remaining = self._values[is_typical, 0]
             if np.count_nonzero(remaining != np.median(remaining)) < LEAST_GROUP:
                 break
-            self._keep_rows(is_typical)
+            self._filter_rows(is_typical)
         if self._estimate_variance(self.predictors) >= RESIDUAL_MAX**2 * self._values[:, 0].var():
             return False
         limit = _REMOVAL_FACTOR * self._estimate_variance(self.predictors)
@@ -169,9 +169,9 @@ class _Regression:
             others = [other for other in self.predictors if other != predictor]
             if self._estimate_variance(others) <= limit:
                 self.predictors = others
-        return self._holds_without_trimming()
+        return self._is_valid_without_trimming()
 
-    def _holds_without_trimming(self) -> bool:
+    def _is_valid_without_trimming(self) -> bool:
         """Return whether the fit explains most rows that differ from the median. Two rare flags agree on the rest."""
         values = self._sample[:, [0, *self.predictors]]
         values = values[~np.isnan(values).any(1)]
@@ -180,7 +180,7 @@ class _Regression:
         return bool(2 * is_close.sum() > len(is_close) and is_close.sum() > len(self.predictors) + 1)
 
     def _compute_errors(self, values: Array) -> Array:
-        weights, _ = self._solve(self.predictors)
+        weights, _ = self._solve_least_squares(self.predictors)
         return abs(values[:, 0] - weights[0] - values[:, 1:] @ weights[1:])
 
     def flag_exceptions(self, values: Array) -> Array:
@@ -189,13 +189,13 @@ class _Regression:
         # The fit is less precise far from the sample's center.
         leverage = 1 + abs(values).max(1) / len(self._values) ** 0.5
         deviates = errors > _EXCEPTION * self._estimate_variance(self.predictors) ** 0.5 * leverage
-        largest_term = abs(self._solve(self.predictors)[0][1:]).max(initial=1)
+        largest_term = abs(self._solve_least_squares(self.predictors)[0][1:]).max(initial=1)
         is_slight = deviates & (errors <= _SLIGHT * largest_term)
         is_rounded = is_slight.sum() > max(LEAST_GROUP, _ROUNDED_SHARE * np.isfinite(errors).sum())
         return deviates & ~is_slight if is_rounded else deviates
 
     def _add_predictor(self) -> bool:
-        basis = np.linalg.qr(self._build_design(self.predictors))[0]
+        basis = np.linalg.qr(self._build_design_matrix(self.predictors))[0]
         residuals = self._values - basis @ (basis.T @ self._values)
         squares, rows = (residuals**2).sum(0), len(residuals)
         is_open = squares > _PRECISION**2 * rows
@@ -209,24 +209,24 @@ class _Regression:
         if len(self.predictors) >= _FORCED_STEPS and not is_significant:
             return False
         self.predictors.append(int(usable[gains.argmax()]))
-        self._keep_rows(self._is_known[:, self.predictors[-1]])
+        self._filter_rows(self._is_known[:, self.predictors[-1]])
         return True
 
     def _has_enough_rows(self, rows: Array, predictors: int) -> Array:
         return rows >= max(LEAST_GROUP, 2 * predictors + 1, _COVERAGE * len(self._sample))
 
-    def _keep_rows(self, is_kept: Array) -> None:
+    def _filter_rows(self, is_kept: Array) -> None:
         self._is_known, self._values = self._is_known[is_kept], self._values[is_kept]
 
-    def _build_design(self, predictors: list[int]) -> Array:
+    def _build_design_matrix(self, predictors: list[int]) -> Array:
         return np.column_stack([np.ones(len(self._values)), self._values[:, predictors]])
 
-    def _solve(self, predictors: list[int]) -> tuple[Array, Array]:
+    def _solve_least_squares(self, predictors: list[int]) -> tuple[Array, Array]:
         """Return the least-squares weights, starting with the intercept, and the residuals."""
-        design = self._build_design(predictors)
+        design = self._build_design_matrix(predictors)
         weights = np.linalg.lstsq(design, self._values[:, 0], rcond=None)[0]
         return weights, self._values[:, 0] - design @ weights
 
     def _estimate_variance(self, predictors: list[int]) -> float:
-        residuals = self._solve(predictors)[1]
+        residuals = self._solve_least_squares(predictors)[1]
         return max(float(residuals @ residuals) / (len(residuals) - len(predictors) - 1), _PRECISION**2)

@@ -35,33 +35,33 @@ from comity.node.client.pool_schemas import (
 )
 from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.exchange.sealing import heading_in
+from comity.protocol.exchange.sealing import parse_sealed_header
 from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError, SiteResponse
-from comity.protocol.pooling.display_tables import cut_dates, cut_notes
+from comity.protocol.pooling.display_tables import format_data_cut_dates, iter_data_cut_notes
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile, PooledProof
-from comity.protocol.pooling.merging import pool_answers
+from comity.protocol.pooling.merging import pool_responses
 from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
-from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
-from comity.steps.evidence.measurement import measure_code, measure_context, own_distributions
+from comity.protocol.pooling.response_validation import decode_site_response, require_poolable_response
+from comity.steps.evidence.measurement import get_process_distributions, measure_code, measure_context
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import (
     ReadRefused,
     StepDeferred,
     StepRefused,
     WriteRefused,
-    refusing,
-    unanswered,
+    translate_node_error,
+    translate_store_errors,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
-from comity.steps.node_access.governed_assets import governed_at
-from comity.steps.node_access.launch_tickets import who_asks
-from comity.steps.node_access.node_location import client_of, node_place
+from comity.steps.node_access.governed_assets import fetch_governed_assets
+from comity.steps.node_access.launch_tickets import resolve_requester
+from comity.steps.node_access.node_location import create_node_client, find_configured_node
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.pooling import recording
-from comity.steps.pooling.compiler import CompiledPooledQuery, compile_question
-from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
+from comity.steps.pooling.compiler import CompiledPooledQuery, compile_pooled_query
+from comity.steps.pooling.result_table import ResultTable, build_result_table, require_evaluable_expressions
 from comity.steps.storage.interfaces import AssetPartition
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.duckdb_types import quote_identifier
 from comity.steps.tables.formats import as_sentence
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class PoolResult:
 
     @property
     def cut_dates(self) -> dict[str, str | None]:
-        return cut_dates(self.cuts)
+        return format_data_cut_dates(self.cuts)
 
 
 def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
@@ -185,25 +185,25 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         StepRefused: The query, or the pooling of its responses, is not permitted.
         NodeUnavailable: The node didn't respond.
     """
-    node = node_place(home)
-    credential, requester = who_asks(credential, None, None, node)
+    node = find_configured_node(home)
+    credential, requester = resolve_requester(credential, None, None, node)
     if requester is not None:
         raise ConfigError(
             "Pooled queries require an automation credential and do not accept a launch ticket."
         )
-    table, client = table_for(asset, store), client_of(node).within(coalition)
-    sql, notes = question_text(client, sql, describe, by, columns, sites)
+    table, client = resolve_result_asset(asset, store), create_node_client(node).with_coalition(coalition)
+    sql, notes = build_query_sql(client, sql, describe, by, columns, sites)
     request = PoolOptions(
         sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
     )
-    outcome = pooled(client, request, _log_state)
+    outcome = run_pooled_query(client, request, _log_site_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
-    return _frame_with_facts(outcome)
+    return _to_dataframe_with_attrs(outcome)
 
 
-def _frame_with_facts(outcome: PoolResult) -> pd.DataFrame:
-    frame: pd.DataFrame = _frame(outcome.result.table)
+def _to_dataframe_with_attrs(outcome: PoolResult) -> pd.DataFrame:
+    frame: pd.DataFrame = _to_dataframe(outcome.result.table)
     frame.attrs.update(
         question=outcome.question.question,
         version=outcome.version,
@@ -214,11 +214,11 @@ def _frame_with_facts(outcome: PoolResult) -> pd.DataFrame:
     return frame
 
 
-def _log_state(site: str, answer: CollectResponse) -> None:
-    log.info("Comity: %s", site_state_text(site, answer))
+def _log_site_state(site: str, answer: CollectResponse) -> None:
+    log.info("Comity: %s", format_site_state(site, answer))
 
 
-def _frame(table: Any) -> Any:
+def _to_dataframe(table: Any) -> Any:
     """The table in pandas. Counts stay integers even if one is missing."""
     import pandas as pd
 
@@ -227,28 +227,28 @@ def _frame(table: Any) -> Any:
     return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
 
 
-def table_for(asset: str, store: StoreOrPath | None) -> tuple[AssetPartition, Store] | None:
+def resolve_result_asset(asset: str, store: StoreOrPath | None) -> tuple[AssetPartition, Store] | None:
     if not asset:
         return None
-    from comity.steps.python_api.assets import Asset, store_at
+    from comity.steps.python_api.assets import Asset, resolve_store_option
 
-    return Asset(asset).slot, store_at(store)
+    return Asset(asset).slot, resolve_store_option(store)
 
 
 def write_proof(proof: PooledProof, path: Path) -> None:
     """Only the owner can read the file. Raises: ConfigError: it cannot be written."""
     try:
         path.touch(0o600)
-        path.write_bytes(proof.written())
+        path.write_bytes(proof.to_bytes())
     except OSError as exc:
         raise ConfigError(f"Cannot write {path}: {exc.strerror}") from exc
 
 
-def site_state_text(site: str, answer: CollectResponse) -> str:
+def format_site_state(site: str, answer: CollectResponse) -> str:
     return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
 
 
-def question_text(
+def build_query_sql(
     client: NodeClient, sql: str, describe: str, by: str, columns: Sequence[str], sites: Sequence[str]
 ) -> tuple[str, list[str]]:
     """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
@@ -265,28 +265,31 @@ def question_text(
                 " list instead."
             )
         return sql, []
-    _, table = compiled_for(client, f"SELECT count(*) FROM {quoted(describe)}")  # noqa: S608  quoted
+    _, table = compile_for_offered_table(client, f"SELECT count(*) FROM {quote_identifier(describe)}")  # noqa: S608  quoted
     offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
     names, notes = list[str](), list[str]()
     for name in columns or [column.name for column in table.terms.columns]:
         if lacking := [offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)]:
             notes.append(f"Column {name} was omitted, because it is not offered by {', '.join(lacking)}.")
         else:
-            names.append(quoted(name))
+            names.append(quote_identifier(name))
     if not names:
         raise ConfigError(
             f"The query was not sent, because no columns remain. {' '.join(notes)} Choose different sites."
         )
-    items, group = ", ".join(names) if columns or notes else "*", f" GROUP BY {quoted(by)}" if by else ""
-    return f"DESCRIBE SELECT {items} FROM {quoted(table.terms.name)}{group}", notes  # noqa: S608  quoted
+    items, group = (
+        ", ".join(names) if columns or notes else "*",
+        f" GROUP BY {quote_identifier(by)}" if by else "",
+    )
+    return f"DESCRIBE SELECT {items} FROM {quote_identifier(table.terms.name)}{group}", notes  # noqa: S608  quoted
 
 
-def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledPooledQuery, OfferedTable]:
+def compile_for_offered_table(client: NodeClient, sql: str) -> tuple[CompiledPooledQuery, OfferedTable]:
     """Raises: ConfigError: no site would answer the question as it is written."""
-    tables = pool_client.offered_tables(client)
+    tables = pool_client.list_offered_tables(client)
     try:
-        compiled = compile_question(sql, [table.terms for table in tables])
-        require_runs(compiled)
+        compiled = compile_pooled_query(sql, [table.terms for table in tables])
+        require_evaluable_expressions(compiled)
     except PooledQueryError as exc:
         raise ConfigError(f"The query was not sent: {exc}") from None
     table, *others = (table for table in tables if table.terms.name == compiled.terms.name)
@@ -296,27 +299,31 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledPooledQuery, Off
     return compiled, table
 
 
-def pooled(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
+def run_pooled_query(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
     """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
-    permit_requests.require_wait(request.wait_max_s)
+    permit_requests.validate_wait_max(request.wait_max_s)
     for _ in range(RIVALS_MAX):
         try:
-            return _pool_once(client, request, on_answer)
+            return _run_pooled_query_once(client, request, on_answer)
         except StepRefused as exc:
             if set(exc.codes).isdisjoint(_OF_RIVAL):
                 raise
-    return _pool_once(client, request, on_answer)
+    return _run_pooled_query_once(client, request, on_answer)
 
 
-def _pool_once(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
+def _run_pooled_query_once(
+    client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback
+) -> PoolResult:
     try:
-        if request.table is not None and not governed_at(client).name([request.table[0].name]):
+        if request.table is not None and not fetch_governed_assets(client).is_any_enforced(
+            [request.table[0].name]
+        ):
             raise ConfigError(
                 f"No policy is enforced for {request.table[0].name}, so the sites would not be recorded as"
                 " owners of downstream assets. Add it to [[assets]] in your policy, or take it out of audit"
                 " mode."
             )
-        compiled, table = compiled_for(client, request.sql)
+        compiled, table = compile_for_offered_table(client, request.sql)
         if compiled.plan.describes and request.by_site:
             raise ConfigError(
                 "The query was not sent, because a Table 1 cannot be broken down by site. To describe a"
@@ -326,29 +333,31 @@ def _pool_once(client: NodeClient, request: PoolOptions, on_answer: SiteStateCal
         form = PooledQueryRequest(
             table.terms.name, request.sql.strip(), sites, request.purpose, request.credential
         )
-        question = pool_client.ask(client.within(table.coalition), form)
+        question = pool_client.submit_query(client.with_coalition(table.coalition), form)
         with ThreadPoolExecutor(len(sites) + 1) as threads:
             # The packages are measured while the sites work.
-            packages = threads.submit(own_distributions)
+            packages = threads.submit(get_process_distributions)
             states = _await_sites(client, question, sites, request.wait_max_s, on_answer, threads)
             answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
             if not (answered and request.partial):
-                _require_all(question, states)
+                _require_all_responses(question, states)
             packages.result()
             course = _begin_step(RetryingClient(client, 0.0), request, compiled, question, answered)
             forms = (CollectRequest(question.question, site, course.answer.intent) for site in answered)
             fetched = dict(
-                zip(answered, threads.map(pool_client.collect, repeat(client), forms), strict=True)
+                zip(
+                    answered, threads.map(pool_client.fetch_site_response, repeat(client), forms), strict=True
+                )
             )
-        _require_all(question, fetched)
-        files = {site: _verified_file(course, answer) for site, answer in fetched.items()}
+        _require_all_responses(question, fetched)
+        files = {site: _verify_and_unseal_response(course, answer) for site, answer in fetched.items()}
         outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
     except NodeError as exc:
-        raise unanswered(StepRefused, "The pooled query failed", exc) from exc
+        raise translate_node_error(StepRefused, "The pooled query failed", exc) from exc
     basis = f"The result is based on data from {', '.join(files)}."
     if unasked := ", ".join(member for member in table.partners if member not in sites):
         basis += f" It does not include data from {unasked}."
-    notes = (basis, *cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
+    notes = (basis, *iter_data_cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
     return replace(outcome, result=replace(outcome.result, notes=notes))
 
 
@@ -362,8 +371,8 @@ def _await_sites(
 ) -> dict[str, CollectResponse]:
     began, states = time.monotonic(), dict[str, CollectResponse]()
 
-    def collect(site: str) -> None:
-        answer = pool_client.collect(client, CollectRequest(question.question, site))
+    def poll_site(site: str) -> None:
+        answer = pool_client.fetch_site_response(client, CollectRequest(question.question, site))
         if answer != states.get(site):
             on_answer(site, answer)
         states[site] = answer
@@ -372,22 +381,22 @@ def _await_sites(
     pending = sites
     while pending:
         round_ends = time.monotonic() + PAUSE_S
-        list(threads.map(collect, pending))
+        list(threads.map(poll_site, pending))
         pending = [site for site in sites if time.monotonic() < began + patience.get(states[site].state, 0.0)]
         time.sleep(max(0.0, round_ends - time.monotonic()) if pending else 0.0)
     return dict(sorted(states.items()))
 
 
-def _require_all(question: PooledQueryEntry, states: Mapping[str, CollectResponse]) -> None:
+def _require_all_responses(question: PooledQueryEntry, states: Mapping[str, CollectResponse]) -> None:
     causes = [
         CodedReason(
-            "answer_missing", {"member": site, "state": answer.state}, message=site_state_text(site, answer)
+            "answer_missing", {"member": site, "state": answer.state}, message=format_site_state(site, answer)
         )
         for site, answer in states.items()
         if answer.state != "answered"
     ]
     if causes:
-        text = f"Query {question.question[:16]} has no result: {permit_requests.listed(causes)}."
+        text = f"Query {question.question[:16]} has no result: {permit_requests.format_reasons(causes)}."
         raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
 
 
@@ -399,12 +408,12 @@ def _begin_step(
     answered: Mapping[str, CollectResponse],
 ) -> StepLifecycle:
     """Have the step decided that reads the answers, and begin it."""
-    outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
+    outputs = [recording.build_aggregates_output_spec(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if request.table is not None:
         empty = SiteResponse(
             compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts)
         )
-        blank = result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
+        blank = build_result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
         names, used = blank.table.column_names, compiled.plan.columns
         # A column under another name may be computed from any column of the question.
         own = () if compiled.plan.describes else used
@@ -426,48 +435,58 @@ def _begin_step(
         together=True,
     )
     wait_s = max(request.wait_max_s, DECISION_S)
-    answer = permit_requests.decided(
+    answer = permit_requests.request_decision(
         client, form, wait_s, lambda _, needs, __: client.warn(f"The pooled query is waiting for {needs}.")
     )
     if answer.outcome not in permit_requests.PERMITTED:
-        raise permit_requests.not_permitted(
+        raise permit_requests.build_not_permitted_error(
             form.step, answer, wait_s, "Run the query again once that requirement is met."
         )
     course = StepLifecycle(
         client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
     )
-    recording.require_whole(course, course.permitted(question.pooled_asset, ""))
+    recording.require_unrestricted_output(course, course.require_permitted_output(question.pooled_asset, ""))
     if request.table is not None:
-        with refusing(WriteRefused, f"{request.table[0].name} was not written", answer):
-            course.require_place(request.table[1], [request.table[0]])
-    course.start(course.all_permitted(), has_read=True)
+        with translate_store_errors(WriteRefused, f"{request.table[0].name} was not written", answer):
+            course.require_writable_store(request.table[1], [request.table[0]])
+    course.start(course.require_all_outputs_permitted(), has_read=True)
     return course
 
 
-def _verified_file(course: StepLifecycle, answer: CollectResponse) -> AggregatesFile:
+def _verify_and_unseal_response(course: StepLifecycle, answer: CollectResponse) -> AggregatesFile:
     """The file of an answer in clear, if it is the version that the permit names."""
     file = answer.file or AggregatesFile(b"")
-    read = course.client.read(ReadRequest(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
+    read = course.client.verify_input(
+        ReadRequest(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE)
+    )
     if not read.admitted:
         raise ReadRefused(
-            f"Cannot read {answer.asset}: {permit_requests.listed(read.causes)}.", read.causes, course.answer
+            f"Cannot read {answer.asset}: {permit_requests.format_reasons(read.causes)}.",
+            read.causes,
+            course.answer,
         )
     try:
-        return pool_client.unsealed(file, course.key_of(heading_in(file.content))) if file.is_sealed else file
+        return (
+            pool_client.decrypt_aggregates_file(
+                file, course.get_decryption_key(parse_sealed_header(file.content))
+            )
+            if file.is_sealed
+            else file
+        )
     except DecodeError as exc:
-        raise _unreadable(answer.asset, str(exc)) from exc
+        raise _build_unreadable_error(answer.asset, str(exc)) from exc
 
 
-def _decoded(site: str, file: AggregatesFile, compiled: CompiledPooledQuery) -> SiteResponse:
+def _decode_site_response(site: str, file: AggregatesFile, compiled: CompiledPooledQuery) -> SiteResponse:
     try:
-        answer = decode_answer_file(file.content)
-        require_fitting(compiled.terms, compiled.plan, answer)
+        answer = decode_site_response(file.content)
+        require_poolable_response(compiled.terms, compiled.plan, answer)
     except DecodeError as exc:
-        raise _unreadable(f"the response from {site}", str(exc)) from exc
+        raise _build_unreadable_error(f"the response from {site}", str(exc)) from exc
     return answer
 
 
-def _unreadable(what: str, reason: str) -> ReadRefused:
+def _build_unreadable_error(what: str, reason: str) -> ReadRefused:
     text = f"Cannot pool {what}: {as_sentence(reason)} Run the query with only the other sites."
     return ReadRefused(text, [CodedReason("data_unreadable", message=text)])
 
@@ -480,33 +499,35 @@ def _pool_and_record(
     states: Mapping[str, CollectResponse],
     files: dict[str, AggregatesFile],
 ) -> PoolResult:
-    answers = {site: _decoded(site, file, compiled) for site, file in files.items()}
+    answers = {site: _decode_site_response(site, file, compiled) for site, file in files.items()}
     missing = tuple(site for site in states if site not in files)
     try:
-        figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
-        result = result_table(compiled, answers, missing, by_site=request.by_site)
+        figures = recording.create_salted_file(
+            msgspec.json.encode(pool_responses(compiled.terms, answers, missing))
+        )
+        result = build_result_table(compiled, answers, missing, by_site=request.by_site)
     except PooledQueryError as exc:
         raise ConfigError(str(exc)) from None
     except DecodeError as exc:
-        raise _unreadable("one of the responses", str(exc)) from exc
-    version, stored = recording.record(
-        course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
+        raise _build_unreadable_error("one of the responses", str(exc)) from exc
+    version, stored = recording.record_aggregates(
+        course, course.require_permitted_output(question.pooled_asset, ""), figures, POOLED_TYPE
     )
     form = PooledResultRequest(
         version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
     )
-    bundle = pool_client.keep_pooled(course.client, form).bundle
+    bundle = pool_client.save_pooled_result(course.client, form).bundle
     proof = PooledProof(bundle, figures.salt, files, missing) if bundle else None
     outcome = PoolResult(question, states, result, version, "", proof)
     if request.table is None:
         return outcome
     from comity.steps.lifecycle.staged_output import StagedOutput
-    from comity.steps.lifecycle.withheld_messages import withheld_sentences
+    from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 
     slot, store = request.table
-    output = StagedOutput(course, store, {slot: _frame(result.table)})
-    with closing(output), refusing(WriteRefused, f"{slot.name} was not written", course.answer):
+    output = StagedOutput(course, store, {slot: _to_dataframe(result.table)})
+    with closing(output), translate_store_errors(WriteRefused, f"{slot.name} was not written", course.answer):
         versions = output.write()
-    for _, sentence in withheld_sentences(slot.name, versions):
+    for _, sentence in iter_withheld_log_messages(slot.name, versions):
         course.client.warn(sentence)
     return replace(outcome, table_version=versions[0].actuation)

@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 from msgspec import msgpack
 
-from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, starts_of
+from comity.steps.pooling.layers import AggregateKind, AggregateLayer, Array, find_run_starts
 from comity.steps.pooling.row_numbers import RowLedger
-from comity.steps.pooling.span_cache import DraftedSpan, LedgerContext, SpanBuilder, span_name
+from comity.steps.pooling.span_cache import DraftedSpan, LedgerContext, SpanBuilder, compute_span_key
 from comity.steps.tables.pandas_types import pd
 
 MEMORY_BYTES_MAX: Final = 16 * 1024**3
@@ -124,7 +124,7 @@ class ResponseHistory:
             cleanup.callback(database.close)
             database.executescript(f"{_DURABLE}; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON")
             memory = cls(database, key, clock)
-            if memory._is_sound() and memory._accepts_key():
+            if memory._is_database_intact() and memory._accepts_key():
                 database.execute(f"PRAGMA user_version = {_FORMAT}")
                 cleanup.pop_all()
                 return memory
@@ -136,78 +136,85 @@ class ResponseHistory:
     @property
     def is_full(self) -> bool:
         """Whether the memory has reached a bound. It then answers like a lost memory, and forgets nothing."""
-        pages = self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count")
-        return bool(pages * self._value("PRAGMA page_size") >= MEMORY_BYTES_MAX or self.latest >= LAYERS_MAX)
+        pages = self._fetch_scalar("PRAGMA page_count") - self._fetch_scalar("PRAGMA freelist_count")
+        return bool(
+            pages * self._fetch_scalar("PRAGMA page_size") >= MEMORY_BYTES_MAX
+            or self.latest_layer_id >= LAYERS_MAX
+        )
 
     @property
-    def latest(self) -> int:
-        return int(self._value("SELECT max(id) FROM layers") or 0)
+    def latest_layer_id(self) -> int:
+        return int(self._fetch_scalar("SELECT max(id) FROM layers") or 0)
 
-    def hold(self, name: str, entry: bytes) -> None:
+    def save_draft(self, name: str, entry: bytes) -> None:
         """Keep the entry of a draft until it is committed. It influences no other answer."""
         with self._database:
-            self._drop_old_holds()
+            self._delete_expired_drafts()
             self._database.execute(
                 "REPLACE INTO holds VALUES (?, ?, ?, ?)", (name, self._clock(), zlib.crc32(entry), entry)
             )
 
-    def commit(self, name: str) -> bool:
+    def commit_draft(self, name: str) -> bool:
         """Remember a held entry, unless it conflicts with one that was committed since its draft.
 
         Returns whether the answer may leave. A new entry under a committed name is checked and remembered, too.
         """
         with self._database:
-            self._drop_old_holds()
-        body = self._value("SELECT body FROM holds WHERE name = ?", name)
+            self._delete_expired_drafts()
+        body = self._fetch_scalar("SELECT body FROM holds WHERE name = ?", name)
         if body is None:
-            return self._value("SELECT 1 FROM committed WHERE name = ?", name) is not None
+            return self._fetch_scalar("SELECT 1 FROM committed WHERE name = ?", name) is not None
         entry = msgpack.decode(body, type=HistoryEntry) if body else None
-        is_admitted = entry is None or self._admits(entry)
+        is_admitted = entry is None or self._can_commit(entry)
         with self._database:
             self._database.execute("DELETE FROM holds WHERE name = ?", (name,))
             self._database.execute("DELETE FROM committed WHERE name = ?", (name,))
             if not is_admitted:
                 return False
             if entry is not None:
-                self._remember(entry)
+                self._write_entry(entry)
             self._database.execute("INSERT INTO committed VALUES (?)", (name,))
         if entry:
-            for spans in self._spans_of(entry).values():
-                spans.current()
+            for spans in self._create_span_builders(entry).values():
+                spans.update_span()
         self.drafted_spans.clear()
         return True
 
-    def encoded(self, entry: HistoryEntry) -> bytes:
+    def encode_entry(self, entry: HistoryEntry) -> bytes:
         """An entry with only those arrays that its layers name and that the memory lacks."""
         names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
-        lacking = (name for name in names if not self._value("SELECT 1 FROM parts WHERE name = ?", name))
+        lacking = (
+            name for name in names if not self._fetch_scalar("SELECT 1 FROM parts WHERE name = ?", name)
+        )
         return msgpack.encode(
             msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking})
         )
 
-    def layers(self, ledger: int, after: int = 0) -> list[AggregateLayer]:
+    def list_layers(self, ledger: int, after: int = 0) -> list[AggregateLayer]:
         """The layers that have left about a table, in their order."""
         query = "SELECT part FROM layers WHERE ledger = ? AND id > ? ORDER BY id"
         names: list[bytes] = [name for (name,) in self._database.execute(query, (ledger, after))]
         for name in set(names) - self._layers.keys():
-            self._layers[name] = msgpack.decode(self._read(name), type=AggregateLayer)
+            self._layers[name] = msgpack.decode(self._read_blob(name), type=AggregateLayer)
         return [self._layers[name] for name in names]
 
-    def context(self, entry: HistoryEntry) -> LedgerContext:
+    def build_ledger_context(self, entry: HistoryEntry) -> LedgerContext:
         """The context in which the layers of an entry are tested."""
         if (entry.ledger, entry.person) not in self._owners:
             if entry.person is None:
-                owners = np.arange(1, len(self._read(b"present %d" % entry.ledger)) + 1)
+                owners = np.arange(1, len(self._read_blob(b"present %d" % entry.ledger)) + 1)
             else:
-                hashes = self._column(entry.ledger, entry.person)
+                hashes = self._read_column_hashes(entry.ledger, entry.person)
                 persons = pd.factorize(hashes)[0]
                 # Persons are numbered in the order of their first rows.
-                owners = (starts_of(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
+                owners = (find_run_starts(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
             self._owners[entry.ledger, entry.person] = owners.astype(np.int32)
         owners = self._owners[entry.ledger, entry.person]
-        return LedgerContext(entry.ledger, entry.person, entry.least, owners, partial(self._array, entry))
+        return LedgerContext(
+            entry.ledger, entry.person, entry.least, owners, partial(self._load_array, entry)
+        )
 
-    def number(
+    def assign_row_numbers(
         self,
         table: str,
         columns: Mapping[str, Array],
@@ -226,22 +233,26 @@ class ResponseHistory:
         ids: list[int] = [
             number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")
         ]
-        named = [number for number in ids if table in self._names(number)[0]]
-        answered = [number for number in ids if self._value("SELECT 1 FROM layers WHERE ledger = ?", number)]
+        named = [number for number in ids if table in self._read_ledger_names(number)[0]]
+        answered = [
+            number for number in ids if self._fetch_scalar("SELECT 1 FROM layers WHERE ledger = ?", number)
+        ]
         replaced = list(named)
         for number in named or ids:
-            tables, names = self._names(number)
-            hashes = [self._column(number, place) for place in range(len(names))]
-            ledger = RowLedger(tables, names, hashes, np.frombuffer(self._read(b"present %d" % number), bool))
-            places = ledger.places(columns)
+            tables, names = self._read_ledger_names(number)
+            hashes = [self._read_column_hashes(number, place) for place in range(len(names))]
+            ledger = RowLedger(
+                tables, names, hashes, np.frombuffer(self._read_blob(b"present %d" % number), bool)
+            )
+            places = ledger.match_columns(columns)
             if not named and 2 * len(places) <= min(len(columns), len(names)):
                 continue
-            numbers = ledger.match(columns, places, person)
+            numbers = ledger.match_rows(columns, places, person)
             if numbers is None:
                 continue
-            if has_same_days(self._zone(number)):
-                ledger.update(columns, places, numbers)
-                self._store(number, ledger, table, zone)
+            if has_same_days(self._read_time_zone(number)):
+                ledger.add_version(columns, places, numbers)
+                self._save_ledger(number, ledger, table, zone)
                 return RowNumbering(self.name, number, places, places.get(person)), numbers
             replaced.append(number)
         if set(replaced) & set(answered):
@@ -249,40 +260,42 @@ class ResponseHistory:
         number = max(ids, default=0) + 1
         ledger, places = RowLedger([], [], [], np.zeros(0, bool)), dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
-        ledger.update(columns, places, numbers)
-        self._store(number, ledger, table, zone, replaced)
+        ledger.add_version(columns, places, numbers)
+        self._save_ledger(number, ledger, table, zone, replaced)
         return RowNumbering(self.name, number, places, places.get(person)), numbers
 
-    def _store(
+    def _save_ledger(
         self, number: int, ledger: RowLedger, table: str, zone: str, replaced: Sequence[int] = ()
     ) -> None:
         with self._database:
             # Drafts about a ledger that this one replaces can no longer be committed.
             self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in replaced])
             self._database.execute("REPLACE INTO ledgers VALUES (?)", (number,))
-            self._write(b"names %d" % number, msgpack.encode([sorted({table, *ledger.tables}), ledger.names]))
-            self._write(b"zone %d" % number, zone.encode())
-            self._write(b"present %d" % number, ledger.present.tobytes())
+            self._write_blob(
+                b"names %d" % number, msgpack.encode([sorted({table, *ledger.tables}), ledger.names])
+            )
+            self._write_blob(b"zone %d" % number, zone.encode())
+            self._write_blob(b"present %d" % number, ledger.present.tobytes())
             for place, column in enumerate(ledger.hashes):
-                self._write(b"column %d %d" % (number, place), column.tobytes())
+                self._write_blob(b"column %d %d" % (number, place), column.tobytes())
             self._database.execute("DELETE FROM parts WHERE name = ?", (_LAST_VERSION,))
         self._owners.clear()
         self.drafted_spans.clear()
 
-    def last_version(self, digest: bytes) -> NumberedVersion | None:
+    def find_last_version(self, digest: bytes) -> NumberedVersion | None:
         """The version that was numbered last, if it has this digest. A restart then need not recognise its rows."""
-        stored = self._value("SELECT body FROM parts WHERE name = ?", _LAST_VERSION)
+        stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", _LAST_VERSION)
         version = msgpack.decode(stored, type=NumberedVersion) if stored else None
         return version if version is not None and version.digest == digest else None
 
-    def keep_version(self, version: NumberedVersion) -> None:
+    def save_last_version(self, version: NumberedVersion) -> None:
         with self._database:
-            self._write(_LAST_VERSION, msgpack.encode(version))
+            self._write_blob(_LAST_VERSION, msgpack.encode(version))
 
     def has_ledger(self, memory: bytes, ledger: int) -> bool:
-        return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))
+        return memory == self.name and bool(self._fetch_scalar("SELECT 1 FROM ledgers WHERE id = ?", ledger))
 
-    def _admits(self, entry: HistoryEntry) -> bool:
+    def _can_commit(self, entry: HistoryEntry) -> bool:
         """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
         if not entry.has_passed:
             return False
@@ -293,122 +306,130 @@ class ResponseHistory:
             return False
         if self.is_full:
             return False
-        newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
+        newer = [] if entry.let_go else self.list_layers(entry.ledger, entry.latest)
         # Testing related sums requires the table, so the answer has to be drafted again.
         if any(old.has_sum.any() for old in filter(AggregateKind(entry.related, "values").includes, newer)):
             return False
-        ranges = {old.marks[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
+        ranges = {old.fingerprints[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
         for layer in entry.layers:
-            if any(ranges.get(layer.marks[cell], own[:2]) != own[:2] for cell, own in layer.ranges.items()):
+            if any(
+                ranges.get(layer.fingerprints[cell], own[:2]) != own[:2] for cell, own in layer.ranges.items()
+            ):
                 return False
-        for kind, spans in self._spans_of(entry).items():
+        for kind, spans in self._create_span_builders(entry).items():
             if not any(map(kind.includes, newer)):
                 continue
             layers = [layer for layer in entry.layers if (layer.families, layer.unit) == kind]
-            verdicts = spans.verdicts(layers, [layer.sizes for layer in layers])
+            verdicts = spans.evaluate_layers(layers, [layer.sizes for layer in layers])
             if np.concatenate(verdicts).any():
                 return False
         return True
 
-    def _spans_of(self, entry: HistoryEntry) -> dict[AggregateKind, SpanBuilder]:
+    def _create_span_builders(self, entry: HistoryEntry) -> dict[AggregateKind, SpanBuilder]:
         amounts = {AggregateKind(layer.families, layer.unit): layer.amounts for layer in entry.layers}
-        return {kind: SpanBuilder(self, self.context(entry), kind, name) for kind, name in amounts.items()}
+        return {
+            kind: SpanBuilder(self, self.build_ledger_context(entry), kind, name)
+            for kind, name in amounts.items()
+        }
 
-    def cached_span(self, name: bytes) -> dict[str, Array]:
+    def load_cached_span(self, name: bytes) -> dict[str, Array]:
         """The arrays of a span; none if it was never built."""
-        stored = self._value("SELECT body FROM parts WHERE name = ?", b"span " + name)
+        stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"span " + name)
         forms = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {
-            field: np.frombuffer(self._read(field.encode() + name), dtype).reshape(shape)
+            field: np.frombuffer(self._read_blob(field.encode() + name), dtype).reshape(shape)
             for field, (dtype, shape) in forms.items()
         }
 
     def cache_span(self, name: bytes, arrays: dict[str, Array]) -> None:
         with self._database:
             forms = {field: (array.dtype.str, array.shape) for field, array in arrays.items()}
-            self._write(b"span " + name, msgpack.encode(forms))
+            self._write_blob(b"span " + name, msgpack.encode(forms))
             for field, array in arrays.items():
-                self._write(field.encode() + name, array.tobytes())
+                self._write_blob(field.encode() + name, array.tobytes())
 
-    def figures_held(self, numbering: RowNumbering, least: int, kind: AggregateKind) -> int:
+    def count_independent_aggregates(self, numbering: RowNumbering, least: int, kind: AggregateKind) -> int:
         """The independent figures in a span, when it was last used."""
-        name = b"span " + span_name(numbering.ledger, numbering.person, least, kind)
-        stored = self._value("SELECT body FROM parts WHERE name = ?", name)
+        name = b"span " + compute_span_key(numbering.ledger, numbering.person, least, kind)
+        stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", name)
         return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0
 
-    def rows_in_cut(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
+    def get_data_cut_mask(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
         """For each row number, whether a data cut has the row. A new cut has the present rows. None if it is lost."""
-        name, present = b"cut %d %s" % (ledger, cut.encode()), self._read(b"present %d" % ledger)
+        name, present = b"cut %d %s" % (ledger, cut.encode()), self._read_blob(b"present %d" % ledger)
         if is_new:
             with self._database:
-                self._write(name, zlib.compress(present))
-        stored = self._value("SELECT body FROM parts WHERE name = ?", name)
+                self._write_blob(name, zlib.compress(present))
+        stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", name)
         return np.frombuffer(zlib.decompress(stored).ljust(len(present), b"\0"), bool) if stored else None
 
-    def _remember(self, entry: HistoryEntry) -> None:
+    def _write_entry(self, entry: HistoryEntry) -> None:
         for name, array in entry.arrays.items():
-            self._write(name, array)
+            self._write_blob(name, array)
         for body in map(msgpack.encode, entry.layers):
             name = hashlib.sha256(body).digest()
-            self._write(name, body)
+            self._write_blob(name, body)
             self._database.execute(
                 "INSERT OR IGNORE INTO layers (ledger, part) VALUES (?, ?)", (entry.ledger, name)
             )
 
-    def _is_sound(self) -> bool:
-        if self._value("PRAGMA user_version") not in (1, _FORMAT):
+    def _is_database_intact(self) -> bool:
+        if self._fetch_scalar("PRAGMA user_version") not in (1, _FORMAT):
             return False
-        if self._value("PRAGMA integrity_check") != "ok":
+        if self._fetch_scalar("PRAGMA integrity_check") != "ok":
             return False
         stored = self._database.execute("SELECT crc, body FROM parts UNION ALL SELECT crc, body FROM holds")
         return all(isinstance(body, bytes) and zlib.crc32(body) == crc for crc, body in stored)
 
     def _accepts_key(self) -> bool:
         with self._database:
-            self._drop_old_holds()
-            if not self._value("SELECT 1 FROM parts"):
-                self._write(b"name", os.urandom(16))
-                self._write(b"key", hmac.digest(self.key, self._read(b"name"), "sha256"))
-        self.name = self._read(b"name")
-        return self._read(b"key") == hmac.digest(self.key, self.name, "sha256")
+            self._delete_expired_drafts()
+            if not self._fetch_scalar("SELECT 1 FROM parts"):
+                self._write_blob(b"name", os.urandom(16))
+                self._write_blob(b"key", hmac.digest(self.key, self._read_blob(b"name"), "sha256"))
+        self.name = self._read_blob(b"name")
+        return self._read_blob(b"key") == hmac.digest(self.key, self.name, "sha256")
 
-    def _drop_old_holds(self) -> None:
+    def _delete_expired_drafts(self) -> None:
         self._database.execute("DELETE FROM holds WHERE since < ?", (self._clock() - HOLD_S,))
 
-    def _names(self, ledger: int) -> tuple[list[str], list[str]]:
-        return msgpack.decode(self._read(b"names %d" % ledger), type=tuple[list[str], list[str]])
+    def _read_ledger_names(self, ledger: int) -> tuple[list[str], list[str]]:
+        return msgpack.decode(self._read_blob(b"names %d" % ledger), type=tuple[list[str], list[str]])
 
-    def _zone(self, ledger: int) -> str:
+    def _read_time_zone(self, ledger: int) -> str:
         """The zone in which a ledger's times have their days. A ledger of Comity 0.4 has no such part."""
         return bytes(
-            self._value("SELECT body FROM parts WHERE name = ?", b"zone %d" % ledger) or b""
+            self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"zone %d" % ledger) or b""
         ).decode()
 
-    def _column(self, ledger: int, place: int) -> Array:
-        return np.frombuffer(self._read(b"column %d %d" % (ledger, place)), "<u4")
+    def _read_column_hashes(self, ledger: int, place: int) -> Array:
+        return np.frombuffer(self._read_blob(b"column %d %d" % (ledger, place)), "<u4")
 
-    def _value(self, query: str, *parameters: object) -> Any:
+    def _fetch_scalar(self, query: str, *parameters: object) -> Any:
         row = self._database.execute(query, parameters).fetchone()
         return None if row is None else row[0]
 
-    def _array(self, entry: HistoryEntry, name: bytes) -> bytes:
+    def _load_array(self, entry: HistoryEntry, name: bytes) -> bytes:
         if drafted := entry.arrays.get(name):
             return drafted
         if name in self._cached:
             return self._cached[name]
-        array = self._read(name)
+        array = self._read_blob(name)
         if len(array) <= self._cache_room:
             self._cached[name] = array
             self._cache_room -= len(array)
         return array
 
-    def _read(self, name: bytes) -> bytes:
-        row = self._value("SELECT rowid FROM parts WHERE name = ?", name) or 0
+    def _read_blob(self, name: bytes) -> bytes:
+        row = self._fetch_scalar("SELECT rowid FROM parts WHERE name = ?", name) or 0
         with self._database.blobopen("parts", "body", row, readonly=True) as blob:
             return blob.read()
 
-    def _write(self, name: bytes, body: bytes) -> None:
+    def _write_blob(self, name: bytes, body: bytes) -> None:
         crc = zlib.crc32(body)
-        if self._value("SELECT crc FROM parts WHERE name = ?", name) == crc and self._read(name) == body:
+        if (
+            self._fetch_scalar("SELECT crc FROM parts WHERE name = ?", name) == crc
+            and self._read_blob(name) == body
+        ):
             return
         self._database.execute("REPLACE INTO parts VALUES (?, ?, ?)", (name, crc, body))

@@ -11,21 +11,21 @@ from typing import Final
 
 from comity.steps.pooling.compiler import CompiledPooledQuery
 from comity.steps.pooling.sql_tree import SqlNode
-from comity.steps.tables.duckdb_types import literal
+from comity.steps.tables.duckdb_types import quote_literal
 
 _WITH_BOUNDS: Final = ("count", "quantile", "share", "histogram")
 _OPPOSITE: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "=": "<>", "<>": "="}
 
 
-def _sql(node: SqlNode, bound: str = "low") -> str:
-    parts = [_sql(part, bound) for part in node.parts]
+def _render_expression(node: SqlNode, bound: str = "low") -> str:
+    parts = [_render_expression(part, bound) for part in node.parts]
     match node.kind:
         case "group":
             return f"group_{node.text}"
         case "statistic":
             return f"{bound}_{node.text}"
         case "string":
-            return literal(node.text)
+            return quote_literal(node.text)
         case "number" | "boolean" | "null":
             return node.text
         case "call":
@@ -47,16 +47,16 @@ def _sql(node: SqlNode, bound: str = "low") -> str:
             return f"({f' {operator} '.join(parts)})"
 
 
-def known_sql(node: SqlNode) -> str:
+def build_is_known_sql(node: SqlNode) -> str:
     """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
-    places = node.texts("statistic")
+    places = node.collect_texts("statistic")
     tests = [f"known_{place}" for place in places]
     tests += (f"basis_{place} = basis_{places[0]}" for place in places[1:])
     return f"({' AND '.join(tests) or 'TRUE'})"
 
 
-def value_sql(node: SqlNode) -> str:
-    return f"CASE WHEN {known_sql(node)} THEN {_sql(node)} END"
+def build_value_sql(node: SqlNode) -> str:
+    return f"CASE WHEN {build_is_known_sql(node)} THEN {_render_expression(node)} END"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,34 +81,42 @@ class RangeSqlBuilder:
             case _:
                 return False
 
-    def bounds(self, node: SqlNode) -> tuple[str, str]:
+    def build_bounds_sql(self, node: SqlNode) -> tuple[str, str]:
         """The least and the greatest value. A null is no bound."""
         return (
-            (_sql(node), _sql(node, "high")) if self.has_bounds(node) else (value_sql(node), value_sql(node))
+            (_render_expression(node), _render_expression(node, "high"))
+            if self.has_bounds(node)
+            else (build_value_sql(node), build_value_sql(node))
         )
 
-    def holds(self, node: SqlNode, *, surely: bool, negated: bool = False) -> str:
+    def build_condition_sql(self, node: SqlNode, *, surely: bool, negated: bool = False) -> str:
         """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
         match node:
             case SqlNode("NOT", (operand,)):
-                return self.holds(operand, surely=surely, negated=not negated)
+                return self.build_condition_sql(operand, surely=surely, negated=not negated)
             case SqlNode("AND" | "OR", parts):
                 joint = " AND " if (node.kind == "AND") != negated else " OR "
-                return f"({joint.join(self.holds(part, surely=surely, negated=negated) for part in parts)})"
+                return f"({joint.join(self.build_condition_sql(part, surely=surely, negated=negated) for part in parts)})"
             case SqlNode("BETWEEN", (subject, low, high)):
                 both = SqlNode("AND", (SqlNode(">=", (subject, low)), SqlNode("<=", (subject, high))))
-                return self.holds(both, surely=surely, negated=negated)
+                return self.build_condition_sql(both, surely=surely, negated=negated)
             case SqlNode(kind, (left, right)) if kind in _OPPOSITE and any(map(self.has_bounds, node.parts)):
-                proof = self._proof(kind if surely != negated else _OPPOSITE[kind], left, right)
+                proof = self._build_certain_comparison_sql(
+                    kind if surely != negated else _OPPOSITE[kind], left, right
+                )
             case _:
                 proof = "FALSE"
-        exactly = f"({_sql(node)}) IS {'FALSE' if negated else 'TRUE'}"
+        exactly = f"({_render_expression(node)}) IS {'FALSE' if negated else 'TRUE'}"
         return (
-            f"CASE WHEN {known_sql(node)} THEN {exactly} ELSE ({proof}) IS {'' if surely else 'NOT '}TRUE END"
+            f"CASE WHEN {build_is_known_sql(node)} THEN {exactly} ELSE ({proof}) IS"
+            f" {'' if surely else 'NOT '}TRUE END"
         )
 
-    def _proof(self, operator: str, left: SqlNode, right: SqlNode) -> str:
-        (left_low, left_high), (right_low, right_high) = self.bounds(left), self.bounds(right)
+    def _build_certain_comparison_sql(self, operator: str, left: SqlNode, right: SqlNode) -> str:
+        (left_low, left_high), (right_low, right_high) = (
+            self.build_bounds_sql(left),
+            self.build_bounds_sql(right),
+        )
         match operator:
             case "<" | "<=":
                 return f"{left_high} {operator} {right_low}"
@@ -119,16 +127,17 @@ class RangeSqlBuilder:
             case _:
                 return "FALSE"
 
-    def chosen_rows(self) -> str:
+    def build_row_selection_sql(self) -> str:
         """A query for the pooled rows that HAVING and LIMIT keep: their `place`, their `rank`, and `is_sure`."""
         compiled, keys = self.compiled, list[str]()
         for node, direction in compiled.order:
-            low, high = self.bounds(node)
+            low, high = self.build_bounds_sql(node)
             keys.append(f"coalesce({low}, {high}) {direction}")
         limit = "" if compiled.limit is None else f"LIMIT {compiled.limit}"
         return (
             f"SELECT place, row_number() OVER (ORDER BY {', '.join([*keys, 'place'])}) AS rank,"
-            f" {self.holds(compiled.having, surely=True)} AS is_sure"
-            f" FROM (SELECT * FROM figures WHERE source = 0) WHERE {self.holds(compiled.having, surely=False)}"
+            f" {self.build_condition_sql(compiled.having, surely=True)} AS is_sure"
+            " FROM (SELECT * FROM figures WHERE source = 0) WHERE"
+            f" {self.build_condition_sql(compiled.having, surely=False)}"
             f" ORDER BY rank {limit} OFFSET {compiled.offset}"
         )

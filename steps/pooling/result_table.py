@@ -29,32 +29,32 @@ from comity.protocol.pooling.display_tables import (
     NO_VALUE,
     QUANTILES_NOTE,
     WITHHELD,
-    basis_text,
-    float_text,
-    notes_on,
-    paper_table,
-    range_text,
+    format_coverage_suffix,
+    format_float,
+    format_range,
+    format_table_one,
+    iter_result_notes,
 )
 from comity.protocol.pooling.merging import (
     PooledBins,
     PooledCell,
     PooledCount,
     PooledResult,
-    pool_answers,
-    quantile_bounds,
-    quotient,
+    compute_mean_or_variance,
+    compute_quantile_bounds,
+    pool_responses,
 )
-from comity.protocol.pooling.response_validation import bare_keys
+from comity.protocol.pooling.response_validation import find_group_key_columns
 from comity.protocol.pooling.table_one import TableOne
 from comity.protocol.pooling.terms import Column
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.pooling.compiler import CompiledPooledQuery, Statistic
-from comity.steps.pooling.group_and_filter_sql import key_or_measure
-from comity.steps.pooling.result_sql import RangeSqlBuilder, known_sql, value_sql
+from comity.steps.pooling.group_and_filter_sql import require_key_or_measure
+from comity.steps.pooling.result_sql import RangeSqlBuilder, build_is_known_sql, build_value_sql
 from comity.steps.pooling.sql_tree import SqlNode
-from comity.steps.pooling.statistic_cells import by_statistic
-from comity.steps.storage.disk.file_system import copy_rights
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.pooling.statistic_cells import compute_statistic_rows
+from comity.steps.storage.disk.file_system import copy_permissions
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 pa: Any = importlib.import_module("pyarrow")
 
@@ -100,7 +100,7 @@ class _StatisticValue(NamedTuple):
     is_known: bool
 
 
-def result_table(
+def build_result_table(
     compiled: CompiledPooledQuery,
     answers: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
@@ -113,40 +113,43 @@ def result_table(
         DecodeError: as `pool_answers`, or counts exceed their total.
         QuestionError: the answers have another plan, or an expression fails.
     """
-    pooled = pool_answers(compiled.terms, answers, missing)
+    pooled = pool_responses(compiled.terms, answers, missing)
     if pooled.plan != compiled.plan:
         raise PooledQueryError("The sites responded to a different query. Run the query again.")
     if compiled.plan.describes:
-        return _table_one(compiled, pooled)
+        return _build_table_one(compiled, pooled)
     groups = [row.group for row in pooled.rows]
-    of_sites = (pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
-    sources = [by_statistic(compiled, source, pooled) for source in (pooled, *(of_sites if by_site else ()))]
-    computed = _run_query(compiled, list(_inputs(compiled, sources)))
+    of_sites = (pool_responses(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
+    sources = [
+        compute_statistic_rows(compiled, source, pooled)
+        for source in (pooled, *(of_sites if by_site else ()))
+    ]
+    computed = _run_query(compiled, list(_iter_input_rows(compiled, sources)))
     rows, ranges = computed.to_pylist(), RangeSqlBuilder(compiled)
-    names, headings = _names(compiled, by_site=by_site)
+    names, headings = _assign_column_names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
         source = sources[int(row["source"])]
-        cells = [_cell_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
+        cells = [_format_cell(ranges, place, row, source) for place in range(len(compiled.outputs))]
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
-    notes = (*notes_on(pooled), *_notes(compiled, sources[0], rows, texts))
+    notes = (*iter_result_notes(pooled), *_iter_result_notes(compiled, sources[0], rows, texts))
     return ResultTable(
         computed.select(list(names)).rename_columns(list(names.values())), headings, tuple(texts), notes
     )
 
 
-def _table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> ResultTable:
+def _build_table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> ResultTable:
     table = TableOne(compiled.terms, pooled)
-    paper = paper_table(compiled.terms, pooled, table)
+    paper = format_table_one(compiled.terms, pooled, table)
     with duckdb.connect(config=_SETTINGS) as database:
-        _load(database, _FIGURE_TYPES, list(_figure_rows(table)))
+        _create_input_table(database, _FIGURE_TYPES, list(_iter_table_one_rows(table)))
         figures = pa.RecordBatchReader.from_stream(database.table("figures")).read_all()
     texts = tuple(tuple(cell.text for cell in row) for row in paper.rows)
     return ResultTable(figures, paper.headings, texts, paper.notes, is_paper=True)
 
 
-def _figure_rows(table: TableOne) -> Iterator[list[object]]:
+def _iter_table_one_rows(table: TableOne) -> Iterator[list[object]]:
     """The rows with `_FIGURE_TYPES`. As in other results, a partial mean has a value, and a range has none."""
     for line in table.lines:
         for group, figures in zip(table.groups, line.cells, strict=True):
@@ -160,25 +163,29 @@ def _figure_rows(table: TableOne) -> Iterator[list[object]]:
                 yield [line.column, line.level, label, statistic, value, *bounds, sites, is_exact]
 
 
-def require_runs(compiled: CompiledPooledQuery) -> None:
+def require_evaluable_expressions(compiled: CompiledPooledQuery) -> None:
     """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
     unset = [part for _ in compiled.statistics for part in (None, None, True, True, "", 0)]
-    _run_query(compiled, [[0, 0, ALL_SITES, 0, 0, True, *[None] * len(_group_types(compiled)), *unset]])
+    _run_query(
+        compiled, [[0, 0, ALL_SITES, 0, 0, True, *[None] * len(_list_group_sql_types(compiled)), *unset]]
+    )
 
 
-def _measure(compiled: CompiledPooledQuery, statistic: Statistic) -> Column:
-    return key_or_measure(compiled.terms, compiled.plan.figures[statistic.figure].column)
+def _get_measure_column(compiled: CompiledPooledQuery, statistic: Statistic) -> Column:
+    return require_key_or_measure(compiled.terms, compiled.plan.figures[statistic.figure].column)
 
 
-def _value(compiled: CompiledPooledQuery, statistic: Statistic, cell: PooledCell) -> _StatisticValue:
+def _compute_statistic_value(
+    compiled: CompiledPooledQuery, statistic: Statistic, cell: PooledCell
+) -> _StatisticValue:
     if isinstance(cell, PooledCount):
         return _StatisticValue(cell.low, cell.high, cell.exact)
     if isinstance(cell, PooledBins):
         if all(span.high == "0" for span in cell.spans):
             return _StatisticValue(None, None, cell.exact)
-        low, high = quantile_bounds(_measure(compiled, statistic), cell, statistic.share)
+        low, high = compute_quantile_bounds(_get_measure_column(compiled, statistic), cell, statistic.share)
         return _StatisticValue(low, high, low is not None and low == high)
-    number = quotient(cell, int(statistic.function.endswith("_samp")))
+    number = compute_mean_or_variance(cell, int(statistic.function.endswith("_samp")))
     if number is None:
         return _StatisticValue(None, None, cell.exact)
     if statistic.function == "sum":
@@ -188,14 +195,16 @@ def _value(compiled: CompiledPooledQuery, statistic: Statistic, cell: PooledCell
     )
 
 
-def _inputs(compiled: CompiledPooledQuery, sources: Sequence[PooledResult]) -> Iterator[list[object]]:
+def _iter_input_rows(
+    compiled: CompiledPooledQuery, sources: Sequence[PooledResult]
+) -> Iterator[list[object]]:
     """The rows of the table `figures`, with the columns of `_input_types`."""
     for number, source in enumerate(sources):
         for place, row in enumerate(source.rows):
             cells, asked = row.cells, len(source.sites) + len(source.missing)
             parts, is_exact = list[object](), True
             for statistic, cell in zip(compiled.statistics, cells, strict=True):
-                value = _value(compiled, statistic, cell)
+                value = _compute_statistic_value(compiled, statistic, cell)
                 is_whole = value.is_known and len(cell.sites) == asked
                 parts += (*value, is_whole, str(cell.sites), len(cell.sites))
                 is_exact &= is_whole
@@ -204,20 +213,20 @@ def _inputs(compiled: CompiledPooledQuery, sources: Sequence[PooledResult]) -> I
             yield [number, place, site, sites, asked, is_exact, *row.group, *parts]
 
 
-def _group_types(compiled: CompiledPooledQuery) -> list[str]:
-    pairs = zip(bare_keys(compiled.terms, compiled.plan), compiled.plan.groups, strict=True)
+def _list_group_sql_types(compiled: CompiledPooledQuery) -> list[str]:
+    pairs = zip(find_group_key_columns(compiled.terms, compiled.plan), compiled.plan.groups, strict=True)
     types = [(key or Column("bins", group.type)).sql_type for key, group in pairs]
     return [*types, "DOUBLE", "DOUBLE"] if compiled.is_histogram else types
 
 
-def _input_types(compiled: CompiledPooledQuery) -> dict[str, str]:
+def _build_input_schema(compiled: CompiledPooledQuery) -> dict[str, str]:
     types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "asked": "INT"}
     types["exact"] = "BOOLEAN"
-    types |= {f"group_{place}": sql_type for place, sql_type in enumerate(_group_types(compiled))}
+    types |= {f"group_{place}": sql_type for place, sql_type in enumerate(_list_group_sql_types(compiled))}
     for place, statistic in enumerate(compiled.statistics):
         number = "BIGINT" if statistic.function in ("count", "histogram") else "DOUBLE"
         if statistic.function == "sum":
-            column = _measure(compiled, statistic)
+            column = _get_measure_column(compiled, statistic)
             number = {"integer": "HUGEINT", "decimal": f"DECIMAL(38,{column.places})"}.get(
                 column.type, number
             )
@@ -226,46 +235,49 @@ def _input_types(compiled: CompiledPooledQuery) -> dict[str, str]:
     return types
 
 
-def _load(database: Any, types: Mapping[str, str], inputs: Sequence[Sequence[object]]) -> None:
+def _create_input_table(database: Any, types: Mapping[str, str], inputs: Sequence[Sequence[object]]) -> None:
     """Create the table `figures`."""
     numbered = enumerate(types.items(), 1)
     columns = (
-        f"CAST(parts[{place}] AS {sql_type}) AS {quoted(name)}" for place, (name, sql_type) in numbered
+        f"CAST(parts[{place}] AS {sql_type}) AS {quote_identifier(name)}"
+        for place, (name, sql_type) in numbered
     )
-    rows = f"""SELECT unnest(from_json({literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
+    rows = f"""SELECT unnest(from_json({quote_literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
     database.execute(f"CREATE TABLE figures AS SELECT {', '.join(columns)} FROM ({rows})")
 
 
 def _run_query(compiled: CompiledPooledQuery, inputs: Sequence[Sequence[object]]) -> Any:
     ranges, items = RangeSqlBuilder(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
     for place, (_, node) in enumerate(compiled.outputs):
-        value = value_sql(node)
+        value = build_value_sql(node)
         if ranges.has_bounds(node):
-            low, high = ranges.bounds(node)
-            value = f"CASE WHEN exact_{node.texts('statistic')[0]} THEN {value} END"
+            low, high = ranges.build_bounds_sql(node)
+            value = f"CASE WHEN exact_{node.collect_texts('statistic')[0]} THEN {value} END"
             items += (f"{low} AS out_{place}_low", f"{high} AS out_{place}_high")
-        items += (f"{value} AS out_{place}", f"{known_sql(node)} AS has_{place}")
-        if sites := ", ".join(f"sites_{statistic}" for statistic in node.texts("statistic")):
+        items += (f"{value} AS out_{place}", f"{build_is_known_sql(node)} AS has_{place}")
+        if sites := ", ".join(f"sites_{statistic}" for statistic in node.collect_texts("statistic")):
             items.append(f"least({sites}) || ' of ' || asked AS out_{place}_sites")
-    query = f"SELECT {', '.join(items)} FROM figures JOIN ({ranges.chosen_rows()}) USING (place)"
+    query = f"SELECT {', '.join(items)} FROM figures JOIN ({ranges.build_row_selection_sql()}) USING (place)"
     with duckdb.connect(config=_SETTINGS) as database:
-        _load(database, _input_types(compiled), inputs)
+        _create_input_table(database, _build_input_schema(compiled), inputs)
         try:
             database.execute(f"CREATE TABLE result AS {query} ORDER BY rank, source")
         except duckdb.Error as exc:
-            problem = column_spelled(str(exc).partition("\n")[0].partition(". You might")[0][:200])
+            problem = escape_column_name(str(exc).partition("\n")[0].partition(". You might")[0][:200])
             raise PooledQueryError(
                 f"Cannot evaluate an expression in the query ({problem}). Correct the expression."
             ) from exc
         return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
 
 
-def _names(compiled: CompiledPooledQuery, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
+def _assign_column_names(
+    compiled: CompiledPooledQuery, *, by_site: bool
+) -> tuple[dict[str, str], tuple[str, ...]]:
     """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
 
-    def take(wanted: str, suffixes: Sequence[str]) -> str:
+    def reserve_unique_name(wanted: str, suffixes: Sequence[str]) -> str:
         numbered = (f"{wanted}_{number}" if number else wanted for number in count())
         name = next(
             name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes)
@@ -276,28 +288,37 @@ def _names(compiled: CompiledPooledQuery, *, by_site: bool) -> tuple[dict[str, s
     ranges = RangeSqlBuilder(compiled)
     endings = [("", "_low", "_high") if ranges.has_bounds(node) else ("",) for _, node in compiled.outputs]
     # A name that the question gives wins over the name of a column of sites.
-    chosen = [take(wanted, endings[place]) for place, (wanted, _) in enumerate(compiled.outputs)]
+    chosen = [
+        reserve_unique_name(wanted, endings[place]) for place, (wanted, _) in enumerate(compiled.outputs)
+    ]
     for place, name in enumerate(chosen):
         names |= {f"out_{place}{suffix}": name + suffix for suffix in endings[place]}
-        if compiled.outputs[place][1].texts("statistic"):
-            names[f"out_{place}_sites"] = take(f"{name}_sites", ("",))
-        headings.append(column_spelled(name))
+        if compiled.outputs[place][1].collect_texts("statistic"):
+            names[f"out_{place}_sites"] = reserve_unique_name(f"{name}_sites", ("",))
+        headings.append(escape_column_name(name))
     return names | {"sites": "sites", "exact": "exact"}, (*headings, "sites", "exact")
 
 
-def _cells_of(
+def _list_referenced_statistics(
     compiled: CompiledPooledQuery, node: SqlNode, cells: Sequence[PooledCell]
 ) -> list[tuple[Statistic, PooledCell]]:
-    return [(compiled.statistics[place], cells[place]) for place in map(int, node.texts("statistic"))]
+    return [(compiled.statistics[place], cells[place]) for place in map(int, node.collect_texts("statistic"))]
 
 
-def _cell_text(ranges: RangeSqlBuilder, place: int, row: Mapping[str, Any], source: PooledResult) -> str:
+def _format_cell(ranges: RangeSqlBuilder, place: int, row: Mapping[str, Any], source: PooledResult) -> str:
     node = ranges.compiled.outputs[place][1]
-    cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[int(row["place"])].cells)]
-    basis = basis_text(cells[0], len(source.sites) + len(source.missing)) if cells else ""
-    value, low, high = (_shown(row.get(f"out_{place}{suffix}")) for suffix in ("", "_low", "_high"))
+    cells = [
+        cell
+        for _, cell in _list_referenced_statistics(
+            ranges.compiled, node, source.rows[int(row["place"])].cells
+        )
+    ]
+    basis = format_coverage_suffix(cells[0], len(source.sites) + len(source.missing)) if cells else ""
+    value, low, high = (
+        _format_for_display(row.get(f"out_{place}{suffix}")) for suffix in ("", "_low", "_high")
+    )
     if (low, high) != (None, None):
-        return range_text(low, high, least="0" if isinstance(cells[0], PooledCount) else None) + basis
+        return format_range(low, high, least="0" if isinstance(cells[0], PooledCount) else None) + basis
     if row[f"has_{place}"]:
         return (NO_VALUE if value is None else value) + basis
     if not all(cell.sites for cell in cells):
@@ -305,19 +326,19 @@ def _cell_text(ranges: RangeSqlBuilder, place: int, row: Mapping[str, Any], sour
     return "unknown" if node.kind == "statistic" else _NOT_COMPUTED
 
 
-def _shown(value: object) -> str | None:
+def _format_for_display(value: object) -> str | None:
     if value is None:
         return None
-    return float_text(value) if isinstance(value, float) else column_spelled(_plain(value))
+    return format_float(value) if isinstance(value, float) else escape_column_name(_format_plain_value(value))
 
 
-def _plain(value: object) -> str:
+def _format_plain_value(value: object) -> str:
     if isinstance(value, Decimal):
         return format(value, "f")
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _notes(
+def _iter_result_notes(
     compiled: CompiledPooledQuery, pooled: PooledResult, rows: Sequence[Any], texts: Sequence[Sequence[str]]
 ) -> Iterator[str]:
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
@@ -338,9 +359,17 @@ def _notes(
             " and marked as not exact."
         )
     nodes = (node for node, _ in compiled.order)
-    keys = (pair for node in nodes for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
+    keys = (
+        pair
+        for node in nodes
+        for row in pooled.rows
+        for pair in _list_referenced_statistics(compiled, node, row.cells)
+    )
     asked = len(pooled.sites) + len(pooled.missing)
-    if not all(len(cell.sites) == asked and _value(compiled, key, cell).is_known for key, cell in keys):
+    if not all(
+        len(cell.sites) == asked and _compute_statistic_value(compiled, key, cell).is_known
+        for key, cell in keys
+    ):
         yield (
             "ORDER BY uses aggregates that are not exact, and sorts each range by its lower bound."
             " The true order may differ."
@@ -364,9 +393,9 @@ def write_result(result: ResultTable, path: Path) -> None:
     draft = path.with_name(f".comity-{secrets.token_hex(8)}")
     try:
         with draft.open("xb") as file:
-            copy_rights(draft, path)
+            copy_permissions(draft, path)
             if path.suffix.lower() == ".csv":
-                file.write(_csv(result))
+                file.write(_encode_csv(result))
             else:
                 noted = result.table.replace_schema_metadata({"comity notes": "\n".join(result.notes)})
                 importlib.import_module("pyarrow.parquet").write_table(noted, file)
@@ -380,12 +409,12 @@ def write_result(result: ResultTable, path: Path) -> None:
             draft.unlink()
 
 
-def _csv(result: ResultTable) -> bytes:
-    def cell(value: object) -> str:
+def _encode_csv(result: ResultTable) -> bytes:
+    def format_csv_field(value: object) -> str:
         if isinstance(value, str):
             inert = _FORMULA.sub(lambda start: f"{start[1]}'{start[2]}" if start[2] else start[0], value)
             return '"' + inert.replace('"', '""') + '"'
-        return "" if value is None else _plain(value)
+        return "" if value is None else _format_plain_value(value)
 
     rows: list[Any] = [
         result.headings,
@@ -394,6 +423,6 @@ def _csv(result: ResultTable) -> bytes:
     ]
     if not result.is_paper:
         rows = [result.table.column_names, *(row.values() for row in result.table.to_pylist())]
-    text = "".join(",".join(map(cell, row)) + "\r\n" for row in rows)
+    text = "".join(",".join(map(format_csv_field, row)) + "\r\n" for row in rows)
     # Spreadsheets know UTF-8 only by its mark.
     return text.encode("ascii" if text.isascii() else "utf-8-sig")

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.steps.pooling.column_conversion import as_text, without_placeholders
-from comity.steps.pooling.layers import Array, mixed, ranks_in, starts_of
-from comity.steps.tables.pandas_types import decoded, pa, pc, pd
+from comity.steps.pooling.column_conversion import as_text, replace_placeholders_with_null
+from comity.steps.pooling.layers import Array, concatenate_ranges, find_run_starts, hash_splitmix64
+from comity.steps.tables.pandas_types import decode_dictionary, pa, pc, pd
 
 _HASHED_TOGETHER: Final = 262_144
 _NEARLY_ALL: Final = 0.9
@@ -47,11 +47,11 @@ class RowLedger:
     hashes: list[Array]
     present: Array
 
-    def places(self, columns: Mapping[str, Array]) -> dict[str, int]:
+    def match_columns(self, columns: Mapping[str, Array]) -> dict[str, int]:
         """The place of each known column: by its name, or by its values if it was renamed."""
         places = {name: self.names.index(name) for name in columns if name in self.names}
         renamed = [
-            (_overlap(columns[name], hashes[self.present]), name, place)
+            (_compute_overlap(columns[name], hashes[self.present]), name, place)
             for name in columns.keys() - places.keys()
             for place, hashes in enumerate(self.hashes)
             if place not in places.values()
@@ -62,41 +62,48 @@ class RowLedger:
                 places[name] = place
         return places
 
-    def match(self, columns: Mapping[str, Array], places: Mapping[str, int], person: str) -> Array | None:
+    def match_rows(
+        self, columns: Mapping[str, Array], places: Mapping[str, int], person: str
+    ) -> Array | None:
         """The number of each row, or -1 for a new row. None if the rows cannot be recognised."""
         new = {name: columns[name] for name in places}
         old = {name: self.hashes[place] for name, place in places.items()}
-        has_persons = person in new and 2 * _overlap(np.unique(new[person]), np.unique(old[person])) >= 1
+        has_persons = (
+            person in new and 2 * _compute_overlap(np.unique(new[person]), np.unique(old[person])) >= 1
+        )
         if not has_persons and 2 * len(places) <= min(len(columns), len(self.names)):
             return None
         numbers = np.full(len(next(iter(new.values()))), -1)
         rows, free = np.arange(len(numbers)), np.argsort(~self.present, kind="stable")
 
-        def pair(names: Sequence[str]) -> None:
+        def match_on_columns(names: Sequence[str]) -> None:
             nonlocal rows, free
             if min(len(names), len(rows), len(free)):
-                partners = pd.Index(_occurrences(old, names, free)).get_indexer(
-                    _occurrences(new, names, rows)
+                partners = pd.Index(_compute_unique_row_keys(old, names, free)).get_indexer(
+                    _compute_unique_row_keys(new, names, rows)
                 )
                 numbers[rows[partners >= 0]] = free[partners[partners >= 0]]
                 rows, free = rows[partners < 0], np.delete(free, partners[partners >= 0])
 
-        pair(list(new))
+        match_on_columns(list(new))
         for _ in range(_ROUNDS):
             if min(len(rows), len(free)) >= _FEW_ROWS:
-                pair(
-                    _unchanged_columns(
-                        _salted(new, rows), _salted(old, free), person, has_persons=has_persons
+                match_on_columns(
+                    _find_unchanged_columns(
+                        _salt_hashes_by_column(new, rows),
+                        _salt_hashes_by_column(old, free),
+                        person,
+                        has_persons=has_persons,
                     )
                 )
         tolerated = len(numbers) if has_persons else _REPLACED_MAX * min(len(numbers), self.present.sum())
         if min(len(rows), self.present[free].sum()) <= max(tolerated, _FEW_ROWS):
             for changed in (name for name in new if name != person):
-                pair([name for name in new if name != changed])
-            pair([person] if has_persons else [])
+                match_on_columns([name for name in new if name != changed])
+            match_on_columns([person] if has_persons else [])
         return numbers if min(len(rows), self.present[free].sum()) <= tolerated else None
 
-    def update(self, columns: Mapping[str, Array], places: dict[str, int], numbers: Array) -> None:
+    def add_version(self, columns: Mapping[str, Array], places: dict[str, int], numbers: Array) -> None:
         """Take in a version. New rows get their numbers in `numbers`, and new columns their places in `places`."""
         known, added = len(self.present), int((numbers < 0).sum())
         numbers[numbers < 0] = np.arange(known, known + added)
@@ -111,14 +118,14 @@ class RowLedger:
             self.hashes[places[name]][numbers] = hashes
 
 
-def value_hashes(cells: Any, key: bytes) -> Array:
+def hash_column_values(cells: Any, key: bytes) -> Array:
     """32 bits of SipHash for each value, whatever type it is stored in. Only a missing value has 0."""
-    encoded = pc.dictionary_encode(decoded(cells).combine_chunks(), null_encoding="encode")
+    encoded = pc.dictionary_encode(decode_dictionary(cells).combine_chunks(), null_encoding="encode")
     hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
     hashes = np.zeros(len(encoded.dictionary), "<u4")
     for start in range(0, len(hashes), _HASHED_TOGETHER):
         texts = pc.utf8_lower(
-            without_placeholders(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER)))
+            replace_placeholders_with_null(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER)))
         )
         for spelling, plain in _SPELLINGS:
             texts = pc.replace_substring_regex(texts, spelling, plain)
@@ -128,30 +135,30 @@ def value_hashes(cells: Any, key: bytes) -> Array:
     return hashes[encoded.indices.to_numpy()]
 
 
-def _salted(columns: Mapping[str, Array], rows: Array) -> dict[str, Array]:
+def _salt_hashes_by_column(columns: Mapping[str, Array], rows: Array) -> dict[str, Array]:
     """Hashes that differ from column to column, so that their sum stands for a row."""
     return {
-        name: mixed(hashes[rows].astype(np.uint64) + np.uint64(place << 32))
+        name: hash_splitmix64(hashes[rows].astype(np.uint64) + np.uint64(place << 32))
         for place, (name, hashes) in enumerate(columns.items())
     }
 
 
-def _keys(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
+def _combine_row_hashes(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
     return sum(columns[name] for name in names)
 
 
-def _occurrences(columns: Mapping[str, Array], names: Sequence[str], rows: Array) -> Array:
+def _compute_unique_row_keys(columns: Mapping[str, Array], names: Sequence[str], rows: Array) -> Array:
     """A key for each of some rows. Duplicates are told apart by counting them."""
     keys: Array = np.zeros(len(rows), np.uint64)
     for name in names:
-        keys = mixed(keys + columns[name][rows])
+        keys = hash_splitmix64(keys + columns[name][rows])
     order = np.argsort(keys, kind="stable")
-    starts = starts_of(keys[order])
-    keys[order] += ranks_in(np.diff(starts, append=len(keys))).astype(np.uint64)
+    starts = find_run_starts(keys[order])
+    keys[order] += concatenate_ranges(np.diff(starts, append=len(keys))).astype(np.uint64)
     return keys
 
 
-def _overlap(ours: Array, theirs: Array) -> float:
+def _compute_overlap(ours: Array, theirs: Array) -> float:
     """The share of the shorter array's values that have a partner of their own in the other."""
     left, left_counts = np.unique(ours, return_counts=True)
     right, right_counts = np.unique(theirs, return_counts=True)
@@ -160,25 +167,29 @@ def _overlap(ours: Array, theirs: Array) -> float:
     return float(partners / max(1, min(len(ours), len(theirs))))
 
 
-def _unchanged_columns(
+def _find_unchanged_columns(
     ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool
 ) -> list[str]:
     """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""
 
-    def overlap(names: Sequence[str]) -> float:
-        return _overlap(_keys(ours, names), _keys(theirs, names)) if names else 0
+    def compute_column_overlap(names: Sequence[str]) -> float:
+        return (
+            _compute_overlap(_combine_row_hashes(ours, names), _combine_row_hashes(theirs, names))
+            if names
+            else 0
+        )
 
     ordered = sorted(ours, key=lambda name: (name != person, -len(pd.unique(ours[name]))))
     all_but_one = [[name for name in ordered if name != changed] for changed in ordered if changed != person]
-    chosen = max(all_but_one, key=overlap, default=list[str]())
-    if overlap(chosen) >= _NEARLY_ALL:
+    chosen = max(all_but_one, key=compute_column_overlap, default=list[str]())
+    if compute_column_overlap(chosen) >= _NEARLY_ALL:
         return chosen
     chosen = [person] if has_persons else []
-    needed = (overlap(chosen) if chosen else 1) / 2
+    needed = (compute_column_overlap(chosen) if chosen else 1) / 2
     for name in ordered[len(chosen) :]:
-        if overlap([*chosen, name]) > needed:
+        if compute_column_overlap([*chosen, name]) > needed:
             chosen.append(name)
     if has_persons or not chosen:
         return chosen
-    keys = _keys(ours, chosen)
+    keys = _combine_row_hashes(ours, chosen)
     return chosen if len(pd.unique(keys)) >= _NEARLY_ALL * len(keys) else []

@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import GROUPS_MAX, PooledQueryError, QueryPlan
 from comity.protocol.pooling.terms import TableTerms
-from comity.steps.pooling.column_conversion import ConvertedColumns, fit, site_name
-from comity.steps.pooling.layers import Array, GroupedRows, mixed, np
+from comity.steps.pooling.column_conversion import ConvertedColumns, convert_to_table_terms, find_site_column
+from comity.steps.pooling.layers import Array, GroupedRows, hash_splitmix64, np
 from comity.steps.pooling.measures import Measure
-from comity.steps.pooling.offered_files import assumed_encoding
+from comity.steps.pooling.offered_files import describe_assumed_encoding
 from comity.steps.pooling.relations import NumericColumn, RelationFinder
 from comity.steps.pooling.response_history import NumberedVersion, ResponseHistory, RowNumbering
-from comity.steps.pooling.row_numbers import value_hashes
-from comity.steps.pooling.time_zones import other_days, zone_used
-from comity.steps.tables.arrow import Table, without_views
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.pooling.row_numbers import hash_column_values
+from comity.steps.pooling.time_zones import describe_time_zone_use, explain_time_zone_change
+from comity.steps.tables.arrow import Table, replace_view_types
+from comity.steps.tables.duckdb_types import quote_identifier
 from comity.steps.tables.pandas_types import pa, pc, pd
-from comity.steps.tables.parquet_reader import with_spark_zone
+from comity.steps.tables.parquet_reader import restore_spark_time_zones
 
 OTHER_COLUMNS_MAX: Final = 16
 """Columns outside of the terms that help to recognise a row. Each costs the memory four bytes a row."""
@@ -76,15 +76,17 @@ class SiteTable:
         zone: str = "",
         cut: DataCut | None = None,
     ) -> None:
-        def fitted_in(zone: str) -> ConvertedColumns:
-            timed = with_spark_zone(kept, source.schema) if zone else kept
-            return fit(timed, replace(terms, person=None), columns, values, zone)
+        def convert_in_time_zone(zone: str) -> ConvertedColumns:
+            timed = restore_spark_time_zones(kept, source.schema) if zone else kept
+            return convert_to_table_terms(timed, replace(terms, person=None), columns, values, zone)
 
-        def has_same_days(earlier: str) -> bool:
-            if earlier == zone or fitted_in(earlier).table.equals(fitted_in(zone).table):
+        def has_same_dates(earlier: str) -> bool:
+            if earlier == zone or convert_in_time_zone(earlier).table.equals(
+                convert_in_time_zone(zone).table
+            ):
                 return True
-            if memory and memory.latest:
-                self.assumptions.append(other_days(earlier))
+            if memory and memory.latest_layer_id:
+                self.assumptions.append(explain_time_zone_change(earlier))
             return False
 
         self.terms, self.misfits, self.assumptions = terms, dict[str, str](), list[str]()
@@ -93,19 +95,22 @@ class SiteTable:
         places = np.asarray(positions, np.int64)
         person, numbers = (
             by_row[places]
-            for by_row in self._identified(source, columns, values, memory, zone, has_same_days)
+            for by_row in self._identify_rows(source, columns, values, memory, zone, has_same_dates)
         )
         self.lacks_cut, self.waiting_rows = False, 0
         if cut is not None:
-            is_in_cut = self._in_cut(cut, memory, numbers)
+            is_in_cut = self._flag_rows_in_data_cut(cut, memory, numbers)
             kept, person, numbers = kept.filter(pa.array(is_in_cut)), person[is_in_cut], numbers[is_in_cut]
-        fitted = fitted_in(zone)
+        fitted = convert_in_time_zone(zone)
         self.misfits = fitted.misfits | self.misfits
-        self.assumptions[:0] = [*assumed_encoding(source), *zone_used(fitted.zoned, zone)]
+        self.assumptions[:0] = [
+            *describe_assumed_encoding(source),
+            *describe_time_zone_use(fitted.zoned, zone),
+        ]
         self.rows, self.persons = len(person), int(np.count_nonzero(np.bincount(person)[1:]))
         order = np.argsort(person, kind="stable")
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
-        self.mixed_numbers = mixed(self.numbers).view(np.int64)
+        self.mixed_numbers = hash_splitmix64(self.numbers).view(np.int64)
         self.all_rows = GroupedRows(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
         self.filled: dict[str, Array] = {}
         self.measures: dict[str, Measure] = {}
@@ -121,7 +126,7 @@ class SiteTable:
             if column.measure and memory and self.numbering:
                 place = self.numbering.places.get(fitted.sources[column.name])
                 names = (f"column {place}", f"measure {column.name.casefold()}")
-                hashed = partial(_hashes_by_number, cells, self.numbers, memory.key)
+                hashed = partial(_hash_values_by_row_number, cells, self.numbers, memory.key)
                 self.measures[column.name] = Measure(column, cells, names, hashed, keys)
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
@@ -141,9 +146,9 @@ class SiteTable:
     def list_sum_families(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return the families under which the memory stores the sums of these columns."""
         measures = (self.measures[name] for name in sorted(names) if name in self.measures)
-        return tuple(family for measure in measures for family in measure.kind("sum").families)
+        return tuple(family for measure in measures for family in measure.get_aggregate_kind("sum").families)
 
-    def _identified(
+    def _identify_rows(
         self,
         source: Table,
         columns: Mapping[str, str],
@@ -158,12 +163,14 @@ class SiteTable:
         if memory is not None and memory.is_full:
             memory = None
         reading = msgspec.json.encode([self.terms, columns, values, zone], order="sorted")
-        digest = hmac.digest(memory.key, reading + digest_of(source).encode(), "sha256") if memory else b""
-        if memory and (last := memory.last_version(digest)):
+        digest = (
+            hmac.digest(memory.key, reading + hash_arrow_table(source).encode(), "sha256") if memory else b""
+        )
+        if memory and (last := memory.find_last_version(digest)):
             self.numbering = last.numbering
             return np.frombuffer(last.persons, "<i4"), np.frombuffer(last.numbers, "<i4")
         if self.terms.person:
-            identified = fit(source, replace(self.terms, columns=()), columns, values)
+            identified = convert_to_table_terms(source, replace(self.terms, columns=()), columns, values)
             self.misfits.update(identified.misfits)
             if not identified.sources:
                 return np.zeros_like(numbers), numbers
@@ -171,31 +178,31 @@ class SiteTable:
             person = pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy() + 1
         if memory is None or not person.any():
             return person, numbers
-        by_column, person_column = self._hashes(source, ids, columns, memory)
-        numbered = memory.number(self.terms.name, by_column, person_column, zone, has_same_days)
+        by_column, person_column = self._hash_source_columns(source, ids, columns, memory)
+        numbered = memory.assign_row_numbers(self.terms.name, by_column, person_column, zone, has_same_days)
         self.is_unrecognised = numbered is None
         if numbered is not None:
             self.numbering, numbers = numbered
             as_bytes = (array.astype("<i4").tobytes() for array in (numbers, person))
-            memory.keep_version(NumberedVersion(digest, numbered[0], *as_bytes))
+            memory.save_last_version(NumberedVersion(digest, numbered[0], *as_bytes))
         return person, numbers
 
-    def _in_cut(self, cut: DataCut, memory: ResponseHistory | None, numbers: Array) -> Array:
+    def _flag_rows_in_data_cut(self, cut: DataCut, memory: ResponseHistory | None, numbers: Array) -> Array:
         """Whether the data cut has each row. It has none if the memory does not know it."""
         by_number = None
         if memory and self.numbering:
-            by_number = memory.rows_in_cut(cut.name, self.numbering.ledger, is_new=cut.is_new)
+            by_number = memory.get_data_cut_mask(cut.name, self.numbering.ledger, is_new=cut.is_new)
         if by_number is None:
             self.lacks_cut = True
             return np.zeros(len(numbers), bool)
         self.waiting_rows = int((~by_number[numbers]).sum())
         return by_number[numbers]
 
-    def _hashes(
+    def _hash_source_columns(
         self, source: Table, ids: Any, columns: Mapping[str, str], memory: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
         """The hashes by which the memory recognises rows, and the name of the person's column."""
-        offered = [name for column in self.terms.names if (name := site_name(source, column, columns))]
+        offered = [name for column in self.terms.names if (name := find_site_column(source, column, columns))]
         # pandas and R write the positions of rows into such columns. A position does not identify a row.
         others = [
             name for name in source.column_names if not name.startswith(("Unnamed: ", "__index_level_"))
@@ -206,11 +213,11 @@ class SiteTable:
         for name in (*offered, *others):
             # Nested and binary values have no text.
             with contextlib.suppress(pa.ArrowException, KeyError):
-                cells = ids if name == person else without_views(source.select([name])).column(0)
-                hashes[name] = value_hashes(cells, memory.key)
+                cells = ids if name == person else replace_view_types(source.select([name])).column(0)
+                hashes[name] = hash_column_values(cells, memory.key)
         return hashes, person
 
-    def grouped(self, plan: QueryPlan) -> tuple[GroupedRows, list[Any]]:
+    def filter_and_group(self, plan: QueryPlan) -> tuple[GroupedRows, list[Any]]:
         """The rows that pass a plan's filter in their groups, and for each part of a group its text in each row.
 
         The groups are ordered by their texts, with missing values last.
@@ -219,11 +226,11 @@ class SiteTable:
             return self.all_rows, []
         rows = np.arange(self.rows)
         if plan.where:
-            passes, places = self._evaluated(f"coalesce(({plan.where}), false)")
+            passes, places = self._evaluate_sql(f"coalesce(({plan.where}), false)")
             rows = np.flatnonzero(passes.to_numpy(zero_copy_only=False)[places])
         cell, end, texts = np.zeros(len(rows), np.int64), 1, list[Any]()
         for group in plan.groups:
-            labels, places = self._evaluated(f"CAST(({group.sql}) AS VARCHAR)")
+            labels, places = self._evaluate_sql(f"CAST(({group.sql}) AS VARCHAR)")
             ranks = pc.rank(labels, tiebreaker="dense").to_numpy().astype(np.int32) - 1
             width = int(ranks.max(initial=0)) + 1
             cell *= width
@@ -233,11 +240,11 @@ class SiteTable:
                 cell, distinct = pd.factorize(cell, sort=True)
                 end = len(distinct)
             texts.append(pa.DictionaryArray.from_arrays(places, labels, safe=False))
-        return GroupedRows.ordered(rows, cell + 1, self.person[rows], end + 1), texts
+        return GroupedRows.from_unsorted(rows, cell + 1, self.person[rows], end + 1), texts
 
-    def _evaluated(self, sql: str) -> tuple[Any, Array]:
+    def _evaluate_sql(self, sql: str) -> tuple[Any, Array]:
         """The results of an expression, and for each row the place of its result."""
-        arguments = {name: cells for name, cells in self._cells.items() if quoted(name) in sql}
+        arguments = {name: cells for name, cells in self._cells.items() if quote_identifier(name) in sql}
         if len(arguments) > 1:
             places = np.arange(self.rows)
         elif arguments:
@@ -257,7 +264,7 @@ class SiteTable:
         return results.column(0).combine_chunks(), places
 
 
-def digest_of(table: Table) -> str:
+def hash_arrow_table(table: Table) -> str:
     """The digest of a table's batches."""
     digest = hashlib.sha256(table.schema.serialize())
     for batch in table.to_batches(max_chunksize=262_144):
@@ -268,7 +275,7 @@ def digest_of(table: Table) -> str:
     return digest.hexdigest()
 
 
-def _hashes_by_number(cells: Any, numbers: Array, key: bytes) -> bytes:
+def _hash_values_by_row_number(cells: Any, numbers: Array, key: bytes) -> bytes:
     hashes = np.zeros(numbers.max() + 1, "<u4")
-    hashes[numbers] = value_hashes(pa.chunked_array([cells]), key)
+    hashes[numbers] = hash_column_values(pa.chunked_array([cells]), key)
     return bytes(hashes.tobytes())

@@ -19,11 +19,11 @@ from comity.steps.pooling.layers import (
     AggregateKind,
     AggregateLayer,
     Array,
-    distinct_pairs,
-    mixed,
+    concatenate_ranges,
+    find_distinct_pairs,
+    hash_splitmix64,
     np,
-    ranks_in,
-    unpacked,
+    unpack_cell_labels,
 )
 from comity.steps.pooling.spans import EMPTY, FIGURES_MAX, AggregateVectors, Span, SpanExtension
 from comity.steps.tables.pandas_types import pd
@@ -44,8 +44,8 @@ class SpanStore(Protocol):
     key: bytes
     drafted_spans: dict[bytes, DraftedSpan]
 
-    def layers(self, ledger: int) -> list[AggregateLayer]: ...
-    def cached_span(self, name: bytes) -> dict[str, Array]: ...
+    def list_layers(self, ledger: int) -> list[AggregateLayer]: ...
+    def load_cached_span(self, name: bytes) -> dict[str, Array]: ...
     def cache_span(self, name: bytes, arrays: dict[str, Array]) -> None: ...
 
 
@@ -95,7 +95,7 @@ def _needs_sample(watch: _WatchedPersons, growth: SpanExtension) -> bool:
     return watch.share == 1 and growth.atoms > ATOMS_MAX
 
 
-def span_name(ledger: int, person: int | None, least: int, kind: AggregateKind) -> bytes:
+def compute_span_key(ledger: int, person: int | None, least: int, kind: AggregateKind) -> bytes:
     return hashlib.sha256(msgpack.encode([ledger, person, least, kind])).digest()
 
 
@@ -120,136 +120,146 @@ class SpanBuilder:
         self._is_fresh, self._wanted = is_fresh, WATCHED_GROUPS * context.least
         self._secrets: dict[bytes, tuple[Array, Array, Array]] = {}
         self._layers = (
-            [] if is_fresh else history or list(filter(kind.includes, store.layers(context.ledger)))
+            [] if is_fresh else history or list(filter(kind.includes, store.list_layers(context.ledger)))
         )
-        self._name = span_name(context.ledger, context.person, context.least, kind)
+        self._name = compute_span_key(context.ledger, context.person, context.least, kind)
 
     @property
     def is_empty(self) -> bool:
         return not self._layers
 
-    def verdicts(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
+    def evaluate_layers(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
         """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
-        state, known = self.current(), self._figures_in(self._layers)
+        state, known = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
         watch, verdicts = (
-            self._watch_for(state.watch, layers),
+            self._choose_watched_persons(state.watch, layers),
             [np.zeros(layer.end, np.uint8) for layer in layers],
         )
         while True:
             if watch is not state.watch:
-                state = self._kept(self._settled(self._grown(_SpanState(EMPTY, watch, 0))))
-            watched = self._watched(state.watch)[self._context.owners]
-            news = [self._vectors(layer, watched, state.span.left, known) for layer in layers]
+                state = self._cache_state(
+                    self._exclude_exposed_persons(self._add_pending_layers(_SpanState(EMPTY, watch, 0)))
+                )
+            watched = self._build_watched_mask(state.watch)[self._context.owners]
+            news = [self._build_new_vectors(layer, watched, state.span.left, known) for layer in layers]
             if not any(len(cells) for cells, _ in news):
                 return verdicts
-            growth = self._growth(state.span, [vectors for _, vectors in news])
+            growth = self._create_extension(state.span, [vectors for _, vectors in news])
             if not _needs_sample(state.watch, growth):
                 break
-            watch = self._sample(state.watch, layers)
+            watch = self._sample_persons(state.watch, layers)
         ranks = np.concatenate([ranks[cells] for ranks, (cells, _) in zip(precedence, news, strict=True)])
-        by_figure = growth.add(np.argsort(-ranks, kind="stable"))
+        by_figure = growth.add_aggregates(np.argsort(-ranks, kind="stable"))
         for of_layer, (cells, _) in zip(verdicts, news, strict=True):
             of_layer[cells], by_figure = by_figure[: len(cells)], by_figure[len(cells) :]
         if not self._is_fresh:
             passed = (
-                self._figures_of(layer, layer.exact & (of_layer == 0))
+                self._list_aggregate_ids(layer, layer.exact & (of_layer == 0))
                 for layer, of_layer in zip(layers, verdicts, strict=True)
             )
             self._store.drafted_spans[self._name] = DraftedSpan(
-                state._replace(span=growth.span()), known.union(*passed)
+                state._replace(span=growth.to_span()), known.union(*passed)
             )
         return verdicts
 
-    def current(self) -> _SpanState:
+    def update_span(self) -> _SpanState:
         """The span of all layers that have left. It passes the test."""
         state, drafted = (
-            self._cached() or _SpanState(EMPTY, _WatchedPersons(), 0),
+            self._load_cached_state() or _SpanState(EMPTY, _WatchedPersons(), 0),
             self._store.drafted_spans.get(self._name),
         )
         if state.layers == len(self._layers):
             return state
-        if drafted is not None and drafted.figures == self._figures_in(self._layers):
-            return self._kept(drafted.state._replace(layers=len(self._layers)))
-        return self._kept(self._settled(self._grown(state)))
+        if drafted is not None and drafted.figures == self._collect_exact_aggregate_ids(self._layers):
+            return self._cache_state(drafted.state._replace(layers=len(self._layers)))
+        return self._cache_state(self._exclude_exposed_persons(self._add_pending_layers(state)))
 
-    def _figures_of(self, layer: AggregateLayer, is_chosen: Array) -> list[_AggregateId]:
+    def _list_aggregate_ids(self, layer: AggregateLayer, is_chosen: Array) -> list[_AggregateId]:
         return [(layer.planes, layer.amounts, cell) for cell in np.flatnonzero(is_chosen).tolist()]
 
-    def _figures_in(self, layers: Sequence[AggregateLayer]) -> set[_AggregateId]:
-        return {figure for layer in layers for figure in self._figures_of(layer, layer.exact)}
+    def _collect_exact_aggregate_ids(self, layers: Sequence[AggregateLayer]) -> set[_AggregateId]:
+        return {figure for layer in layers for figure in self._list_aggregate_ids(layer, layer.exact)}
 
-    def _growth(self, span: Span, vectors: Sequence[AggregateVectors]) -> SpanExtension:
+    def _create_extension(self, span: Span, vectors: Sequence[AggregateVectors]) -> SpanExtension:
         return SpanExtension(span, vectors, self._context.owners, self._context.least)
 
-    def _grown(self, state: _SpanState) -> _SpanState:
-        span, watched = state.span, self._watched(state.watch)[self._context.owners]
-        known, has_failed = self._figures_in(self._layers[: state.layers]), state.has_failed
+    def _add_pending_layers(self, state: _SpanState) -> _SpanState:
+        span, watched = state.span, self._build_watched_mask(state.watch)[self._context.owners]
+        known, has_failed = self._collect_exact_aggregate_ids(self._layers[: state.layers]), state.has_failed
         for layer in self._layers[state.layers :]:
-            cells, vectors = self._vectors(layer, watched, span.left, known)
-            known.update(self._figures_of(layer, layer.exact))
+            cells, vectors = self._build_new_vectors(layer, watched, span.left, known)
+            known.update(self._list_aggregate_ids(layer, layer.exact))
             if not len(cells):
                 continue
-            growth = self._growth(span, [vectors])
+            growth = self._create_extension(span, [vectors])
             if _needs_sample(state.watch, growth):
-                return self._grown(_SpanState(EMPTY, self._sample(state.watch, []), 0))
-            has_failed |= bool(growth.add(np.arange(len(cells)), has_left=True).any())
-            span = growth.span()
+                return self._add_pending_layers(_SpanState(EMPTY, self._sample_persons(state.watch, []), 0))
+            has_failed |= bool(growth.add_aggregates(np.arange(len(cells)), has_left=True).any())
+            span = growth.to_span()
         return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.aside) > 0)
 
-    def _settled(self, state: _SpanState) -> _SpanState:
+    def _exclude_exposed_persons(self, state: _SpanState) -> _SpanState:
         """Set persons aside until the test passes: for a memory of Comity 0.4, an officer's leave, or a larger k."""
         while len(state.span.prints) < FIGURES_MAX:
-            exposed, aside = self._growth(state.span, []).exposed_persons(), state.watch.aside
+            exposed, aside = self._create_extension(state.span, []).find_exposed_persons(), state.watch.aside
             if not len(exposed):
                 break
             watch = replace(state.watch, aside=np.append(aside, exposed[: 1 + len(aside) // 4]))
-            state = self._grown(_SpanState(EMPTY, watch, 0))
+            state = self._add_pending_layers(_SpanState(EMPTY, watch, 0))
         return state
 
     # The sample
 
-    def _watch_for(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
+    def _choose_watched_persons(
+        self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]
+    ) -> _WatchedPersons:
         """The same watch, unless these layers alone have too many atoms, or a figure with too few watched persons."""
         if watch.share == 1:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
                 return watch
             signature = np.zeros(len(self._context.owners), np.uint64)
             for place, layer in enumerate(layers):
-                signature += mixed(np.arange(layer.end) + (place << 32)).take(self._labels(layer))
-            return watch if len(pd.unique(signature)) <= ATOMS_MAX else self._sample(watch, layers)
+                signature += hash_splitmix64(np.arange(layer.end) + (place << 32)).take(
+                    self._read_cell_labels(layer)
+                )
+            return watch if len(pd.unique(signature)) <= ATOMS_MAX else self._sample_persons(watch, layers)
         if len(watch.added) > ATOMS_MAX:
             return watch
-        watched = self._watched(replace(watch, aside=_WatchedPersons().aside))
+        watched = self._build_watched_mask(replace(watch, aside=_WatchedPersons().aside))
         for layer in layers:
-            cells, persons = self._persons_of_small_cells(layer, watch.share)
+            cells, persons = self._list_persons_in_small_cells(layer, watch.share)
             # Each change builds the span again, so a quarter of the wanted persons is enough.
             needed = np.minimum(np.bincount(cells, minlength=layer.end), self._wanted // 4)
             if (np.bincount(cells[watched[persons]], minlength=layer.end) < needed).any():
-                return self._sample(watch, layers)
+                return self._sample_persons(watch, layers)
         return watch
 
-    def _sample(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
+    def _sample_persons(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
         share = min(watch.share, ATOMS_MAX / len(self._context.owners), 0.5)
-        lots, added = self._lots(), [watch.added]
+        lots, added = self._compute_sampling_keys(), [watch.added]
         for layer in layers if watch.share < 1 else (*self._layers, *layers):
-            cells, persons = self._persons_of_small_cells(layer, share)
+            cells, persons = self._list_persons_in_small_cells(layer, share)
             order = np.lexsort((lots[persons], cells))
-            added.append(persons[order][ranks_in(np.bincount(cells)) < self._wanted])
+            added.append(persons[order][concatenate_ranges(np.bincount(cells)) < self._wanted])
         persons = np.unique(np.concatenate(added))
         persons = persons[lots[persons] >= share]
         return replace(watch, share=share, added=persons[np.argsort(lots[persons])][: ATOMS_MAX + 1])
 
-    def _persons_of_small_cells(self, layer: AggregateLayer, share: float) -> tuple[Array, Array]:
-        return self._persons_in(layer, layer.exact & (layer.sizes * share < _ROWS_OF_PERSON * self._wanted))
+    def _list_persons_in_small_cells(self, layer: AggregateLayer, share: float) -> tuple[Array, Array]:
+        return self._list_cell_person_pairs(
+            layer, layer.exact & (layer.sizes * share < _ROWS_OF_PERSON * self._wanted)
+        )
 
-    def _lots(self) -> Array:
+    def _compute_sampling_keys(self) -> Array:
         """A secret number between 0 and 1 for each person."""
-        return mixed(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
+        return hash_splitmix64(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
 
-    def _watched(self, watch: _WatchedPersons) -> Array:
+    def _build_watched_mask(self, watch: _WatchedPersons) -> Array:
         """Whether each person is watched."""
         watched = (
-            self._lots() < watch.share if watch.share < 1 else np.ones(len(self._context.owners) + 1, bool)
+            self._compute_sampling_keys() < watch.share
+            if watch.share < 1
+            else np.ones(len(self._context.owners) + 1, bool)
         )
         watched[watch.added] = True
         watched[watch.aside] = False
@@ -257,42 +267,42 @@ class SpanBuilder:
 
     # Vectors
 
-    def _labels(self, layer: AggregateLayer) -> Array:
-        return unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
+    def _read_cell_labels(self, layer: AggregateLayer) -> Array:
+        return unpack_cell_labels(self._context.read(layer.planes), layer.end, len(self._context.owners))
 
-    def _persons_in(self, layer: AggregateLayer, is_chosen: Array) -> tuple[Array, Array]:
+    def _list_cell_person_pairs(self, layer: AggregateLayer, is_chosen: Array) -> tuple[Array, Array]:
         """Each of some cells with each of its persons."""
-        labels = self._labels(layer)
+        labels = self._read_cell_labels(layer)
         rows = np.flatnonzero(is_chosen.take(labels) & (self._context.owners > 0))
-        return distinct_pairs(labels[rows], self._context.owners[rows])
+        return find_distinct_pairs(labels[rows], self._context.owners[rows])
 
-    def _coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
+    def _compute_coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
         """The coordinate of each row number, and the two parts of its secret number. Their sums are exact."""
         if amounts not in self._secrets:
             coordinates = np.arange(len(self._context.owners)) << 32
             if amounts:
                 hashes = np.frombuffer(self._context.read(amounts), "<u4")
                 coordinates[: len(hashes)] |= hashes
-            halves = mixed(coordinates ^ self._salt[1]).view(np.int32) >> 6
+            halves = hash_splitmix64(coordinates ^ self._salt[1]).view(np.int32) >> 6
             self._secrets = {amounts: (coordinates, halves[::2] / 2.0**25, halves[1::2] / 2.0**25)}
         return self._secrets[amounts]
 
-    def _vectors(
+    def _build_new_vectors(
         self, layer: AggregateLayer, watched: Array, left: Array, known: set[_AggregateId]
     ) -> tuple[Array, AggregateVectors]:
         """The exact cells of a layer that have not left before, and their vectors on the watched row numbers.
 
         `known` only saves time.
         """
-        if known.issuperset(self._figures_of(layer, layer.exact)):
+        if known.issuperset(self._list_aggregate_ids(layer, layer.exact)):
             nothing = np.zeros(0, np.int64)
             return nothing, AggregateVectors(nothing, nothing, nothing)
-        coordinates, real, imaginary = self._coordinates(layer.amounts or self._amounts)
+        coordinates, real, imaginary = self._compute_coordinates(layer.amounts or self._amounts)
         if self._kind.unit == "persons":
-            cells, persons = self._persons_in(layer, layer.exact)
+            cells, persons = self._list_cell_person_pairs(layer, layer.exact)
             rows = persons - 1
         else:
-            cells, rows = self._labels(layer).astype(np.intp), slice(None)
+            cells, rows = self._read_cell_labels(layer).astype(np.intp), slice(None)
         prints = np.bincount(cells, real[rows], layer.end) + 1j * np.bincount(
             cells, imaginary[rows], layer.end
         )
@@ -303,8 +313,8 @@ class SpanBuilder:
 
     # The cache
 
-    def _cached(self) -> _SpanState | None:
-        arrays = {} if self._is_fresh else self._store.cached_span(self._name)
+    def _load_cached_state(self) -> _SpanState | None:
+        arrays = {} if self._is_fresh else self._store.load_cached_span(self._name)
         if not arrays:
             return None
         layers, rows, owners_crc = arrays["basis"].tolist()
@@ -314,7 +324,7 @@ class SpanBuilder:
         has_failed = bool(np.any(arrays.get("failed", False)))
         return _SpanState(Span(*(arrays[name] for name in Span._fields)), watch, layers, has_failed)
 
-    def _kept(self, state: _SpanState) -> _SpanState:
+    def _cache_state(self, state: _SpanState) -> _SpanState:
         if not self._is_fresh:
             owners, watch = self._context.owners, state.watch
             basis = np.array([state.layers, len(owners), zlib.crc32(owners)])

@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from typing import Final, NamedTuple
 
 from comity.steps.pooling.isolation import IsolationCheck
-from comity.steps.pooling.layers import Array, mixed, np
+from comity.steps.pooling.layers import Array, hash_splitmix64, np
 from comity.steps.tables.pandas_types import pd
 
 FIGURES_MAX: Final = 3_000
@@ -81,14 +81,16 @@ class SpanExtension:
 
     def __init__(self, span: Span, layers: Sequence[AggregateVectors], owners: Array, least: int) -> None:
         self._span, self._owners, self._least = span, owners, least
-        self._coordinates, places = _placed(span.coordinates, layers, len(owners))
+        self._coordinates, places = _index_coordinates(span.coordinates, layers, len(owners))
         # A coordinate that no earlier figure has gets the atom after the last one.
         earlier = np.full(len(self._coordinates), len(span.diagonal))
         earlier[: len(span.atom)] = span.atom
         firsts = np.cumsum([0, *(len(layer.prints) for layer in layers)])
-        signature = mixed(np.arange(len(span.diagonal) + 1))[earlier]
+        signature = hash_splitmix64(np.arange(len(span.diagonal) + 1))[earlier]
         for layer, first, place in zip(layers, firsts, places, strict=False):
-            np.add.at(signature, place, mixed(-1 - first - np.arange(len(layer.prints)))[layer.figure])
+            np.add.at(
+                signature, place, hash_splitmix64(-1 - first - np.arange(len(layer.prints)))[layer.figure]
+            )
         self._atom, distinct = pd.factorize(signature, size_hint=2 * len(span.diagonal))
         self.atoms = len(distinct)
         examples = np.zeros(self.atoms, np.int64)
@@ -111,7 +113,7 @@ class SpanExtension:
     @cached_property
     def _members(self) -> Array:
         members, earlier = np.zeros((self._room, self.atoms), np.uint8), self._span.members
-        for rows in _chunks(len(earlier)):
+        for rows in _iter_slices(len(earlier)):
             members[rows] = np.unpackbits(earlier[rows], 1, len(self._span.diagonal) + 1).take(
                 self._parent, 1
             )
@@ -121,13 +123,13 @@ class SpanExtension:
     def _isolation(self) -> IsolationCheck:
         return IsolationCheck(self._atom, self._owners[self._coordinates >> 32], self.atoms, self._least)
 
-    def add(self, order: Array, *, has_left: bool = False) -> Array:
+    def add_aggregates(self, order: Array, *, has_left: bool = False) -> Array:
         """Add each figure in turn, if it passes. Returns the verdicts by figure. One that `has_left` is not tested."""
         verdicts = np.zeros(len(self._new_prints), np.uint8)
         rank_max = FIGURES_MAX if has_left else min(FIGURES_MAX, self._rank + NEW_FIGURES_MAX)
-        for batch in (order[rows] for rows in _chunks(len(order))):
-            vectors = self._vectors(batch)
-            remainders, weights = self._remainders(vectors)
+        for batch in (order[rows] for rows in _iter_slices(len(order))):
+            vectors = self._build_dense_vectors(batch)
+            remainders, weights = self._compute_residuals(vectors)
             added: list[int] = []
             for place, figure in enumerate(batch):
                 for _ in range(2 if added else 0):
@@ -149,7 +151,9 @@ class SpanExtension:
                     weights[place, self._rank] = 1
                     remainders[place] /= square**0.5
                     weights[place] /= square**0.5
-                    if self._extend(vectors[place], remainders[place], weights[place], has_left=has_left):
+                    if self._try_extend_basis(
+                        vectors[place], remainders[place], weights[place], has_left=has_left
+                    ):
                         self._prints[self._rank - 1] = self._new_prints[figure]
                         added.append(place)
                     else:
@@ -159,7 +163,7 @@ class SpanExtension:
         )
         return verdicts
 
-    def _vectors(self, figures: Array) -> Array:
+    def _build_dense_vectors(self, figures: Array) -> Array:
         places = np.full(len(self._new_prints), -1)
         places[figures] = np.arange(len(figures))
         vectors = np.zeros((len(figures), self.atoms), np.uint8)
@@ -168,7 +172,7 @@ class SpanExtension:
             vectors[places[figure[is_chosen]], atom[is_chosen]] = 1
         return vectors
 
-    def _remainders(self, vectors: Array) -> tuple[Array, Array]:
+    def _compute_residuals(self, vectors: Array) -> tuple[Array, Array]:
         """The part of each vector that is orthogonal to the span, and the weights of the basis that it has added."""
         rank, remainders = self._rank, vectors.astype(float)
         factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._room))
@@ -176,40 +180,42 @@ class SpanExtension:
         for _ in range(2 if rank else 0):
             weighted = remainders * self._sizes
             overlaps = np.zeros((len(vectors), rank))
-            for columns, members in self._blocks():
+            for columns, members in self._iter_basis_blocks():
                 overlaps += weighted[:, columns] @ members.T
             parts = overlaps @ factor.T @ factor
             weights[:, :rank] -= parts
-            for columns, members in self._blocks():
+            for columns, members in self._iter_basis_blocks():
                 remainders[:, columns] -= parts @ members
         return remainders, weights
 
-    def _blocks(self) -> Iterator[tuple[slice, Array]]:
+    def _iter_basis_blocks(self) -> Iterator[tuple[slice, Array]]:
         """The basis on some atoms at a time, so that it stays in the processor's cache."""
-        for columns in _chunks(self.atoms, max(_BATCH, _BLOCK // self._rank)):
+        for columns in _iter_slices(self.atoms, max(_BATCH, _BLOCK // self._rank)):
             yield columns, self._members[: self._rank, columns].astype(float)
 
-    def _extend(self, vector: Array, direction: Array, weights: Array, *, has_left: bool) -> bool:
+    def _try_extend_basis(self, vector: Array, direction: Array, weights: Array, *, has_left: bool) -> bool:
         rank = self._rank + 1
         self._members[rank - 1], self._factor[rank - 1] = vector, weights
         merged, diagonal = pd.factorize(2 * self._merged + vector)[0], self._diagonal + direction**2
-        passes = has_left or self._isolation.passes(merged, diagonal, partial(self._projection, rank))
+        passes = has_left or self._isolation.is_safe(
+            merged, diagonal, partial(self._compute_projection, rank)
+        )
         if passes:
             self._merged, self._diagonal, self._rank = merged, diagonal, rank
         return passes
 
-    def _projection(self, rank: int, atoms: Array) -> Array:
+    def _compute_projection(self, rank: int, atoms: Array) -> Array:
         basis = self._factor[:rank, :rank] @ self._members[:rank, atoms].astype(float)
         return basis.T @ basis
 
-    def exposed_persons(self) -> Array:
+    def find_exposed_persons(self) -> Array:
         """Nobody if the span passes the test. Otherwise the persons in its rare atoms, the most exposed first."""
         merged = pd.factorize(self._merged)[0]
-        if self._isolation.passes(merged, self._diagonal, partial(self._projection, self._rank)):
+        if self._isolation.is_safe(merged, self._diagonal, partial(self._compute_projection, self._rank)):
             return np.zeros(0, np.int64)
-        return self._isolation.most_exposed(merged, self._diagonal)
+        return self._isolation.rank_exposed_persons(merged, self._diagonal)
 
-    def span(self) -> Span:
+    def to_span(self) -> Span:
         """The span with the added figures, and only the atoms that they separate."""
         rank, (merged, distinct) = self._rank, pd.factorize(self._merged)
         examples = np.zeros(len(distinct), np.int64)
@@ -225,11 +231,13 @@ class SpanExtension:
         )
 
 
-def _chunks(length: int, size: int = _BATCH) -> Iterator[slice]:
+def _iter_slices(length: int, size: int = _BATCH) -> Iterator[slice]:
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
-def _placed(known: Array, layers: Sequence[AggregateVectors], rows: int) -> tuple[Array, list[Array]]:
+def _index_coordinates(
+    known: Array, layers: Sequence[AggregateVectors], rows: int
+) -> tuple[Array, list[Array]]:
     """The known coordinates and the new ones, and the places of each layer's coordinates among them."""
     latest = np.full(rows, -1)
     latest[known >> 32] = np.arange(len(known))
@@ -238,13 +246,13 @@ def _placed(known: Array, layers: Sequence[AggregateVectors], rows: int) -> tupl
         place = latest[layer.coordinate >> 32]
         others = np.flatnonzero(known[place] != layer.coordinate) if len(known) else np.arange(len(place))
         if len(others):
-            place[others], known = _looked_up_or_added(known, layer.coordinate[others])
+            place[others], known = _find_or_add_coordinates(known, layer.coordinate[others])
             latest[layer.coordinate[others] >> 32] = place[others]
         places.append(place)
     return known, places
 
 
-def _looked_up_or_added(known: Array, coordinates: Array) -> tuple[Array, Array]:
+def _find_or_add_coordinates(known: Array, coordinates: Array) -> tuple[Array, Array]:
     if not len(known) and (coordinates[1:] > coordinates[:-1]).all():
         return np.arange(len(coordinates)), coordinates
     places, distinct = pd.factorize(np.concatenate([known, coordinates]))

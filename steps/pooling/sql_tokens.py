@@ -56,7 +56,7 @@ _INSTEAD: Final = {
 _CONSTANTS: Final = {TokenType.STRING: "'", TokenType.NUMBER: "0", TokenType.IDENTIFIER: '"'}
 
 
-def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
+def sanitize_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
     """The tokens for the parser, without comments and last semicolons. Raises: QuestionError."""
     words = [
         _CONSTANTS.get(token.token_type) or " ".join(sql[token.start : token.end + 1].upper().split())
@@ -71,14 +71,16 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
         )
     padded = ["", "", *words, "", "", "", "", ""]
     plain = [
-        Token(*_plain(token, padded[place : place + 8]), token.line, token.col, token.start, token.end)
+        Token(
+            *_sanitize_token(token, padded[place : place + 8]), token.line, token.col, token.start, token.end
+        )
         for place, token in enumerate(tokens[: len(words)])
     ]
-    _require_flat(words)
+    _validate_nesting_and_clauses(words)
     return plain
 
 
-def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
+def _sanitize_token(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     earlier, before, word, after = around[:4]
     if instead := _INSTEAD.get(word) or _INSTEAD.get(f"{word} {after}"):
         raise PooledQueryError(f"Pooled queries do not support {word}. {instead}")
@@ -100,7 +102,7 @@ def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     return TokenType.STRING if (earlier, before) == ("EXTRACT", "(") else TokenType.IDENTIFIER, token.text
 
 
-def _require_flat(words: Sequence[str]) -> None:
+def _validate_nesting_and_clauses(words: Sequence[str]) -> None:
     opened, clauses = list[str](), Counter[str]()
     for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
         if word in ("(", "CASE"):
@@ -129,7 +131,7 @@ def _require_flat(words: Sequence[str]) -> None:
         raise PooledQueryError(TOO_DEEP)
 
 
-def selected_texts(sql: str, tokens: Sequence[Token]) -> list[str]:
+def extract_select_items(sql: str, tokens: Sequence[Token]) -> list[str]:
     """Each item of the SELECT as it is written, without comments."""
     texts, depth, end = [""], 0, 0
     for token in tokens[1:]:

@@ -13,7 +13,14 @@ from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImpo
 
 from comity.protocol.pooling.aggregates import PooledQueryError
 from comity.protocol.pooling.records import QUESTION_CHARS_MAX
-from comity.steps.pooling.sql_tokens import CALL, EXAMPLE, ONE_TABLE, TOO_DEEP, plain_tokens, selected_texts
+from comity.steps.pooling.sql_tokens import (
+    CALL,
+    EXAMPLE,
+    ONE_TABLE,
+    TOO_DEEP,
+    extract_select_items,
+    sanitize_tokens,
+)
 
 DEPTH_MAX: Final = 40
 """Operators within each other. All walks of a tree recurse."""
@@ -108,8 +115,8 @@ class SqlNode:
     def __post_init__(self) -> None:
         object.__setattr__(self, "size", 1 + len(self.text) + sum(part.size for part in self.parts))
         object.__setattr__(self, "depth", 1 + max((part.depth for part in self.parts), default=0))
-        require_small([self])
-        _require_shallow(self.depth)
+        require_within_size_limit([self])
+        _require_within_depth_limit(self.depth)
 
     def walk(self) -> Iterator[SqlNode]:
         waiting: list[SqlNode] = [self]
@@ -117,17 +124,17 @@ class SqlNode:
             yield (node := waiting.pop())
             waiting += reversed(node.parts)
 
-    def texts(self, kind: str) -> list[str]:
+    def collect_texts(self, kind: str) -> list[str]:
         """The distinct texts of all nodes of one kind."""
         return list(dict.fromkeys(node.text for node in self.walk() if node.kind == kind))
 
 
-def _require_shallow(depth: int) -> None:
+def _require_within_depth_limit(depth: int) -> None:
     if depth > DEPTH_MAX:
         raise PooledQueryError(TOO_DEEP)
 
 
-def require_small(nodes: Iterable[SqlNode]) -> None:
+def require_within_size_limit(nodes: Iterable[SqlNode]) -> None:
     if sum(node.size for node in nodes) > SIZE_MAX:
         raise PooledQueryError(TOO_DEEP)
 
@@ -162,16 +169,16 @@ class ParsedSelect:
     describes: bool
 
 
-def read_select(sql: str) -> ParsedSelect:
+def parse_select(sql: str) -> ParsedSelect:
     """Raises: QuestionError: the text is not a SELECT of the allowed forms."""
-    tree, texts, describes = _parsed(sql.removeprefix("\ufeff"))
+    tree, texts, describes = _parse_with_sqlglot(sql.removeprefix("\ufeff"))
     for node in tree.walk():
-        _require_allowed(node)
+        _require_allowed_node(node)
     clauses = {name: clause for name, clause in tree.args.items() if clause}
     table: Any = clauses["from_"].this if "from_" in clauses else None
-    if (_kind(table), _kind(getattr(table, "this", None))) != ("Table", "Identifier"):
+    if (_get_class_name(table), _get_class_name(getattr(table, "this", None))) != ("Table", "Identifier"):
         raise PooledQueryError(f"The query does not specify a table. For example: {EXAMPLE}")
-    read = _TreeConverter(table.alias_or_name).read
+    read = _TreeConverter(table.alias_or_name).convert_node
     groups, order = (clauses[name].expressions if name in clauses else () for name in ("group", "order"))
     if max(len(texts), len(groups), len(order)) > ITEMS_MAX:
         raise PooledQueryError(TOO_DEEP)
@@ -181,19 +188,20 @@ def read_select(sql: str) -> ParsedSelect:
         )
     where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
     limit, offset = (
-        _whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset")
+        _parse_limit_or_offset(read(clauses[name].expression)) if name in clauses else None
+        for name in ("limit", "offset")
     )
     is_all = "group" in clauses and clauses["group"].args.get("all")
     selected = zip(tree.expressions, texts, strict=True)
     items = [SelectItem(read(item.unalias()), item.alias, text) for item, text in selected]
     group_keys = [*([ALL] if is_all else []), *map(read, groups)]
-    sort_keys = [(read(key.this), _direction(key)) for key in order]
+    sort_keys = [(read(key.this), _format_sort_direction(key)) for key in order]
     return ParsedSelect(
         table.name, items, where, group_keys, having, sort_keys, limit, offset or 0, describes
     )
 
 
-def _parsed(sql: str) -> tuple[Any, list[str], bool]:
+def _parse_with_sqlglot(sql: str) -> tuple[Any, list[str], bool]:
     if len(sql) > QUESTION_CHARS_MAX:
         raise PooledQueryError(
             f"A pooled query can be at most {QUESTION_CHARS_MAX:,} characters long. Split it into several"
@@ -205,11 +213,11 @@ def _parsed(sql: str) -> tuple[Any, list[str], bool]:
     try:
         written = dialect.tokenize(sql)
         describes = [sql[token.start : token.end + 1].upper() for token in written[:1]] == ["DESCRIBE"]
-        tokens = plain_tokens(sql, written[1:] if describes else written)
-        spelled = [plain for token in tokens for plain in _spelled_out(token)]
+        tokens = sanitize_tokens(sql, written[1:] if describes else written)
+        spelled = [plain for token in tokens for plain in _expand_null_shorthand(token)]
         if _UNCLEAR.search(" ".join(token.token_type.name for token in spelled)):
             raise PooledQueryError(_BRACKETS)
-        return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens), describes
+        return dialect.parser().parse(spelled, sql)[0], extract_select_items(sql, tokens), describes
     except TokenError as exc:
         raise PooledQueryError("Cannot parse the SQL. Check for an unterminated quote or comment.") from exc
     except RecursionError as exc:
@@ -223,44 +231,44 @@ def _parsed(sql: str) -> tuple[Any, list[str], bool]:
         ) from exc
 
 
-def _spelled_out(token: Token) -> list[Token]:
+def _expand_null_shorthand(token: Token) -> list[Token]:
     words = _SPELLED_OUT.get(token.token_type.name, ())
     return [
         Token(TokenType[word], word, token.line, token.col, token.start, token.end) for word in words
     ] or [token]
 
 
-def _kind(node: object) -> str:
+def _get_class_name(node: object) -> str:
     return type(node).__name__
 
 
-def _refusal(what: str) -> PooledQueryError:
+def _build_unsupported_error(what: str) -> PooledQueryError:
     instead = _INSTEAD.get(what, f"An example of a valid query is: {EXAMPLE}")
     return PooledQueryError(f"Pooled queries do not support this SQL construct ({what.lower()}). {instead}")
 
 
-def _require_allowed(node: Any) -> None:
-    if _kind(node) not in _ARGUMENTS:
-        raise _refusal(_kind(node))
+def _require_allowed_node(node: Any) -> None:
+    if _get_class_name(node) not in _ARGUMENTS:
+        raise _build_unsupported_error(_get_class_name(node))
     arguments = {name for name, value in node.args.items() if value}
-    if unknown := arguments.difference(_ARGUMENTS[_kind(node)].split()):
-        raise _refusal(min(unknown))
+    if unknown := arguments.difference(_ARGUMENTS[_get_class_name(node)].split()):
+        raise _build_unsupported_error(min(unknown))
     # DuckDB and sqlglot agree on the order of two tests only if the outer one is IS, or the only comparison.
-    parent = _kind(node.parent)
+    parent = _get_class_name(node.parent)
     if parent in COMPARISONS:
-        is_unclear = _kind(node) in COMPARISONS
+        is_unclear = _get_class_name(node) in COMPARISONS
     else:
         is_operand = parent in (*_BINARY, "Neg", "Between") or (parent, node.arg_key) == ("In", "this")
-        is_unclear = is_operand and parent != "Is" and _kind(node) in _TESTS
+        is_unclear = is_operand and parent != "Is" and _get_class_name(node) in _TESTS
     if is_unclear:
         raise PooledQueryError(_BRACKETS)
 
 
-def _direction(key: Any) -> str:
+def _format_sort_direction(key: Any) -> str:
     return f"{'DESC' if key.args.get('desc') else 'ASC'} NULLS {'FIRST' if key.args.get('nulls_first') else 'LAST'}"
 
 
-def _whole(node: SqlNode) -> int:
+def _parse_limit_or_offset(node: SqlNode) -> int:
     if node.kind != "number" or not node.text.isdecimal():
         raise PooledQueryError("LIMIT and OFFSET require an integer, such as LIMIT 10.")
     return int(node.text)
@@ -270,48 +278,53 @@ def _whole(node: SqlNode) -> int:
 class _TreeConverter:
     table: str
 
-    def read(self, node: Any, depth: int = 0) -> SqlNode:
-        def parts(*nodes: Any) -> tuple[SqlNode, ...]:
-            return tuple(self.read(part, depth + 1) for part in nodes)
+    def convert_node(self, node: Any, depth: int = 0) -> SqlNode:
+        def convert_children(*nodes: Any) -> tuple[SqlNode, ...]:
+            return tuple(self.convert_node(part, depth + 1) for part in nodes)
 
-        _require_shallow(depth)
-        match kind := _kind(node := _with_is_last(node)):
+        _require_within_depth_limit(depth)
+        match kind := _get_class_name(node := _fix_is_operator_precedence(node)):
             case _ if kind in _BINARY:
-                binary = SqlNode(_BINARY[kind], parts(node.this, node.expression))
+                binary = SqlNode(_BINARY[kind], convert_children(node.this, node.expression))
                 return SqlNode("NOT", (binary,)) if node.args.get("negate") else binary
             case "And" | "Or":
-                return SqlNode(kind.upper(), parts(*node.flatten(unnest=False)))
+                return SqlNode(kind.upper(), convert_children(*node.flatten(unnest=False)))
             case "Paren" | "Not" | "Neg" | "Cast":
-                return _unary(node, *parts(node.this))
+                return _convert_unary(node, *convert_children(node.this))
             case "In" if node.expressions:
-                return SqlNode("IN", parts(node.this, *node.expressions))
+                return SqlNode("IN", convert_children(node.this, *node.expressions))
             case "Between":
-                return SqlNode("BETWEEN", parts(node.this, node.args["low"], node.args["high"]))
+                return SqlNode("BETWEEN", convert_children(node.this, node.args["low"], node.args["high"]))
             case "Distinct":
-                return SqlNode("distinct", parts(*node.expressions))
+                return SqlNode("distinct", convert_children(*node.expressions))
             case "Anonymous":
-                return _call(node.name.removeprefix(CALL), parts(*node.expressions))
+                return _normalize_function_call(
+                    node.name.removeprefix(CALL), convert_children(*node.expressions)
+                )
             case "Window":
-                return SqlNode("over", parts(node.this, *(node.args.get("partition_by") or ())))
+                return SqlNode("over", convert_children(node.this, *(node.args.get("partition_by") or ())))
             case "Extract":
-                return _call("date_part", parts(node.this, node.expression))
-            case "WithinGroup" if _kind(node.expression) == "Order":
+                return _normalize_function_call("date_part", convert_children(node.this, node.expression))
+            case "WithinGroup" if _get_class_name(node.expression) == "Order":
                 keys = node.expression.expressions
-                return _percentile(parts(node.this, *(key.this for key in keys)), [*map(_direction, keys)])
+                return _convert_percentile_to_quantile(
+                    convert_children(node.this, *(key.this for key in keys)),
+                    [*map(_format_sort_direction, keys)],
+                )
             case "Case":
-                subject = parts(node.this) if node.this else ()
-                pairs = (parts(branch.this, branch.args["true"]) for branch in node.args["ifs"])
+                subject = convert_children(node.this) if node.this else ()
+                pairs = (convert_children(branch.this, branch.args["true"]) for branch in node.args["ifs"])
                 branches = [
                     (SqlNode("=", (*subject, test)) if subject else test, value) for test, value in pairs
                 ]
-                last = parts(node.args["default"]) if node.args.get("default") else (NULL,)
+                last = convert_children(node.args["default"]) if node.args.get("default") else (NULL,)
                 return SqlNode("case", (*(part for branch in branches for part in branch), *last))
             case _:
-                return self._leaf(node)
+                return self._convert_leaf(node)
 
-    def _leaf(self, node: Any) -> SqlNode:
-        match _kind(node):
-            case "Column" if _kind(node.this) == "Identifier":
+    def _convert_leaf(self, node: Any) -> SqlNode:
+        match _get_class_name(node):
+            case "Column" if _get_class_name(node.this) == "Identifier":
                 if node.table.casefold() not in ("", self.table.casefold()):
                     raise PooledQueryError(
                         f"The query has no table named {node.table!r:.80}. Use the unqualified column name,"
@@ -336,24 +349,24 @@ class _TreeConverter:
             case "Star":
                 return SqlNode("star")
             case other:
-                raise _refusal(other)
+                raise _build_unsupported_error(other)
 
 
-def _with_is_last(node: Any) -> Any:
+def _fix_is_operator_precedence(node: Any) -> Any:
     """DuckDB reads `a > b IS TRUE` as `(a > b) IS TRUE`. Most releases of sqlglot give IS only the right operand."""
-    if _kind(node) not in COMPARISONS:
+    if _get_class_name(node) not in COMPARISONS:
         return node
     outer = node.expression
-    test = outer.this if _kind(outer) == "Not" else outer
-    if _kind(test) != "Is":
+    test = outer.this if _get_class_name(outer) == "Not" else outer
+    if _get_class_name(test) != "Is":
         return node
     compared = type(node)(this=node.this.copy(), expression=test.this.copy())
     regrouped = type(test)(this=compared, expression=test.expression.copy(), negate=test.args.get("negate"))
     return regrouped if outer is test else type(outer)(this=regrouped)
 
 
-def _unary(node: Any, operand: SqlNode) -> SqlNode:
-    match _kind(node):
+def _convert_unary(node: Any, operand: SqlNode) -> SqlNode:
+    match _get_class_name(node):
         case "Not":
             return SqlNode("NOT", (operand,))
         case "Neg" if operand.kind == "number":
@@ -373,7 +386,7 @@ def _unary(node: Any, operand: SqlNode) -> SqlNode:
             return operand
 
 
-def _call(written: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
+def _normalize_function_call(written: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
     name = _SYNONYMS.get(written.lower(), written.lower())
     match name, arguments:
         case "date_part", (SqlNode("string", _, unit), day) if unit.lower() in ("year", "quarter", "month"):
@@ -386,7 +399,7 @@ def _call(written: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
             return SqlNode("call", arguments, name)
 
 
-def _percentile(parts: tuple[SqlNode, ...], directions: list[str]) -> SqlNode:
+def _convert_percentile_to_quantile(parts: tuple[SqlNode, ...], directions: list[str]) -> SqlNode:
     match parts, directions:
         case (SqlNode("call", (share,), "percentile_cont" | "percentile_disc" as name), column), [
             "ASC NULLS LAST"

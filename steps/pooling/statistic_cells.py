@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from comity.protocol.pooling.intervals import common_ends, intervals
+from comity.protocol.pooling.intervals import find_common_interval_ends, iter_interval_counts
 from comity.protocol.pooling.merging import (
     PooledBins,
     PooledCell,
@@ -17,21 +17,23 @@ from comity.protocol.pooling.merging import (
     PooledSum,
 )
 from comity.protocol.pooling.response_validation import GroupValues
-from comity.protocol.pooling.table_one import count_of, share_of, within
+from comity.protocol.pooling.table_one import bound_counts_by_total, estimate_count, estimate_share
 from comity.steps.pooling.compiler import CompiledPooledQuery, Statistic
-from comity.steps.pooling.group_and_filter_sql import key_or_measure
+from comity.steps.pooling.group_and_filter_sql import require_key_or_measure
 
 
-def by_statistic(compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult) -> PooledResult:
+def compute_statistic_rows(
+    compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
+) -> PooledResult:
     """The rows of `source`, with a cell for each statistic. `source` is `pooled`, or one site with the same rows."""
     if compiled.is_histogram:
-        return replace(source, rows=tuple(_histogram(compiled, source, pooled)))
-    columns = [_cells(statistic, source) for statistic in compiled.statistics]
+        return replace(source, rows=tuple(_iter_histogram_rows(compiled, source, pooled)))
+    columns = [_compute_statistic_cells(statistic, source) for statistic in compiled.statistics]
     pairs = zip(source.rows, zip(*columns, strict=True), strict=True)
     return replace(source, rows=tuple(PooledRow(row.group, cells) for row, cells in pairs))
 
 
-def _cells(statistic: Statistic, source: PooledResult) -> Sequence[PooledCell]:
+def _compute_statistic_cells(statistic: Statistic, source: PooledResult) -> Sequence[PooledCell]:
     own = [row.cells[statistic.figure] for row in source.rows]
     if statistic.over is None:
         return own
@@ -50,25 +52,27 @@ def _cells(statistic: Statistic, source: PooledResult) -> Sequence[PooledCell]:
         places[key].append(place)
     for key, members in places.items():
         total = totals.get(key, absent)
-        counts = within(count_of(total), [count_of(own[place]) for place in members])
+        counts = bound_counts_by_total(
+            estimate_count(total), [estimate_count(own[place]) for place in members]
+        )
         for place, count in zip(members, counts, strict=True):
-            share = share_of(count, count_of(total))
+            share = estimate_share(count, estimate_count(total))
             sites = tuple(site for site in total.sites if share.is_point or site in own[place].sites)
             own[place] = PooledCount(sites, (), share.is_point, repr(share.low), repr(share.high))
     return own
 
 
-def _histogram(
+def _iter_histogram_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> Iterator[PooledRow]:
     """A row for each interval. Its group ends with the two bounds of the interval."""
-    edges = key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
+    edges = require_key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")
     for row, of_all in zip(source.rows, pooled.rows, strict=True):
         cell, common = row.cells[0], of_all.cells[0]
         if isinstance(cell, PooledBins) and isinstance(common, PooledBins):
             is_whole = len(cell.sites) == len(source.sites) + len(source.missing)
-            for span in intervals(cell, common_ends(common, len(edges))):
+            for span in iter_interval_counts(cell, find_common_interval_ends(common, len(edges))):
                 high = span.high if is_whole else None
                 count = PooledCount(cell.sites, (), span.low == high, span.low, high)
                 yield PooledRow((*row.group, bounds[span.first], bounds[span.last + 1]), (count,))

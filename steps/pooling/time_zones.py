@@ -19,10 +19,10 @@ _ZONED: Final = (
 _DAY_S: Final = 86_400
 
 
-def require_zone(zone: str) -> None:
+def require_known_time_zone(zone: str) -> None:
     """Raise `ConfigError` unless the zone is empty or known."""
     try:
-        days_of_times(pa.array([0], pa.timestamp("s", "UTC")), zone)
+        convert_timestamps_to_dates(pa.array([0], pa.timestamp("s", "UTC")), zone)
     except pa.ArrowInvalid:
         raise ConfigError(
             f"The time zone {zone!r} is not available on the node's machine. Pass --time-zone with a name"
@@ -30,14 +30,14 @@ def require_zone(zone: str) -> None:
         ) from None
 
 
-def has_zone(cells: Any) -> bool:
+def has_time_zone(cells: Any) -> bool:
     """Whether a column has a time with a zone, by its type or in a text."""
     if cells.type in TEXTS:
         return bool(pc.any(pc.match_substring_regex(pc.unique(cells), _ZONED)).as_py())
     return bool(getattr(cells.type, "tz", None))
 
 
-def zone_used(columns: Sequence[str], zone: str) -> list[str]:
+def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
     """A sentence if some columns have times with a zone."""
     names = ", ".join(map(repr, columns))
     if zone:
@@ -53,7 +53,7 @@ def zone_used(columns: Sequence[str], zone: str) -> list[str]:
     return [sentence] if columns else []
 
 
-def other_days(earlier: str) -> str:
+def explain_time_zone_change(earlier: str) -> str:
     """Why the memory does not recognise a table whose earlier answers had another zone."""
     zone = earlier or "the file's time zone (often UTC for Parquet)"
     return (
@@ -63,7 +63,7 @@ def other_days(earlier: str) -> str:
     )
 
 
-def days_of_times(times: Any, zone: str) -> Any:
+def convert_timestamps_to_dates(times: Any, zone: str) -> Any:
     """The days of a column of timestamps. A time without a zone keeps its day."""
     if not (zone and times.type.tz):
         return times.cast(pa.date32(), safe=False)
@@ -75,18 +75,20 @@ def days_of_times(times: Any, zone: str) -> Any:
     return pc.max_element_wise(days, date.min, skip_nulls=False)
 
 
-def days_of_texts(texts: Any, shown: Any, zone: str) -> Any:
+def convert_timestamp_strings_to_dates(texts: Any, shown: Any, zone: str) -> Any:
     """The days of texts, from the days that they show. A text without a zone keeps its day."""
     if not zone:
         return shown
     parts = pc.extract_regex(texts, _ZONED)
 
-    def seconds(name: str, size: int) -> Any:
+    def extract_seconds(name: str, size: int) -> Any:
         return pc.multiply(pc.utf8_lpad(pc.struct_field(parts, name), 1, "0").cast(pa.int64()), size)
 
-    clock = pc.add(pc.add(seconds("hour", 3_600), seconds("minute", 60)), seconds("second", 1))
-    offset = pc.add(seconds("hours", 3_600), seconds("minutes", 60))
+    clock = pc.add(
+        pc.add(extract_seconds("hour", 3_600), extract_seconds("minute", 60)), extract_seconds("second", 1)
+    )
+    offset = pc.add(extract_seconds("hours", 3_600), extract_seconds("minutes", 60))
     offset = pc.if_else(pc.equal(pc.struct_field(parts, "sign"), "-"), pc.negate(offset), offset)
     midnight = pc.multiply(shown.cast(pa.int32()).cast(pa.int64()), _DAY_S)
     instants = pc.add(midnight, pc.subtract(clock, offset)).cast(pa.timestamp("s", "UTC"))
-    return pc.coalesce(days_of_times(instants, zone), shown)
+    return pc.coalesce(convert_timestamps_to_dates(instants, zone), shown)

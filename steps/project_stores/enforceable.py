@@ -14,11 +14,11 @@ from types import NoneType
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepResponse
-from comity.protocol.serialization.name_escaping import with_article
-from comity.steps.enforcement.column_names import any_case, named
-from comity.steps.enforcement.obligations import NAMED_MAX, withholds
+from comity.protocol.serialization.name_escaping import add_indefinite_article
+from comity.steps.enforcement.column_names import any_case, find_matching_columns
+from comity.steps.enforcement.obligations import NAMED_MAX, is_withholding_data
 from comity.steps.project_stores.stored_content import DATA, DataLocation
-from comity.steps.tables.formats import as_sentence, is_spark_frame
+from comity.steps.tables.formats import as_sentence, is_spark_frame_class
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
@@ -27,12 +27,12 @@ NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
 
 
-def no_table(kind: type) -> str:
+def describe_non_table_return(kind: type) -> str:
     """Say that a function's value of this class is not a table."""
     return (
         "its function returns no value"
         if kind is NoneType
-        else f"its function returns {with_article(kind.__name__)} instead of a table"
+        else f"its function returns {add_indefinite_article(kind.__name__)} instead of a table"
     )
 
 
@@ -60,11 +60,13 @@ class ValueSummary:
     hashes: bool = True
     count: Callable[[], int] | None = None
 
-    def older_columns(self, stored: Sequence[str], rows: int) -> Sequence[str]:
+    def list_columns_with_older_data(self, stored: Sequence[str], rows: int) -> Sequence[str]:
         """The columns of a stored table with so many rows that show values which this value has not brought."""
         if self.is_counted and rows > self.rows:
             return stored
-        return [name for name in stored if self.names is not None and not named(self.names, name)]
+        return [
+            name for name in stored if self.names is not None and not find_matching_columns(self.names, name)
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,37 +85,39 @@ class OutputUnderPermit:
     place: DataLocation | None
 
     @property
-    def restricts(self) -> bool:
-        return withholds(self.permitted)
+    def is_restricted(self) -> bool:
+        return is_withholding_data(self.permitted)
 
     @property
     def is_strict(self) -> bool:
         """Whether a policy limits the content, so that a result which nobody has seen gets no record."""
-        return self.restricts or (bool(self.permitted.columns) and not self.declared)
+        return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 
     @property
-    def must_see(self) -> bool:
+    def requires_inspection(self) -> bool:
         """Whether a result gets no record unless Comity has seen its columns."""
         return self.is_strict or bool(self.permitted.ended)
 
-    def needs_place(self, kind: type) -> bool:
+    def needs_declared_location(self, kind: type) -> bool:
         """Whether only the declared place can show the columns of an output with such a value."""
-        return self.must_see and not self.restricts and issubclass(kind, NO_ROWS)
+        return self.requires_inspection and not self.is_restricted and issubclass(kind, NO_ROWS)
 
-    def obstacle(self, kind: type, *, is_held: bool = False) -> str:
+    def explain_unenforceable(self, kind: type, *, is_held: bool = False) -> str:
         """Why an output with a value of this class cannot be held to the permit; empty if it may be possible.
 
         Args:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = no_table(kind)
-        if self.needs_place(kind) and self.place is None:
-            return self.unseen(what)
-        may_hide_class = self._undeclared() and self.place is None and issubclass(kind, NO_ROWS)
-        if may_hide_class and self._allows_declared():
-            return self.unseen(what)
-        if not self.restricts or kind is object or is_held or is_spark_frame(kind):
+        what = describe_non_table_return(kind)
+        if self.needs_declared_location(kind) and self.place is None:
+            return self.explain_uninspectable_columns(what)
+        may_hide_class = (
+            self._describe_undeclared_columns() and self.place is None and issubclass(kind, NO_ROWS)
+        )
+        if may_hide_class and self._allows_all_declared_columns():
+            return self.explain_uninspectable_columns(what)
+        if not self.is_restricted or kind is object or is_held or is_spark_frame_class(kind):
             return ""
         why = f"Comity cannot remove the withheld data, because {what}. Return a table instead."
         if kind is NoneType:
@@ -122,22 +126,26 @@ class OutputUnderPermit:
                 " with comity.Table."
             )
         else:
-            from comity.steps.enforcement.original_types import can_keep, no_restriction_of
+            from comity.steps.enforcement.original_types import can_restrict_type, explain_unrestrictable_type
 
-            why = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or why
+            why = (
+                ""
+                if can_restrict_type(kind, self.permitted)
+                else explain_unrestrictable_type(kind, self.permitted) or why
+            )
         return why and f"The permit allows only part of {self.permitted.asset} to be written. {why}"
 
-    def unseen(self, why: str) -> str:
+    def explain_uninspectable_columns(self, why: str) -> str:
         """The sentence for a result whose columns Comity cannot compare with those of the permit."""
         asset = self.permitted.asset
         cure = f"Return a table, or specify the table's location in the asset's `{DATA}` metadata."
-        if not (classed := self._undeclared()):
+        if not (classed := self._describe_undeclared_columns()):
             listed = f"The policy lists the allowed columns of {asset}"
             return f"{listed}, but Comity cannot inspect the asset's columns, because {why}. {cure}"
         other = (
             "Alternatively, build the asset from a table that has no such columns, or ask the data"
             " owner to list them under `plain` in the asset's policy entry."
-            if self.restricts
+            if self.is_restricted
             else "Alternatively, declare those columns too, so that they keep their data classes."
         )
         return (
@@ -145,7 +153,7 @@ class OutputUnderPermit:
             f" that those values were removed, because {why}. {cure} {other}"
         )
 
-    def _undeclared(self) -> str:
+    def _describe_undeclared_columns(self) -> str:
         """The classed columns that the definition leaves out, in words."""
         declared = set(map(any_case, self.declared))
         phrases = [
@@ -155,11 +163,11 @@ class OutputUnderPermit:
         ]
         return ", ".join(phrases[:NAMED_MAX])
 
-    def _allows_declared(self) -> bool:
+    def _allows_all_declared_columns(self) -> bool:
         """Whether the permit allows all that the definition declares."""
         return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
 
-    def after_work(self, text: str, value: object = None) -> str:
+    def format_post_run_refusal(self, text: str, value: object = None) -> str:
         """The reason of a refusal, for a function that has run and may have stored data by itself."""
         place = value if isinstance(value, PurePath) else self.place
         where = "wherever the function writes"
@@ -172,11 +180,11 @@ class OutputUnderPermit:
             f" {where}."
         )
 
-    def rules(self) -> str:
+    def describe_withholding_reasons(self) -> str:
         """The reasons for which columns are left out, with the names of their rules."""
         reasons = {
-            cause.in_words()
-            + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.in_words() else ""): None
+            cause.describe()
+            + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.describe() else ""): None
             for cause in self.answer.causes
         }
         return (

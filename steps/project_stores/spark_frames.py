@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Any
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.bodies.engine_media_types import engine_type
+from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, ColumnObligation
-from comity.steps.enforcement.checking import require_within
-from comity.steps.enforcement.column_names import allowed_names, any_case, filtering_names
-from comity.steps.enforcement.export_checks import require_no_findings
-from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, require_known, withholds
-from comity.steps.engines.adapters.spark import SparkEngine, free
+from comity.steps.enforcement.checking import require_within_permit
+from comity.steps.enforcement.column_names import any_case, find_allowed_columns, find_filter_columns
+from comity.steps.enforcement.export_checks import require_no_pii
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data, validate_obligations
+from comity.steps.engines.adapters.spark import SparkEngine, free_checkpoint
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
-from comity.steps.engines.contents import EngineRows, measured
+from comity.steps.engines.contents import EngineRows, measure_rows
 from comity.steps.engines.engine_base import ColumnFunction
-from comity.steps.engines.exports import has_text
-from comity.steps.engines.restricting import restrict_query, withheld_report
+from comity.steps.engines.exports import has_text_to_scan
+from comity.steps.engines.restricting import build_withheld_report, restrict_query
 from comity.steps.engines.table import Query, Table
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
-from comity.steps.tables.formats import is_batch_frame, unwritable
+from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
 
 if TYPE_CHECKING:
     from comity.node.data_subjects.subject_index import SubjectSet
@@ -45,30 +45,32 @@ class PermittedFrame:
 class FrameRows(EngineRows):
     """The rows of a frame. Their values are tested by the executors, so only numbers reach this process."""
 
-    def meets(
+    def satisfies_obligation(
         self, change: ColumnObligation, values: PermitValues, tested: ColumnFunction = lambda some: some
     ) -> bool:
         """As `Result.meets`. `tested` may give the values in another type."""
-        from comity.steps.enforcement.masking import meets
+        from comity.steps.enforcement.masking import satisfies_obligation
         from comity.steps.tables.arrow import pa
 
         if change.code == PSEUDONYM or (change.code == FIXED and not change.how):
-            return super().meets(change, values)
+            return super().satisfies_obligation(change, values)
 
-        def all_meet(some: Any) -> Any:
-            return pa.repeat(meets(pa.chunked_array([tested(some)]), change, values), len(some))
+        def check_batch(some: Any) -> Any:
+            return pa.repeat(
+                satisfies_obligation(pa.chunked_array([tested(some)]), change, values), len(some)
+            )
 
-        met = self.engine.computed(self.source, change.column, all_meet, "boolean").expression
-        return not self.engine.count(f"(select 1 from {self.source} comity_rows where not {met})")
+        met = self.engine.apply_python_function(self.source, change.column, check_batch, "boolean").expression
+        return not self.engine.count_rows(f"(select 1 from {self.source} comity_rows where not {met})")
 
-    def counts(self, names: Sequence[str]) -> list[int]:
+    def count_rows_and_distinct_values(self, names: Sequence[str]) -> list[int]:
         """The number of rows, and then the number of distinct values in each of some columns."""
-        distinct = (f"count(distinct {self.engine.quote(name)})" for name in names)
-        return self.engine.numbers(self.source, ["count(*)", *distinct])
+        distinct = (f"count(distinct {self.engine.quote_identifier(name)})" for name in names)
+        return self.engine.compute_aggregates(self.source, ["count(*)", *distinct])
 
 
 @contextlib.contextmanager
-def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngine, str]]:
+def open_frame_as_view(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngine, str]]:
     """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.error_text`.
 
     Raises:
@@ -80,29 +82,29 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngine, str]]:
             "Comity cannot check a streaming Spark DataFrame, because it is unbounded. Use a batch"
             " DataFrame instead."
         )
-        raise unwritable(NOT_ENFORCEABLE, text)
+        raise build_unwritable_error(NOT_ENFORCEABLE, text)
     engine = SparkEngine(frame.sparkSession)
     with (
-        engine.shielded("Spark failed to compute the DataFrame", hides=hides),
-        engine.transaction(writes=False),
+        engine.translate_errors("Spark failed to compute the DataFrame", hides=hides),
+        engine.open_transaction(writes=False),
     ):
-        yield engine, engine.view(frame)
+        yield engine, engine.create_temporary_view(frame)
 
 
 @contextlib.contextmanager
-def as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
+def open_frame_as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
-    with in_spark(_without_labels(frame), hides=True) as (_, rows):
+    with open_frame_as_view(_strip_ml_metadata(frame), hides=True) as (_, rows):
         if target.engine.dialect != SparkEngine.dialect or target.engine.find_table((rows,)) is None:
             text = (
                 f"The DataFrame belongs to a different Spark session than {target}. Use the same session for"
                 " both, or use `load` and `save`."
             )
-            raise unwritable("not_a_table", text)
+            raise build_unwritable_error("not_a_table", text)
         yield Query(f"select * from {rows}")
 
 
-def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
+def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
     """Apply a permit to a frame. Obligations are applied now, because Spark loses the old rows if a write fails.
 
     The rows of an export with kept text are computed now, too, so that the store gets the rows that were searched.
@@ -111,29 +113,33 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
         UnwritableError: the frame cannot be brought within the permit.
         EngineFailedError: Spark fails.
     """
-    require_known(permitted.obligations)
-    frame = _without_labels(frame) if withholds(permitted) else frame
-    with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
+    validate_obligations(permitted.obligations)
+    frame = _strip_ml_metadata(frame) if is_withholding_data(permitted) else frame
+    with open_frame_as_view(frame, hides=is_withholding_data(permitted)) as (engine, rows):
         part = restrict_query(engine, rows, permitted)
-        if not permitted.obligations and not has_text(engine, rows, permitted):
-            return PermittedFrame(frame.drop(*part.withheld), withheld_report(part.withheld, 0, permitted))
+        if not permitted.obligations and not has_text_to_scan(engine, rows, permitted):
+            return PermittedFrame(
+                frame.drop(*part.withheld), build_withheld_report(part.withheld, 0, permitted)
+            )
         # The checkpoint has neither the withheld values nor the function with the key.
-        kept = engine.checkpoint(part.select(), eager=True)
+        kept = engine.checkpoint_query(part.build_select(), eager=True)
         try:
-            checked = FrameRows(engine, engine.view(kept), "restricted", "The DataFrame")
-            require_within(checked, permitted)
-            require_no_findings(checked.findings(permitted), permitted)
-            names = filtering_names(checked.names, permitted)
-            count, *distinct = checked.counts(names)
+            checked = FrameRows(engine, engine.create_temporary_view(kept), "restricted", "The DataFrame")
+            require_within_permit(checked, permitted)
+            require_no_pii(checked.scan_for_pii(permitted), permitted)
+            names = find_filter_columns(checked.names, permitted)
+            count, *distinct = checked.count_rows_and_distinct_values(names)
         except BaseException:
-            free(kept)
+            free_checkpoint(kept)
             raise
-    restricted = withheld_report(part.withheld, 0 if part.before is None else part.before - count, permitted)
+    restricted = build_withheld_report(
+        part.withheld, 0 if part.before is None else part.before - count, permitted
+    )
     return PermittedFrame(kept, restricted, count, dict(zip(names, distinct, strict=True)))
 
 
 @contextlib.contextmanager
-def without_values() -> Generator[None]:
+def redact_spark_errors() -> Generator[None]:
     """Hide the text of Spark's errors while the project writes a frame. Its plan still reads the withheld columns."""
     try:
         yield
@@ -143,13 +149,16 @@ def without_values() -> Generator[None]:
             cause = cause.__context__
         if cause is None:
             raise
-        with SparkEngine(None).shielded("Spark failed to write the DataFrame", hides=True):
+        with SparkEngine(None).translate_errors("Spark failed to write the DataFrame", hides=True):
             raise cause from None
 
 
-def _without_labels(frame: Any) -> Any:
+def _strip_ml_metadata(frame: Any) -> Any:
     """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
-    labelled, quote = {col.name for col in frame.schema if "ml_attr" in col.metadata}, SparkEngine(None).quote
+    labelled, quote = (
+        {col.name for col in frame.schema if "ml_attr" in col.metadata},
+        SparkEngine(None).quote_identifier,
+    )
     bare = (
         frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labelled else frame[quote(name)]
         for name in frame.columns
@@ -157,9 +166,9 @@ def _without_labels(frame: Any) -> Any:
     return frame.select(*bare) if labelled else frame
 
 
-def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
+def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
     """As `original_types.arranged`. A column without values gets the type that it has in the whole frame."""
-    quote, types = SparkEngine(None).quote, {name.lower(): kind for name, kind in whole.dtypes}
+    quote, types = SparkEngine(None).quote_identifier, {name.lower(): kind for name, kind in whole.dtypes}
     return frame.selectExpr(
         *(
             f"{f'cast(null as {types[new.lower()]})' if old is None else quote(old)} as {quote(new)}"
@@ -168,51 +177,55 @@ def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> A
     )
 
 
-def release(frame: Any, loaded: Any) -> None:
+def release_checkpoint(frame: Any, loaded: Any) -> None:
     """Free the checkpoint of a frame that is stored, unless the store loads its frame from a checkpoint.
 
     Spark frees all other checkpoints some time after their last reference.
     """
     with contextlib.suppress(Exception):
-        plan = loaded._jdf.queryExecution().analyzed().toString() if is_batch_frame(loaded) else ""  # noqa: SLF001
+        plan = loaded._jdf.queryExecution().analyzed().toString() if is_spark_batch_frame(loaded) else ""  # noqa: SLF001
         if "LogicalRDD" not in plan:
-            free(frame)
+            free_checkpoint(frame)
 
 
-def frame_content(frame: Any) -> MeasuredVersion:
+def measure_spark_frame(frame: Any) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a frame. Raises: EngineFailedError: Spark fails."""
     # Nobody knows yet which values it has.
-    with in_spark(frame, hides=True) as (engine, rows):
-        return measured(engine, rows, is_applied=False)
+    with open_frame_as_view(frame, hides=True) as (engine, rows):
+        return measure_rows(engine, rows, is_applied=False)
 
 
-def as_applied(measurement: MeasuredVersion) -> MeasuredVersion:
+def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
     """The content of a stored frame that Comity has brought within its permit."""
-    if measurement.media_type != engine_type(SparkEngine.dialect, is_applied=False):
+    if measurement.media_type != build_engine_media_type(SparkEngine.dialect, is_applied=False):
         return measurement
-    return replace(measurement, media_type=engine_type(SparkEngine.dialect, is_applied=True))
+    return replace(measurement, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True))
 
 
-def columns_alone(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
+def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
     """The content of a stored frame whose rows nobody reads back."""
-    columns = tuple(allowed_names(frame.columns, permitted, any_case).values())
-    return replace(UNBOUND, media_type=engine_type(SparkEngine.dialect, is_applied=True), columns=columns)
+    columns = tuple(find_allowed_columns(frame.columns, permitted, any_case).values())
+    return replace(
+        UNBOUND, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True), columns=columns
+    )
 
 
-def frame_subjects(
+def collect_frame_subjects(
     frame: Any, column: str, parts: Mapping[str, PartitionFilter]
 ) -> tuple[Any, dict[str, SubjectSet]]:
     """A frame whose rows no longer change, and their subjects in each partition. Raises as `permitted_part`."""
-    with in_spark(frame, hides=True) as (engine, rows):
-        kept = engine.checkpoint(f"select * from {rows}", eager=True)
-        target = ConnectedTable(engine, (engine.view(kept),), Table("frame", engine))
+    with open_frame_as_view(frame, hides=True) as (engine, rows):
+        kept = engine.checkpoint_query(f"select * from {rows}", eager=True)
+        target = ConnectedTable(engine, (engine.create_temporary_view(kept),), Table("frame", engine))
         return kept, {
-            partition: EngineRows(engine, target.rows(belongs), "restricted").subjects(column)
+            partition: EngineRows(
+                engine, target.build_partition_subquery(belongs), "restricted"
+            ).collect_subjects(column)
             for partition, belongs in parts.items()
         }
 
 
-def with_all_columns(frame: Any, load: Callable[[], object]) -> object:
+def load_with_merged_schema(frame: Any, load: Callable[[], object]) -> object:
     """Load a table with the columns of all its files. By itself, the session of a frame takes those of one file."""
     settings = frame.sparkSession.conf
     before = {

@@ -16,10 +16,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.protocol.serialization.encoding import pack
 from comity.steps.engines.table import Table
-from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
-from comity.steps.tables.formats import FORMATS, is_batch_frame, is_spark, is_table, unwritable
-from comity.steps.tables.open_file import AnyPath, files_below
+from comity.steps.tables.formats import (
+    FORMATS,
+    build_unwritable_error,
+    is_spark_batch_frame,
+    is_spark_class,
+    is_table,
+)
+from comity.steps.tables.open_file import AnyPath, iter_named_files
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
@@ -68,7 +74,7 @@ class ProjectStoreInput:
     content: Callable[[str], tuple[MeasuredVersion, object]]
     partners: bool = False
 
-    def find(self, partition: str) -> StoredVersion[object]:
+    def read_current(self, partition: str) -> StoredVersion[object]:
         measured, value = self.content(partition)
         return StoredVersion(
             value,
@@ -81,7 +87,7 @@ class ProjectStoreInput:
         )
 
 
-def loaded_content(
+def measure_loaded_value(
     value: object, hashes: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
     """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
@@ -89,28 +95,28 @@ def loaded_content(
     A query is executed here, once: the step gets the rows that were hashed. A frame of Spark is hashed in Spark, if
     `hashes` says that its digest is wanted.
     """
-    from comity.steps.storage.content_digest import content_digest
-    from comity.steps.tables.arrow import is_query, is_reader
+    from comity.steps.storage.content_digest import compute_content_digest
+    from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
 
     source: Any = value
-    if is_spark(type(value)):
-        from comity.steps.project_stores.spark_frames import frame_content
+    if is_spark_class(type(value)):
+        from comity.steps.project_stores.spark_frames import measure_spark_frame
 
-        return frame_content(value) if is_batch_frame(value) and hashes() else UNBOUND, value
-    if is_query(value):
+        return measure_spark_frame(value) if is_spark_batch_frame(value) and hashes() else UNBOUND, value
+    if is_lazy_frame(value):
         frame = source.collect()
-        return content_digest(frame), frame.lazy()
-    if is_reader(value):
+        return compute_content_digest(frame), frame.lazy()
+    if is_batch_reader(value):
         table = source.read_all()
-        return content_digest(table), table.to_reader()
+        return compute_content_digest(table), table.to_reader()
     # A value's own class may raise anything.
     with contextlib.suppress(Exception):
-        if not leads_elsewhere(value):
-            return content_digest(value), value
+        if not is_data_reference(value):
+            return compute_content_digest(value), value
     return UNBOUND, value
 
 
-def leads_elsewhere(value: object) -> bool:
+def is_data_reference(value: object) -> bool:
     """Whether a value, or a part of it, only leads to data: a query, a path, an open file, or an iterator.
 
     Such values have methods that fetch the data. Their pickled form holds the way to the data, and not the data.
@@ -124,7 +130,7 @@ def leads_elsewhere(value: object) -> bool:
         seen[id(part)] = part
         if any(callable(getattr(kind, name, None)) for name in _FETCHES) and not hasattr(kind, "getvalue"):
             return True
-        parts = _parts_of(part)
+        parts = _get_container_items(part)
         if not parts and kind not in _PLAIN and not hasattr(kind, "dtype"):
             # A value without a pickled form has no digest either, so `content_digest` finds it.
             with contextlib.suppress(Exception):
@@ -133,26 +139,26 @@ def leads_elsewhere(value: object) -> bool:
     return False
 
 
-def names_place(value: object) -> bool:
+def is_path_or_url_value(value: object) -> bool:
     """Whether a value is nothing but the path of a file or folder that exists, or a URL; or several of them."""
-    texts = _parts_of(value) or (value,)
-    return all(isinstance(text, str) and _is_place(text) for text in texts)
+    texts = _get_container_items(value) or (value,)
+    return all(isinstance(text, str) and _is_existing_path_or_url(text) for text in texts)
 
 
-def _parts_of(value: object) -> Collection[object]:
+def _get_container_items(value: object) -> Collection[object]:
     """The values in a container of Python; none for any other value."""
     if isinstance(value, Mapping):
         return cast("Mapping[object, object]", value).values()
     return cast("Collection[object]", value) if isinstance(value, (list, tuple, set, frozenset)) else ()
 
 
-def _is_place(text: str) -> bool:
+def _is_existing_path_or_url(text: str) -> bool:
     # Unlike those of `Path`, these functions take any text.
     is_path = os.path.isfile(text) or ("/" in text and os.path.isdir(text))  # noqa: PTH112, PTH113
     return is_path or _URL.fullmatch(text) is not None
 
 
-def with_shape(
+def add_table_shape(
     measurement: MeasuredVersion, value: object, restricted: RestrictedTable | None
 ) -> MeasuredVersion:
     """The content with the rows and columns of a table. The levels of a named index count as columns.
@@ -162,34 +168,38 @@ def with_shape(
     Raises:
         UnwritableError: a column has no name.
     """
-    if is_batch_frame(value):
+    if is_spark_batch_frame(value):
         return replace(measurement, columns=cast("Any", value).columns)
-    if not is_table(value) or is_spark(type(value)):
+    if not is_table(value) or is_spark_class(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
         is_kept = restricted is None and (measurement.media_type == PICKLE or measurement.bound_by == "value")
-        return UNBOUND if is_kept and (names_place(value) or leads_elsewhere(value)) else measurement
-    from comity.steps.tables.arrow import column_names, pd
+        return (
+            UNBOUND if is_kept and (is_path_or_url_value(value) or is_data_reference(value)) else measurement
+        )
+    from comity.steps.tables.arrow import get_column_names, pd
 
     table: Any = value
-    names = column_names(table)
+    names = get_column_names(table)
     if "" in names:
-        raise unwritable("columns_not_named", f"Column {names.index('') + 1} has no name. Give it a name.")
+        raise build_unwritable_error(
+            "columns_not_named", f"Column {names.index('') + 1} has no name. Give it a name."
+        )
     levels: list[Any] = list(table.index.names) if isinstance(table, pd.DataFrame) else []
     levels = [name for name in levels if isinstance(name, str) and name and name not in names]
     return replace(measurement, rows=len(table), columns=[*levels, *names])
 
 
-def file_content(path: AnyPath) -> MeasuredVersion:
+def measure_path(path: AnyPath) -> MeasuredVersion:
     """The content of a file, or of a folder without the files of file managers. Raises `OSError`."""
     files: dict[str, list[Any]] = {}
     begins = b""
-    for name, file_path in files_below(path):
+    for name, file_path in iter_named_files(path):
         with file_path.open("rb") as file:
             begins = file.read(1)
             file.seek(0)
             files[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
     size = sum(size for _, size in files.values())
-    place = file_dataset(path)
+    place = build_file_dataset_name(path)
     if list(files) == [""]:
         return MeasuredVersion(
             files[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
@@ -212,7 +222,7 @@ def _is_from_file_manager(file: AnyPath, size: int) -> bool:
     return False
 
 
-def data_at(place: DataLocation, partition: str) -> object:
+def resolve_declared_location(place: DataLocation, partition: str) -> object:
     """The path of one partition in its declared place, or the value that the function of the place returns."""
     value: object = place
     if callable(place):
@@ -223,33 +233,33 @@ def data_at(place: DataLocation, partition: str) -> object:
     return Path(str(value).replace("{partition}", partition))
 
 
-def declared_content(place: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
+def measure_declared_location(place: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
     """The content of one partition in its declared place, and `UNREAD`.
 
     Raises:
         OSError: a file cannot be read.
         Exception: whatever the function raises.
     """
-    path = data_at(place, partition)
+    path = resolve_declared_location(place, partition)
     if not isinstance(path, Path):
-        return loaded_content(path)[0], UNREAD
-    rows, columns = _shape(path)
-    return replace(file_content(path), rows=rows, columns=columns), UNREAD
+        return measure_loaded_value(path)[0], UNREAD
+    rows, columns = _read_table_shape(path)
+    return replace(measure_path(path), rows=rows, columns=columns), UNREAD
 
 
-def _shape(path: Path) -> tuple[int, tuple[str, ...]]:
+def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
     """The rows and columns of a table in a file; none for another file. The permit may withhold columns."""
     form = FORMATS.get(path.suffix.removeprefix(".").lower())
     if form is None or not path.is_file():
         return 0, ()
     from comity.steps.tables.arrow import parse_table
-    from comity.steps.tables.csv_normalization import with_commas
+    from comity.steps.tables.csv_normalization import convert_to_utf8_with_commas
     from comity.steps.tables.parquet_reader import ParquetReader
 
     if form == "parquet":
         described = ParquetReader(path)
         return described.rows, tuple(described.names)
-    table: Any = parse_table(with_commas(path.read_bytes()), form, as_arrow=True)
+    table: Any = parse_table(convert_to_utf8_with_commas(path.read_bytes()), form, as_arrow=True)
     return table.num_rows, tuple(table.column_names)
 
 

@@ -17,46 +17,56 @@ from typing import Any, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.data_subjects.subject_index import subject_text
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.node.data_subjects.subject_index import canonicalize_subject
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import CONDITIONS, REPLACEMENTS, ColumnObligation
-from comity.protocol.serialization.name_escaping import with_article
-from comity.steps.enforcement.checking import TableToCheck, require_within
+from comity.protocol.serialization.name_escaping import add_indefinite_article
+from comity.steps.enforcement.checking import TableToCheck, require_within_permit
 from comity.steps.enforcement.column_names import (
-    allowed_names,
     any_case,
-    as_permitted,
-    filtering_names,
-    named,
+    find_allowed_columns,
+    find_filter_columns,
+    find_matching_columns,
+    match_known_names,
 )
-from comity.steps.enforcement.export_checks import ContactFindings, columns_to_search
-from comity.steps.enforcement.masking import meets
+from comity.steps.enforcement.export_checks import ContactFindings, get_columns_to_scan
+from comity.steps.enforcement.masking import satisfies_obligation
 from comity.steps.enforcement.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     CountObligation,
-    limits,
-    require_alike,
-    withholds,
+    has_output_constraints,
+    is_withholding_data,
+    require_uniform_partitions,
 )
-from comity.steps.enforcement.original_types import arranged
-from comity.steps.enforcement.restriction import nested_columns, restricted
+from comity.steps.enforcement.original_types import arrange_columns
+from comity.steps.enforcement.restriction import iter_nested_columns, restrict_table
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns
-from comity.steps.project_stores.stored_content import DataLocation, ExistingTable, data_at, declared_content
+from comity.steps.project_stores.spark_frames import (
+    FrameRows,
+    arrange_frame_columns,
+    open_frame_as_view,
+    restrict_spark_frame,
+)
+from comity.steps.project_stores.stored_content import (
+    DataLocation,
+    ExistingTable,
+    measure_declared_location,
+    resolve_declared_location,
+)
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
-from comity.steps.tables.data_frames import kind_of_class
-from comity.steps.tables.duckdb_types import is_relation
-from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
+from comity.steps.tables.data_frames import get_table_kind_for_class
+from comity.steps.tables.duckdb_types import is_duckdb_relation
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error, is_spark_frame_class
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.table_inspection import InspectedTable, columns_in, seen_in
+from comity.steps.tables.table_inspection import InspectedTable, find_column_names, inspect_table_value
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""
 
 
-def narrowed(
+def restrict_for_store(
     value: Any,
     permitted: Sequence[PermittedOutput],
     held: OutputUnderPermit,
@@ -74,32 +84,38 @@ def narrowed(
             exists has other columns.
     """
     first, kind = held.permitted, value.__class__
-    if is_spark_frame(kind):
-        return _narrowed_frame(value, permitted, first, table_kept, had_data=had_data)
-    is_known = kind_of_class(kind) is not None
-    names = columns_in(value) if is_known or first.columns else None
-    if names is None and held.must_see and not held.needs_place(kind):
-        raise unwritable(
+    if is_spark_frame_class(kind):
+        return _restrict_spark_frame_for_store(value, permitted, first, table_kept, had_data=had_data)
+    is_known = get_table_kind_for_class(kind) is not None
+    names = find_column_names(value) if is_known or first.columns else None
+    if names is None and held.requires_inspection and not held.needs_declared_location(kind):
+        raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            held.unseen(f"its function returned {with_article(kind.__name__)} instead of a table"),
+            held.explain_uninspectable_columns(
+                f"its function returned {add_indefinite_article(kind.__name__)} instead of a table"
+            ),
         )
-    is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
+    is_counted = isinstance(value, Sized) and not is_duckdb_relation(value) if is_known else kind is list
     summary = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
-    part = restricted(value, first, keeps_class=True)
+    part = restrict_table(value, first, keeps_class=True)
     if part.value is not value or part.table is not None:
         # The step lasts as long as its run, and the table does not have to.
         value, summary = part.value, replace(summary, restricted=replace(part, table=None, value=None))
     if part.table is not None:
-        require_alike(permitted)
-        summary = replace(summary, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
+        require_uniform_partitions(permitted)
+        summary = replace(
+            summary, rows=part.table.num_rows, distinct=count_distinct_filter_values(part.table, first)
+        )
     kept = table_kept(part.columns_withheld) if is_known else None
     if kept is None:
         return value, summary
-    fitted = _fitted(value, kept, part.columns_withheld, has_rows=bool(summary.rows) or is_relation(value))
+    fitted = _align_with_existing_table(
+        value, kept, part.columns_withheld, has_rows=bool(summary.rows) or is_duckdb_relation(value)
+    )
     return fitted, replace(summary, had_data=True)
 
 
-def _narrowed_frame(
+def _restrict_spark_frame_for_store(
     frame: Any,
     permitted: Sequence[PermittedOutput],
     first: PermittedOutput,
@@ -109,39 +125,43 @@ def _narrowed_frame(
 ) -> tuple[Any, ValueSummary]:
     """As `narrowed`, for a data frame of Spark. Its rows are counted only if the permit has obligations."""
     summary = ValueSummary(None, frame.columns, had_data=had_data)
-    if not limits(first):
+    if not has_output_constraints(first):
         return frame, summary
-    part = permitted_part(frame, first)
+    part = restrict_spark_frame(frame, first)
     withheld = part.restricted.columns_withheld
-    if withheld or withholds(first):
-        require_alike(permitted)
+    if withheld or is_withholding_data(first):
+        require_uniform_partitions(permitted)
         summary = ValueSummary(
             part.restricted, frame.columns, part.rows or 0, had_data, part.distinct, part.rows is not None
         )
     if (kept := table_kept(withheld)) is None:
         return part.frame, summary
     # Spark's own writers refuse other columns, unless they replace the table or change its schema.
-    kept, arrange = replace(kept, may_differ=not kept.name), partial(with_columns, whole=frame)
-    return _fitted(part.frame, kept, withheld, arrange, has_rows=True), replace(summary, had_data=True)
+    kept, arrange = replace(kept, may_differ=not kept.name), partial(arrange_frame_columns, whole=frame)
+    return _align_with_existing_table(part.frame, kept, withheld, arrange, has_rows=True), replace(
+        summary, had_data=True
+    )
 
 
-def _fitted(
+def _align_with_existing_table(
     value: Any,
     kept: ExistingTable,
     withheld: Sequence[str],
-    arrange: Callable[..., Any] = arranged,
+    arrange: Callable[..., Any] = arrange_columns,
     *,
     has_rows: bool,
 ) -> Any:
     """The table with the columns of the one that exists, in their order. Withheld ones have no values."""
-    names = list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else columns_in(value) or []
-    levels = set(columns_in(value) or ()).difference(names)
+    names = (
+        list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else find_column_names(value) or []
+    )
+    levels = set(find_column_names(value) or ()).difference(names)
     columns = [name for name in kept.columns if name not in levels]
     # A table without rows may have no columns either, such as `[]` in a JSON file.
     if columns == names or not kept.columns or not (names or has_rows):
         return value
     returned = [*names, *withheld]
-    sources = dict(zip(columns, as_permitted(columns, returned, any_case), strict=True))
+    sources = dict(zip(columns, match_known_names(columns, returned, any_case), strict=True))
     gone = [name for name, source in sources.items() if source not in returned]
     new = [name for name in names if name not in sources.values()]
     if gone or new:
@@ -149,14 +169,14 @@ def _fitted(
             return value
         differs = (("is missing", gone), ("adds", new))
         parts = [f"{what} {', '.join(map(repr, names[:NAMED_MAX]))}" for what, names in differs if names]
-        raise unwritable(
+        raise build_unwritable_error(
             "columns_changed",
             f"The new table does not match the existing table in the database: it {' and '.join(parts)}."
             " Return the same columns, or alter the existing table first.",
         )
     required = [name for name, source in sources.items() if source in withheld and name in kept.required]
     if has_rows and required:
-        raise unwritable(
+        raise build_unwritable_error(
             "columns_changed",
             f"The permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, which the database table"
             f" declares as NOT NULL. Drop the constraint first, for example with `ALTER TABLE {kept.name}"
@@ -167,12 +187,15 @@ def _fitted(
     )
 
 
-def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
+def count_distinct_filter_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     """The number of values in each column of a table by which a permit leaves out rows."""
-    return {name: len(_texts(table, name)) for name in filtering_names(table.column_names, permitted)}
+    return {
+        name: len(_get_distinct_strings(table, name))
+        for name in find_filter_columns(table.column_names, permitted)
+    }
 
 
-def placed_content(
+def verify_declared_location(
     place: DataLocation, held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
 ) -> MeasuredVersion:
     """The content of a partition in its declared place.
@@ -183,34 +206,41 @@ def placed_content(
     """
     partition = held.permitted.partition
     try:
-        data = data_at(place, partition)
-        content, _ = declared_content(data if isinstance(data, Path) else lambda *_: data, partition)
+        data = resolve_declared_location(place, partition)
+        content, _ = measure_declared_location(data if isinstance(data, Path) else lambda *_: data, partition)
     except Exception as exc:
         if must_see:
             why = f"its declared location cannot be read ({type(exc).__name__})"
-            raise unwritable(NOT_ENFORCEABLE, held.unseen(why)) from exc
+            raise build_unwritable_error(NOT_ENFORCEABLE, held.explain_uninspectable_columns(why)) from exc
         raise
-    seen = seen_in(data) if limits(held.permitted) else None
+    seen = inspect_table_value(data) if has_output_constraints(held.permitted) else None
     if seen is None and must_see:
-        raise unwritable(NOT_ENFORCEABLE, held.unseen("its declared location does not contain a table"))
+        raise build_unwritable_error(
+            NOT_ENFORCEABLE,
+            held.explain_uninspectable_columns("its declared location does not contain a table"),
+        )
     if seen is not None and must_see and not seen.rows():
         # The place may show only the columns of its table.
-        allowed = allowed_names(seen.names, held.permitted, any_case)
+        allowed = find_allowed_columns(seen.names, held.permitted, any_case)
         if forbidden := set(seen.names).difference(allowed):
             name = min(forbidden)
             text = (
                 f"The table at the asset's declared location contains column {name!r}, which the permit does"
                 " not allow."
             )
-            raise unwritable("column_not_permitted", text, column=name)
-    return content if seen is None else within_permit(content, seen, held, replace(summary, had_data=True))
+            raise build_unwritable_error("column_not_permitted", text, column=name)
+    return (
+        content if seen is None else verify_stored_table(content, seen, held, replace(summary, had_data=True))
+    )
 
 
-def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool) -> None:
+def check_declared_location_if_written(
+    held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
+) -> None:
     """Check the declared place of an output whose function also returns a value. Refuses as `placed_content`."""
     try:
         if held.place is not None:
-            placed_content(held.place, held, summary, must_see=must_see)
+            verify_declared_location(held.place, held, summary, must_see=must_see)
     except UnwritableError:
         raise
     except Exception:  # noqa: BLE001  # the project's own code may raise anything
@@ -218,34 +248,36 @@ def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: 
         return
 
 
-def within_permit(
+def verify_stored_table(
     measurement: MeasuredVersion, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
     """The content with a stored table's rows and permitted columns. Data beyond the permit raise `UnwritableError`."""
     if seen.frame is None:
-        return _within_permit(measurement, _StoredTable(seen, held, summary))
-    if is_in_engine(measurement.media_type) and measurement.bound_by == "table":
+        return _verify_against_permit(measurement, _StoredTable(seen, held, summary))
+    if is_engine_table(measurement.media_type) and measurement.bound_by == "table":
         seen = replace(seen, rows=partial(int, measurement.rows))
-    with in_spark(seen.frame, hides=True) as (engine, rows):
+    with open_frame_as_view(seen.frame, hides=True) as (engine, rows):
         stored = _StoredSparkTable(seen, held, summary, FrameRows(engine, rows, "older"))
-        return _within_permit(measurement, stored)
+        return _verify_against_permit(measurement, stored)
 
 
-def _within_permit(measurement: MeasuredVersion, stored: _StoredTable) -> MeasuredVersion:
+def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
     asked = list(stored.held.permitted.obligations) if stored.summary.had_data else []
     try:
-        if any(term.code not in REPLACEMENTS for term in asked) and not stored.has_more():
+        if any(term.code not in REPLACEMENTS for term in asked) and not stored.has_older_rows():
             asked = [term for term in asked if term.code in REPLACEMENTS]
-        columns = require_within(stored, replace(stored.held.permitted, obligations=asked))
+        columns = require_within_permit(stored, replace(stored.held.permitted, obligations=asked))
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
         advice = "Remove the rows that earlier runs wrote, and materialize the asset again."
-        raise unwritable("column_not_permitted", str(exc), advice, **exc.cause.parameters) from None
+        raise build_unwritable_error(
+            "column_not_permitted", str(exc), advice, **exc.cause.parameters
+        ) from None
     except Exception as exc:  # noqa: BLE001  # its text may hold values
         text = f"Cannot check the stored table against the permit ({type(exc).__name__})."
-        raise unwritable(NOT_ENFORCEABLE, text) from None
+        raise build_unwritable_error(NOT_ENFORCEABLE, text) from None
     if measurement is UNBOUND:
         return measurement
     if stored.has_own_column:
@@ -268,21 +300,21 @@ class _StoredTable(TableToCheck):
         self.seen, self.held, self.summary = seen, held, summary
         self.has_own_column = False
 
-    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
+    def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
         if not self.summary.had_data:
             return
         allowed = set(names)
         if self.seen.schemas is not None:
-            allowed &= {name for schema in self.seen.schemas() for name in nested_columns(schema)}
+            allowed &= {name for schema in self.seen.schemas() for name in iter_nested_columns(schema)}
         if allowed:
-            for part in self.parts_of(sorted(allowed)):
-                nested = (name for name in nested_columns(part.schema) if name in allowed)
+            for part in self.iter_batches(sorted(allowed)):
+                nested = (name for name in iter_nested_columns(part.schema) if name in allowed)
                 yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 
-    def require_without(self, names: Sequence[str]) -> None:
+    def require_columns_absent(self, names: Sequence[str]) -> None:
         summary, returned = self.summary, [*(self.summary.names or ()), *self.withheld]
         for name in names:
-            is_added = summary.names is not None and not named(returned, name)
+            is_added = summary.names is not None and not find_matching_columns(returned, name)
             if not self._has_values(name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
                 continue
             may_be_own = is_added and not self.held.is_strict
@@ -293,36 +325,39 @@ class _StoredTable(TableToCheck):
                 f"The stored table still contains values in column {name!r}, which the permit does not allow."
             )
             advice = "Remove those values, and materialize the asset again."
-            raise unwritable("column_not_permitted", text, advice, column=name)
+            raise build_unwritable_error("column_not_permitted", text, advice, column=name)
 
-    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
+    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
         if change.code in CONDITIONS:
-            return super().meets(change, values)
-        return all(meets(pa.chunked_array([texts]), change, values) for texts in self._texts(change.column))
+            return super().satisfies_obligation(change, values)
+        return all(
+            satisfies_obligation(pa.chunked_array([texts]), change, values)
+            for texts in self._iter_distinct_strings(change.column)
+        )
 
-    def findings(self, permitted: PermittedOutput) -> ContactFindings:
+    def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
         """The new rows were searched before the store got them."""
-        if not self.summary.had_data or not columns_to_search(self.names, permitted):
+        if not self.summary.had_data or not get_columns_to_scan(self.names, permitted):
             return {}
-        return self._searched(permitted) if self.has_more() else {}
+        return self._scan_all_rows(permitted) if self.has_older_rows() else {}
 
-    def _searched(self, permitted: PermittedOutput) -> ContactFindings:
-        return super().findings(permitted)
+    def _scan_all_rows(self, permitted: PermittedOutput) -> ContactFindings:
+        return super().scan_for_pii(permitted)
 
-    def has_more(self) -> bool:
+    def has_older_rows(self) -> bool:
         """Whether the table has other rows beside the new ones."""
         return self.seen.rows() > self.summary.rows or any(
-            len(pc.unique(pa.chunked_array(list(self._texts(name)), pa.string()))) > count
+            len(pc.unique(pa.chunked_array(list(self._iter_distinct_strings(name)), pa.string()))) > count
             for column, count in self.summary.distinct.items()
-            for name in named(self.names, column)
+            for name in find_matching_columns(self.names, column)
         )
 
     def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
-        filled = filter(len, self._texts(name))
+        filled = filter(len, self._iter_distinct_strings(name))
         return any(not (are_numbers_none and pc.all(pc.utf8_is_decimal(texts)).as_py()) for texts in filled)
 
-    def _texts(self, name: str) -> Iterator[Any]:
-        return (_texts(part, name).cast(pa.string()) for part in self.parts_of([name]))
+    def _iter_distinct_strings(self, name: str) -> Iterator[Any]:
+        return (_get_distinct_strings(part, name).cast(pa.string()) for part in self.iter_batches([name]))
 
 
 class _StoredSparkTable(_StoredTable):
@@ -334,34 +369,40 @@ class _StoredSparkTable(_StoredTable):
         super().__init__(seen, held, summary)
         self._rows = rows
 
-    def meets(self, change: ColumnObligation, values: PermitValues) -> bool:
+    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
         if change.code in CONDITIONS:
-            return self._rows.meets(change, values)
-        return self._rows.meets(change, values, lambda some: _texts(pa.table({"": some}), ""))
+            return self._rows.satisfies_obligation(change, values)
+        return self._rows.satisfies_obligation(
+            change, values, lambda some: _get_distinct_strings(pa.table({"": some}), "")
+        )
 
-    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
-        return self._rows.nested_among(names)
+    def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
+        return self._rows.find_nested_columns(names)
 
-    def _searched(self, permitted: PermittedOutput) -> ContactFindings:
-        return self._rows.findings(permitted)
+    def _scan_all_rows(self, permitted: PermittedOutput) -> ContactFindings:
+        return self._rows.scan_for_pii(permitted)
 
-    def too_few(self, obliged: CountObligation) -> int:
-        return self._rows.too_few(obliged)
+    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
+        return self._rows.count_rows_below_minimum(obliged)
 
-    def has_more(self) -> bool:
+    def has_older_rows(self) -> bool:
         distinct = self.summary.distinct
-        before = {name: count for column, count in distinct.items() for name in named(self.names, column)}
-        now = self._rows.counts(list(before))
+        before = {
+            name: count
+            for column, count in distinct.items()
+            for name in find_matching_columns(self.names, column)
+        }
+        now = self._rows.count_rows_and_distinct_values(list(before))
         return any(count > new for count, new in zip(now, [self.summary.rows, *before.values()], strict=True))
 
     def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
         del are_numbers_none
         engine = self._rows.engine
-        filled = f"count(nullif(cast({engine.quote(name)} as string), ''))"
-        return engine.numbers(self._rows.source, [filled])[0] > 0
+        filled = f"count(nullif(cast({engine.quote_identifier(name)} as string), ''))"
+        return engine.compute_aggregates(self._rows.source, [filled])[0] > 0
 
 
-def _texts(part: Table, name: str) -> Any:
+def _get_distinct_strings(part: Table, name: str) -> Any:
     """The distinct values of a column as texts, without missing ones. A store may return other types than it got."""
     if name not in part.column_names:
         return pa.array([], pa.string())
@@ -371,6 +412,6 @@ def _texts(part: Table, name: str) -> Any:
     else:
         with contextlib.suppress(pa.ArrowException):
             column = pc.unique(column)
-        pairs = ((subject_text(value), value) for value in column.to_pylist())
+        pairs = ((canonicalize_subject(value), value) for value in column.to_pylist())
         texts = pa.array([str(value) if text is None else text for text, value in pairs], pa.string())
     return texts.filter(pc.not_equal(texts, ""))

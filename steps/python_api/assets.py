@@ -10,11 +10,11 @@ from typing import Any, Final, Literal, TypeAlias
 
 from comity.node.client import ColumnAnnotationSpec
 from comity.protocol.errors import ConfigError
-from comity.steps.enforcement.column_names import named
+from comity.steps.enforcement.column_names import find_matching_columns
 from comity.steps.engines.table import Table
-from comity.steps.node_access.asset_names import name_problem
-from comity.steps.node_access.preview_selection import require_filled
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.node_access.asset_names import explain_invalid_asset_name
+from comity.steps.node_access.preview_selection import require_nonempty_if_set
+from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
@@ -98,8 +98,8 @@ class Asset:
     external_effect: bool = False
 
     def __post_init__(self) -> None:
-        require_texts("an asset's `name` and `partition`", [self.name, self.partition])
-        if problem := name_problem(self.name, None):
+        require_string_list("an asset's `name` and `partition`", [self.name, self.partition])
+        if problem := explain_invalid_asset_name(self.name, None):
             raise ConfigError(problem)
         if sum(place is not None for place in (self.store, self.file, self.table, self.load)) > 1:
             raise ConfigError(
@@ -113,7 +113,7 @@ class Asset:
                 f"{self.name} specifies `save` without `load`. Comity needs `load` to read back and record"
                 " what was stored."
             )
-        require_texts(f"`merge_on` of {self.name}", self.merge_on)
+        require_string_list(f"`merge_on` of {self.name}", self.merge_on)
         if self.write_mode not in ("append", "overwrite", "overwrite_schema"):
             raise ConfigError(
                 f"Invalid `write_mode` for {self.name}. Expected 'append', 'overwrite', or"
@@ -130,18 +130,18 @@ class Asset:
             )
         if self.columns is not None and not len(self.columns):
             raise ConfigError(f"`columns` is empty for {self.name}. List the columns, or omit the argument.")
-        require_texts(f"`columns` of {self.name}", self.columns if self.columns is not None else ())
-        require_texts(
+        require_string_list(f"`columns` of {self.name}", self.columns if self.columns is not None else ())
+        require_string_list(
             f"`classes` and `subject` of {self.name}", [*self.classes, *self.classes.values(), self.subject]
         )
         for column, sources in self.sources.items():
-            require_texts(f"the `sources` of column {column!r} in {self.name}", sources)
+            require_string_list(f"the `sources` of column {column!r} in {self.name}", sources)
 
     @property
     def slot(self) -> AssetPartition:
-        return AssetPartition.named(self.name, self.partition)
+        return AssetPartition.from_name(self.name, self.partition)
 
-    def column_notes(self) -> list[ColumnAnnotationSpec]:
+    def build_column_annotations(self) -> list[ColumnAnnotationSpec]:
         """The classes and sources of the columns, for the intent."""
         return [
             ColumnAnnotationSpec(
@@ -152,29 +152,36 @@ class Asset:
             for column in sorted({*self.classes, *self.sources})
         ]
 
-    def require_notes_fit(self, written: Sequence[str] | None, read: Collection[str] | None) -> None:
+    def validate_column_annotations(
+        self, written: Sequence[str] | None, read: Collection[str] | None
+    ) -> None:
         """Refuse a misspelled column in `classes` or `sources`. None stands for columns that nobody has seen."""
         for column in (*self.classes, *self.sources):
-            if written is not None and not named(written, column):
+            if written is not None and not find_matching_columns(written, column):
                 raise ConfigError(
                     f"{self.name} declares `classes` or `sources` for column {column!r}, but its table has"
                     " no such column."
                 )
         for source in sorted({source for sources in self.sources.values() for source in sources} - {"*"}):
-            if read is not None and not named(read, source):
+            if read is not None and not find_matching_columns(read, source):
                 raise ConfigError(
                     f"{self.name} lists {source!r} in `sources`, but none of the inputs has such a column."
                 )
 
-    def store_or(self, default: Store) -> Store:
+    def resolve_store(self, default: Store) -> Store:
         """The store of an asset that has no `load`."""
         if self.file is not None:
-            file = Path(local_path("file", self.file))
+            file = Path(parse_local_path("file", self.file))
             return NamedFileStore(file.parent, name=file.name, format=file.suffix[1:].lower())
-        return default if self.store is None else store_at(self.store)
+        return default if self.store is None else resolve_store_option(self.store)
+
+    # Aliases for the names in earlier releases.
+    column_notes = build_column_annotations
+    require_notes_fit = validate_column_annotations
+    store_or = resolve_store
 
 
-def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
+def parse_assets(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
     """The assets that `inputs` or `outputs` names. An invalid or repeated asset raises `ConfigError`."""
     if isinstance(entries, Mapping):
         raise ConfigError(
@@ -185,12 +192,12 @@ def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list
     assets: dict[AssetPartition, Asset] = {}
     for asset in (entry if isinstance(entry, Asset) else Asset(entry) for entry in listed):
         if asset.slot in assets:
-            raise ConfigError(f"`{option}` lists {asset.slot.words()} more than once.")
+            raise ConfigError(f"`{option}` lists {asset.slot.describe()} more than once.")
         assets[asset.slot] = asset
     return list(assets.values())
 
 
-def store_at(store: StoreOrPath | None) -> Store:
+def resolve_store_option(store: StoreOrPath | None) -> Store:
     """The store that an option names, else the environment. A path is a folder of files, or a DuckDB database.
 
     Raises:
@@ -199,9 +206,9 @@ def store_at(store: StoreOrPath | None) -> Store:
     if isinstance(store, Store):
         return store
     if store is None:
-        require_filled(os.environ, STORE_VARIABLE, f"to use the default directory {DEFAULT_STORE}")
+        require_nonempty_if_set(os.environ, STORE_VARIABLE, f"to use the default directory {DEFAULT_STORE}")
         store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
-    path = Path(local_path("store", store))
+    path = Path(parse_local_path("store", store))
     if path.suffix.lower() not in _DATABASES:
         return Files(path)
     from comity.steps.storage.duckdb.store import DuckDB
@@ -209,7 +216,7 @@ def store_at(store: StoreOrPath | None) -> Store:
     return DuckDB(path)
 
 
-def require_texts(what: str, values: Iterable[object]) -> None:
+def require_string_list(what: str, values: Iterable[object]) -> None:
     """Raises: ConfigError: the values are no list of texts."""
     if isinstance(values, str):
         raise ConfigError(f"Expected a list for {what}, got a string. Use [{values!r}].")

@@ -9,34 +9,34 @@ from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.engines.adapters.spark import SparkEngine
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter, opened
-from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.exports import noting
-from comity.steps.engines.publishing import PublishResult, publish, require_publishable
-from comity.steps.engines.query_parsing import tables_read
-from comity.steps.engines.reading import loaded_as, some_rows
+from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
+from comity.steps.engines.contents import measure_for_verification
+from comity.steps.engines.exports import defer_column_reports
+from comity.steps.engines.publishing import PublishResult, publish_query, require_publishable
+from comity.steps.engines.query_parsing import find_referenced_tables
+from comity.steps.engines.reading import load_and_measure_partition, load_comparison_sample
 from comity.steps.engines.step_written_tables import (
     TableStateBeforeStep,
-    look_after,
-    look_before,
+    inspect_table_after_step,
+    inspect_table_before_step,
     require_checkable,
 )
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.engine_output import EngineOutput
-from comity.steps.lifecycle.errors import WriteRefused, unanswered
-from comity.steps.lifecycle.exports import in_audit_mode
+from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
+from comity.steps.lifecycle.exports import build_audit_mode_export
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.project_stores.spark_frames import as_query
+from comity.steps.project_stores.spark_frames import open_frame_as_query
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
-from comity.steps.tables.arrow import arrow_table
-from comity.steps.tables.formats import is_batch_frame, unwritable
+from comity.steps.tables.arrow import convert_to_arrow
+from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
 
 
 class EngineTableLocation(AssetLocation):
@@ -52,58 +52,62 @@ class EngineTableLocation(AssetLocation):
         self._belongs: PartitionFilter = {column: asset.partition} if column and asset.partition else {}
         self._parts = {asset.partition: self._belongs}
 
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
-        def content(partition: str) -> tuple[MeasuredVersion, object]:
-            is_verified = self.is_partners or course.verifies(self.name)
-            media_type = course.recorded_as(self.name, partition) if is_verified else ""
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+        def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
+            is_verified = self.is_partners or course.should_verify_input(self.name)
+            media_type = course.fetch_recorded_media_type(self.name, partition) if is_verified else ""
             if not (loads or media_type):
                 return UNBOUND, UNREAD
             if loads and partition and not self._belongs:
                 text = (
                     f"No partition column is configured for {self._table}. Specify it in `partition_column`."
                 )
-                raise unwritable("partitions_not_mapped", text)
-            with opened(self._table, self.asset.name) as target:
+                raise build_unwritable_error("partitions_not_mapped", text)
+            with open_table(self._table, self.asset.name) as target:
                 if loads:
-                    return loaded_as(target, self._belongs, media_type)
-                return recorded_content(target, self._belongs, media_type), UNREAD
+                    return load_and_measure_partition(target, self._belongs, media_type)
+                return measure_for_verification(target, self._belongs, media_type), UNREAD
 
-        return ProjectStoreInput(self.name, content, partners=self.is_partners)
+        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partners)
 
-    def parsed(self, version: StoredVersion[Any]) -> object:
-        return arrow_table(version.content)
+    def parse_version(self, version: StoredVersion[Any]) -> object:
+        return convert_to_arrow(version.content)
 
-    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
-        with opened(self._table, self.asset.name) as target:
+    def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
+        with open_table(self._table, self.asset.name) as target:
             if not isinstance(target.engine, SparkEngine):
-                return super().frame(read_version)
+                return super().read_spark_frame(read_version)
             # The table was verified before the block.
-            with target.engine.shielded(f"Cannot read {target}"):
-                return target.engine.frame(target.rows(self._belongs))
+            with target.engine.translate_errors(f"Cannot read {target}"):
+                return target.engine.to_dataframe(target.build_partition_subquery(self._belongs))
 
-    def require_room(self, course: StepLifecycle) -> None:
-        self.require_in_place(course, f"writing to {self._table}")
-        permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
+    def require_writable(self, course: StepLifecycle) -> None:
+        self.require_no_isolation(course, f"writing to {self._table}")
+        permitted = (
+            course.require_permitted_output(self.name, self.asset.partition) if course.has_permit else None
+        )
         if not self.asset.writes_itself:
-            with opened(self._table, self.asset.name) as target:
+            with open_table(self._table, self.asset.name) as target:
                 require_publishable(target, permitted, self._parts)
         elif permitted is not None:
             require_checkable(permitted, self.asset.columns or ())
-            with opened(self._table, self.asset.name) as target:
+            with open_table(self._table, self.asset.name) as target:
                 keys = (output.partition for output in course.form.outputs if output.asset == self.name)
                 also = [dict.fromkeys(self._belongs, key) for key in keys if key != self.asset.partition]
-                self._before = look_before(target, permitted, self._parts, _table_names(course), also)
+                self._before = inspect_table_before_step(
+                    target, permitted, self._parts, _list_step_table_names(course), also
+                )
 
-    def table_of(self, value: object) -> object:
+    def validate_output_value(self, value: object) -> object:
         if self.asset.writes_itself:
-            raise unwritable(
+            raise build_unwritable_error(
                 "not_a_table",
                 "The asset has writes_itself=True, so your code must write its table directly instead of"
                 " calling write().",
             )
-        if not isinstance(value, Query) and not is_batch_frame(value):
+        if not isinstance(value, Query) and not is_spark_batch_frame(value):
             message = f"Expected a comity.Query for {self._table}, got {type(value).__name__}."
-            raise unwritable(
+            raise build_unwritable_error(
                 "not_a_table", f"{message} To store a DataFrame, specify `load` and `save` for the asset."
             )
         return value
@@ -120,41 +124,51 @@ class EngineTableLocation(AssetLocation):
         return None
 
     def publish(self, course: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
-        export = permitted or in_audit_mode(course.answer, self.name)
+        export = permitted or build_audit_mode_export(course.answer, self.name)
         # A frame of Spark is noted when it is handed over.
-        noted = noting(export if isinstance(self._query, Query) else None, course.exports.note)
-        with noted as note, opened(self._table, self.asset.name) as target, ExitStack() as stack:
+        noted = defer_column_reports(
+            export if isinstance(self._query, Query) else None, course.exports.report_columns
+        )
+        with noted as note, open_table(self._table, self.asset.name) as target, ExitStack() as stack:
             query = self._query
             if isinstance(query, Query):
-                self._require_declared(course, target, query)
+                self._require_declared_inputs(course, target, query)
             else:
-                query = stack.enter_context(as_query(query, target))
-            return publish(target, query, permitted, self._parts, self.asset.subject, note)
+                query = stack.enter_context(open_frame_as_query(query, target))
+            return publish_query(target, query, permitted, self._parts, self.asset.subject, note)
 
-    def look(self, course: StepLifecycle, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
-        with opened(self._table, self.asset.name) as target:
-            return look_after(
-                target, permitted, self._parts, self.asset.subject, self._before, _table_names(course)
+    def verify_written_table(
+        self, course: StepLifecycle, permitted: PermittedOutput
+    ) -> dict[str, MeasuredVersion]:
+        with open_table(self._table, self.asset.name) as target:
+            return inspect_table_after_step(
+                target,
+                permitted,
+                self._parts,
+                self.asset.subject,
+                self._before,
+                _list_step_table_names(course),
             )
 
-    def some_rows(self) -> object:
-        with opened(self._table, self.asset.name) as target:
-            return some_rows(target)
+    def read_sample_rows(self) -> object:
+        with open_table(self._table, self.asset.name) as target:
+            return load_comparison_sample(target)
 
-    def _require_declared(self, course: StepLifecycle, target: ConnectedTable, query: Query) -> None:
+    def _require_declared_inputs(self, course: StepLifecycle, target: ConnectedTable, query: Query) -> None:
         """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
-        engine, read = target.engine, tables_read(target, query.sql)
-        for name in sorted(read.difference(target.among(read, self._known).values())):
+        engine, read = target.engine, find_referenced_tables(target, query.sql)
+        for name in sorted(read.difference(target.find_matching_assets(read, self._known).values())):
             reads = (
-                f"The query for {self.asset.name} reads {engine.named(name)}, which is not a declared input"
+                f"The query for {self.asset.name} reads {engine.quote_table_name(name)},"
+                " which is not a declared input"
             )
-            if assets := _undeclared_assets_in(course, replace(target, name=name).dataset()):
+            if assets := _find_undeclared_assets(course, replace(target, name=name).get_dataset()):
                 cure = f"That table contains governed data. Add {', '.join(assets)} to inputs=[...]."
-                raise unwritable("query_invalid", f"{reads}. {cure}")
+                raise build_unwritable_error("query_invalid", f"{reads}. {cure}")
             if course.has_permit:
                 target.warn(f"{reads}. That table's columns have no data classes or lineage.")
 
-    def drop(self) -> None:
+    def discard_output(self) -> None:
         self._query = None
 
 
@@ -163,32 +177,34 @@ class _TableOutput(EngineOutput):
         super().__init__(course, [place.asset.slot], query)
         self._place = place
 
-    def describe(self, value: object) -> object:
-        return self._place.some_rows() if value is None else value
+    def get_comparable_tables(self, value: object) -> object:
+        return self._place.read_sample_rows() if value is None else value
 
     def publish(self) -> PublishResult:
         return self._place.publish(self.course, self.permitted[0])
 
-    def look(self) -> dict[str, MeasuredVersion]:
-        return self._place.look(self.course, self.permitted[0])
+    def inspect_written_table(self) -> dict[str, MeasuredVersion]:
+        return self._place.verify_written_table(self.course, self.permitted[0])
 
 
-def _undeclared_assets_in(course: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
+def _find_undeclared_assets(course: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
     """The governed assets that the node knows in a table, if the step declares none of them."""
     if dataset is None:
         return []
     inputs = sorted({entry.asset for entry in course.form.inputs})
     outputs = sorted({entry.asset for entry in course.form.outputs})
     try:
-        return course.client.table_read(TableReadRequest(dataset, inputs, outputs)).undeclared
+        return course.client.find_undeclared_assets(TableReadRequest(dataset, inputs, outputs)).undeclared
     except NotFoundError:
         # An earlier release of the node does not know this request.
         return []
     except NodeError as exc:
-        raise unanswered(WriteRefused, "Cannot look up the tables that the query reads", exc) from exc
+        raise translate_node_error(
+            WriteRefused, "Cannot look up the tables that the query reads", exc
+        ) from exc
 
 
-def _table_names(course: StepLifecycle) -> list[str]:
+def _list_step_table_names(course: StepLifecycle) -> list[str]:
     """The last parts of the names of a step's assets. Tables with these names are not child tables."""
     assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
-    return [parts_of(asset)[-1] for asset in assets]
+    return [split_asset_name(asset)[-1] for asset in assets]

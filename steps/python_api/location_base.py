@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import asset_spelled, has_member
+from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
@@ -17,10 +17,10 @@ from comity.steps.python_api.assets import Asset
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion, WrittenFile
-from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
+from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
 from comity.steps.storage.store import Store
-from comity.steps.tables.arrow import gives_table, pd
-from comity.steps.tables.formats import is_spark, unwritable
+from comity.steps.tables.arrow import is_table_source, pd
+from comity.steps.tables.formats import build_unwritable_error, is_spark_class
 
 
 class AssetLocation(ABC):
@@ -35,8 +35,8 @@ class AssetLocation(ABC):
     is_callers = False
 
     def __init__(self, asset: Asset) -> None:
-        self.asset, self.name = asset, asset_spelled(asset.name)
-        self.is_partners = has_member(asset.name)
+        self.asset, self.name = asset, escape_asset_name(asset.name)
+        self.is_partners = has_member_prefix(asset.name)
 
     @property
     def store(self) -> Store | None:
@@ -44,14 +44,14 @@ class AssetLocation(ABC):
         return None
 
     @abstractmethod
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
-    def parsed(self, version: StoredVersion[Any]) -> object:
+    def parse_version(self, version: StoredVersion[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
 
-    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
+    def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         """The table as a data frame of Spark. `read_version` verifies it.
 
         Raises: ConfigError: Spark does not have it.
@@ -62,17 +62,17 @@ class AssetLocation(ABC):
             " function that returns a Spark DataFrame."
         )
 
-    def require_room(self, course: StepLifecycle) -> None:  # noqa: B027  # most places have room
+    def require_writable(self, course: StepLifecycle) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
 
-    def begin(self, course: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
+    def begin_output(self, course: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
         """Check before the work, when the permit has its keys and lists, that the output could be kept."""
 
-    def require_in_place(self, course: StepLifecycle, writer: str) -> None:
+    def require_no_isolation(self, course: StepLifecycle, writer: str) -> None:
         """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
-        if kept_in(course.answer) != IN_PLACE:
+        if get_output_folder(course.answer) != IN_PLACE:
             text = (
-                f"{self.name} is being materialized in {kept_in(course.answer)}, but {writer} would"
+                f"{self.name} is being materialized in {get_output_folder(course.answer)}, but {writer} would"
                 " overwrite production data. For this run, store the asset with comity.Files or"
                 " comity.DuckDB instead."
             )
@@ -80,14 +80,14 @@ class AssetLocation(ABC):
                 text, [CodedReason("preview_not_apart", {"realm": course.answer.apart})], course.answer
             )
 
-    def table_of(self, value: object) -> object:
+    def validate_output_value(self, value: object) -> object:
         """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
         if isinstance(value, WrittenFile):
             form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
-            if isinstance(self.store, Files) and (self.store.form == "csv" or form == "parquet"):
+            if isinstance(self.store, Files) and (self.store.file_format == "csv" or form == "parquet"):
                 return value
-            return Files(Path(value.path).parent, format=form).table_written(value)
-        if self.store is not None and self.store.is_written(value):
+            return Files(Path(value.path).parent, format=form).read_written_table(value)
+        if self.store is not None and self.store.is_written_table(value):
             return value
         return require_table(value, "The value passed to write()")
 
@@ -98,7 +98,7 @@ class AssetLocation(ABC):
     def verify(self, course: StepLifecycle) -> NewVersion | None:
         """Check what was written, before any output is committed. Returns the version if it has a problem."""
         if course.has_permit:
-            course.require_same_code()
+            course.require_code_unchanged()
         return None
 
     @abstractmethod
@@ -106,7 +106,7 @@ class AssetLocation(ABC):
         """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
 
     @abstractmethod
-    def drop(self) -> None:
+    def discard_output(self) -> None:
         """Forget what was written. A version that the node may have recorded stays for the next process."""
 
 
@@ -114,12 +114,12 @@ def require_table(value: object, what: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
     if isinstance(value, pd.Series):
         return pd.DataFrame(value)
-    if not gives_table(value) or is_spark(type(value)):
+    if not is_table_source(value) or is_spark_class(type(value)):
         message = f"{what} must be a pandas, Polars, Arrow, or DuckDB table, got {type(value).__name__}."
-        if is_spark(type(value)):
+        if is_spark_class(type(value)):
             message += (
                 " For a Spark batch DataFrame, specify table=, or load= and save=. For pandas-on-Spark,"
                 " call `to_spark()` first."
             )
-        raise unwritable("not_a_table", message)
+        raise build_unwritable_error("not_a_table", message)
     return value

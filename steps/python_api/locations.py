@@ -14,22 +14,22 @@ from typing import Any
 from comity.node.client import CodedReason
 from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import has_member
-from comity.steps.lifecycle.errors import WriteRefused, missing
+from comity.protocol.serialization.name_escaping import has_member_prefix
+from comity.steps.lifecycle.errors import WriteRefused, build_input_missing_error
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.node_access.asset_names import is_own
+from comity.steps.node_access.asset_names import is_own_asset
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_location import NodeLocation
-from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
+from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, resolve_store_option
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
 from comity.steps.storage.store import Store
-from comity.steps.tables.data_frames import in_kind, kind_of, own_copy
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind, snapshot_table
 from comity.steps.tables.formats import FORMATS
 
 log = logging.getLogger("comity")
@@ -48,24 +48,28 @@ class StoreLocation(AssetLocation):
     def store(self) -> Store:
         return self._store
 
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del course, loads
-        return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
+        return self._store.get_input_asset(self.name, self.asset.slot.path, partners=self.is_partners)
 
-    def parsed(self, version: StoredVersion[Any]) -> object:
-        return self._store.parsed(version, partners=self.is_partners)
+    def parse_version(self, version: StoredVersion[Any]) -> object:
+        return self._store.parse_version(version, partners=self.is_partners)
 
-    def require_room(self, course: StepLifecycle) -> None:
-        course.require_place(self._store, [self.asset.slot])
+    def require_writable(self, course: StepLifecycle) -> None:
+        course.require_writable_store(self._store, [self.asset.slot])
 
     def write(self, course: StepLifecycle, table: object) -> None:
         if not course.has_permit:
-            taken = table if self._store.is_written(table) else in_kind(own_copy(table), kind_of(table))
+            taken = (
+                table
+                if self._store.is_written_table(table)
+                else convert_to_kind(snapshot_table(table), get_default_table_kind(table))
+            )
             self._ungoverned = self._store.prepare_ungoverned(taken)
             return
         declared = DeclaredColumns(subject=self.asset.subject)
         self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
-        self._output.hand_over()
+        self._output.prepare_result()
 
     def verify(self, course: StepLifecycle) -> NewVersion | None:
         del course
@@ -77,13 +81,13 @@ class StoreLocation(AssetLocation):
     def commit(self, course: StepLifecycle) -> NewVersion | None:
         del course
         if self._output is None:
-            with self._store.in_place.together() as storage:
-                storage.put(self.asset.slot, self._ungoverned)
+            with self._store.primary_storage.open_batch() as storage:
+                storage.put_ungoverned(self.asset.slot, self._ungoverned)
             return None
         self._output.record()
         return self._output.versions[0]
 
-    def drop(self) -> None:
+    def discard_output(self) -> None:
         output, self._output, self._ungoverned = self._output, None, None
         if output is not None:
             with closing(output):
@@ -97,12 +101,12 @@ class PartnerNodeLocation(AssetLocation):
         super().__init__(asset)
         self._files = limits if isinstance(limits, Files) else Files(DEFAULT_STORE)
 
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
-        return course.shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
+        return course.open_shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
 
-    def parsed(self, version: StoredVersion[Any]) -> object:
-        return self._files.parsed(version, partners=True)
+    def parse_version(self, version: StoredVersion[Any]) -> object:
+        return self._files.parse_version(version, partners=True)
 
     def write(self, course: StepLifecycle, table: object) -> None:
         del course, table
@@ -112,11 +116,11 @@ class PartnerNodeLocation(AssetLocation):
         del course
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
-    def drop(self) -> None:
+    def discard_output(self) -> None:
         """Do nothing: it is never an output."""
 
 
-def places_of(
+def resolve_locations(
     inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodeLocation | None
 ) -> tuple[list[AssetLocation], list[AssetLocation]]:
     """The places of the inputs and of the outputs. Under the rules of a local node, results stay in its folder.
@@ -135,35 +139,35 @@ def places_of(
     for asset in outputs:
         if asset.load is not None and asset.save is None:
             raise ConfigError(f"Output {asset.name} specifies `load` without `save`. Add a `save` function.")
-    default = store_at(store)
+    default = resolve_store_option(store)
     if isinstance(node, LocalNode) and node.ruled:
         from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
-        reading = [_local_input(asset, default, node) for asset in inputs]
+        reading = [_resolve_local_node_input(asset, default, node) for asset in inputs]
         if tables := [output.table for output in outputs if output.table is not None]:
             text = (
                 "A local node that enforces a policy stores all results in its own directory. It cannot"
                 f" write to {tables[0]}, which may contain production data."
             )
             raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": REALM})])
-        return reading, [LocalNodeLocation(asset, node.data) for asset in outputs]
-    reading = [_input_place(asset, default, node) for asset in inputs]
-    return reading, [_own_place(asset, default, inputs) for asset in outputs]
+        return reading, [LocalNodeLocation(asset, node.data_dir) for asset in outputs]
+    reading = [_resolve_input_location(asset, default, node) for asset in inputs]
+    return reading, [_create_location(asset, default, inputs) for asset in outputs]
 
 
-def _input_place(asset: Asset, default: Store, node: NodeLocation | None) -> AssetLocation:
-    place = _own_place(asset, default)
+def _resolve_input_location(asset: Asset, default: Store, node: NodeLocation | None) -> AssetLocation:
+    place = _create_location(asset, default)
     if not place.is_partners or place.store is None:
         return place
     if place.store.has_location_for(asset.name):
         return place
     # The step reads the list again, and reports if it cannot.
     with suppress(ConfigError):
-        place.is_partners = not is_own(asset.name, read_governed_assets(node))
+        place.is_partners = not is_own_asset(asset.name, read_governed_assets(node))
     return PartnerNodeLocation(asset, place.store) if place.is_partners else place
 
 
-def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> AssetLocation:
+def _create_location(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> AssetLocation:
     if asset.table is not None:
         from comity.steps.python_api.engine_location import EngineTableLocation
 
@@ -172,15 +176,15 @@ def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> As
         from comity.steps.python_api.unstaged_locations import LoadSaveLocation
 
         return LoadSaveLocation(asset, asset.load)
-    return StoreLocation(asset, asset.store_or(default))
+    return StoreLocation(asset, asset.resolve_store(default))
 
 
-def _local_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation:
+def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation:
     """The place of an input. A local node has records only of its own results, and never reads partners' data."""
     from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
-    if has_member(asset.name):
-        samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
+    if has_member_prefix(asset.name):
+        samples = [node.samples_dir / f"{asset.name}.{form}" for form in FORMATS]
         sample = next((file for file in samples if file.is_file()), None)
         if sample is None:
             text = (
@@ -188,12 +192,12 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation
                 f" node. To develop without that node, put sample rows in {samples[-1]} (or a .parquet file"
                 " with the same name)."
             )
-            raise missing(text, asset.name)
-        place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
-    elif (place := LocalNodeLocation(asset, node.data)).file.is_file():
+            raise build_input_missing_error(text, asset.name)
+        place = _create_location(Asset(asset.name, partition=asset.partition, file=sample), default)
+    elif (place := LocalNodeLocation(asset, node.data_dir)).file.is_file():
         return place
     else:
-        place = _own_place(asset, default)
+        place = _create_location(asset, default)
     log.warning(
         "Comity: %s was not produced under the local node, so it is read without verification, and no data"
         " classes are inherited from it.",

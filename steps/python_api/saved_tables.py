@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from comity.steps.enforcement.checking import require_within, result_in
-from comity.steps.enforcement.restriction import restricted
+from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_table import distinct_values, narrowed
+from comity.steps.project_stores.stored_table import count_distinct_filter_values, restrict_for_store
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.interfaces import MeasuredVersion
-from comity.steps.tables.batches import whole
-from comity.steps.tables.data_frames import in_kind, kind_of, own_copy
-from comity.steps.tables.formats import is_batch_frame
-from comity.steps.tables.subjects import subjects_in
+from comity.steps.tables.batches import collect_table
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind, snapshot_table
+from comity.steps.tables.formats import is_spark_batch_frame
+from comity.steps.tables.subjects import collect_subjects
 
 
 class SavedTable(SavedOutput):
@@ -33,26 +33,29 @@ class SavedTable(SavedOutput):
         super().__init__(course, [asset.slot], table)
         self._asset, self._look = asset, look
 
-    def apply(self) -> None:
+    def apply_permit(self) -> None:
         asset, (permitted,) = self._asset, self.permitted
         self.held = OutputUnderPermit(self.course.answer, permitted, asset.columns or (), asset.load)
-        if is_batch_frame(self.value):
-            self.value, self.given = narrowed(
+        if is_spark_batch_frame(self.value):
+            self.value, self.given = restrict_for_store(
                 self.value, [permitted], self.held, lambda _: None, had_data=True
             )
             if asset.subject:
-                self.value, self.subjects = spark_frames.frame_subjects(
+                self.value, self.subjects = spark_frames.collect_frame_subjects(
                     self.value, asset.subject, {asset.partition: {}}
                 )
             return
-        kept = restricted(self.value, permitted)
-        table = own_copy(whole(kept.table))
-        require_within(result_in(table), permitted)
+        kept = restrict_table(self.value, permitted)
+        table = snapshot_table(collect_table(kept.table))
+        require_within_permit(wrap_arrow_table(table), permitted)
         if asset.subject:
             self.subjects = {
-                asset.partition: subjects_in(asset.subject, table.column_names, lambda _: [table])
+                asset.partition: collect_subjects(asset.subject, table.column_names, lambda _: [table])
             }
-        self.value, distinct = in_kind(table, kind_of(self.value)), distinct_values(table, permitted)
+        self.value, distinct = (
+            convert_to_kind(table, get_default_table_kind(self.value)),
+            count_distinct_filter_values(table, permitted),
+        )
         self.given = ValueSummary(
             replace(kept, table=None),
             table.column_names,
@@ -61,10 +64,10 @@ class SavedTable(SavedOutput):
             distinct=distinct,
             is_counted=True,
         )
-        self.send_shared(lambda _: table)
+        self.upload_shared_files(lambda _: table)
 
-    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
+    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
         return self._look(self.course, held, self.given or ValueSummary())
 
-    def may_add(self) -> bool:
+    def may_have_older_rows(self) -> bool:
         return self.given is None or not self.given.is_counted

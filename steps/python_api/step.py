@@ -22,13 +22,13 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.export_detection import sign_of_leaving
+from comity.node.client.export_detection import detect_export
 from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ConfigError
-from comity.steps.enforcement.column_names import replaced_names
-from comity.steps.evidence.caller import measure_running, with_source
-from comity.steps.evidence.direct_writes import own_writes_in_block
+from comity.steps.enforcement.column_names import find_replaced_columns
+from comity.steps.evidence.caller import attach_step_source, measure_running_code
+from comity.steps.evidence.direct_writes import find_direct_writes_in_block
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import (
@@ -36,31 +36,44 @@ from comity.steps.lifecycle.errors import (
     StepError,
     StepRefused,
     WriteRefused,
-    missing,
-    refusing,
-    unavailable,
-    unusable,
+    build_input_missing_error,
+    build_node_unavailable_error,
+    build_store_error,
+    translate_store_errors,
 )
-from comity.steps.lifecycle.exports import observe
-from comity.steps.lifecycle.saved_output import noting_append
+from comity.steps.lifecycle.exports import report_audit_mode_output
+from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.lifecycle.withheld_messages import withheld_sentences
-from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
+from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
+from comity.steps.node_access.asset_names import (
+    explain_file_asset_mismatch,
+    explain_invalid_asset_name,
+    find_foreign_output_causes,
+)
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
-from comity.steps.node_access.node_location import NodeLocation, chosen_place, client_of
+from comity.steps.node_access.launch_tickets import (
+    TicketFacts,
+    encode_ticket,
+    resolve_requester,
+    select_credential_or_ticket,
+)
+from comity.steps.node_access.node_location import NodeLocation, create_node_client, resolve_project_node
 from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, RetryingClient
-from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
+from comity.steps.python_api.assets import Asset, StoreOrPath, parse_assets, require_string_list
 from comity.steps.python_api.location_base import AssetLocation
-from comity.steps.python_api.locations import PartnerNodeLocation, places_of
-from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
+from comity.steps.python_api.locations import PartnerNodeLocation, resolve_locations
+from comity.steps.storage.exchange.partner_copies import (
+    CopyFailedError,
+    find_publish_pattern,
+    report_refused_copies,
+)
 from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion
-from comity.steps.tables.data_frames import PANDAS, RequestedTableType, kept_in_memory
-from comity.steps.tables.formats import as_sentence, is_spark_frame
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.data_frames import PANDAS, RequestedTableType, disable_disk_spill
+from comity.steps.tables.formats import as_sentence, is_spark_frame_class
+from comity.steps.tables.table_inspection import find_column_names
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -148,26 +161,28 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         InputMissing: An input hasn't been written yet.
         NodeUnavailable: The node didn't respond.
     """
-    permit_requests.require_wait(wait_max_s)
-    require_texts("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
+    permit_requests.validate_wait_max(wait_max_s)
+    require_string_list("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    code = measure_running(caller, code_root)
-    node = chosen_place(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
-    reading, writing = places_of(assets_of(inputs, "inputs"), assets_of(outputs, "outputs"), store, node)
+    code = measure_running_code(caller, code_root)
+    node = resolve_project_node(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
+    reading, writing = resolve_locations(
+        parse_assets(inputs, "inputs"), parse_assets(outputs, "outputs"), store, node
+    )
     form = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=run or str(uuid.uuid4()),
         step=name or (writing or reading)[0].asset.name,
         job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
         code=code.digest,
-        outputs=[_output_form(place) for place in writing],
+        outputs=[_build_output_spec(place) for place in writing],
         inputs=[InputSpec(place.name, place.asset.partition) for place in reading],
         revision=revision,
         purpose=purpose,
         together=True,
     )
-    form, code = with_source(_with_authority(form, credential, ticket, node), code, caller)
-    return _governed(form, code, node, wait_max_s, reading, writing)
+    form, code = attach_step_source(_attach_authorization(form, credential, ticket, node), code, caller)
+    return _run_governed_block(form, code, node, wait_max_s, reading, writing)
 
 
 class Step:
@@ -245,31 +260,33 @@ class Step:
             InputMissing: The table was not found in the store.
             ConfigError: `asset` is not an input of the step, or `kind` is not a supported table type.
         """
-        if isinstance(kind, type) and is_spark_frame(kind):
-            return self._frame(asset, partition, columns)
-        table_kind = PANDAS if kind is None else RequestedTableType.of(kind, None).kind
+        if isinstance(kind, type) and is_spark_frame_class(kind):
+            return self._read_spark_frame(asset, partition, columns)
+        table_kind = PANDAS if kind is None else RequestedTableType.from_annotation(kind, None).kind
         wanted = RequestedTableType(table_kind, by_partition=False, columns=columns)
         if wanted.kind is None or isinstance(columns, str):
             raise ConfigError(
                 "read() expects `kind` to be a pandas, Polars, Arrow, or DuckDB table class, and `columns`"
                 " to be a list."
             )
-        places = self._places_named(self._inputs, "inputs", asset, partition)
-        with _refusing(ReadRefused, f"Cannot read {asset}", self._course):
-            tables: list[Any] = [place.parsed(self._input_version(place, loads=True)) for place in places]
+        places = self._find_locations(self._inputs, "inputs", asset, partition)
+        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._course):
+            tables: list[Any] = [
+                place.parse_version(self._read_input_version(place, loads=True)) for place in places
+            ]
             names = self._columns_read.setdefault(asset, set())
             for part in tables:
                 names.update(getattr(part, "column_names", None) or part.columns)
-            table = wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
-            self._course.note_loaded(
+            table = wanted.convert_table(tables[0]) if len(tables) == 1 else wanted.combine_partitions(tables)
+            self._course.track_loaded_input(
                 places[0].name, table, (partition, tuple(() if columns is None else columns))
             )
-            return kept_in_memory(table) if self._course.has_sealed else table
+            return disable_disk_spill(table) if self._course.has_sealed_data else table
 
-    def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
-        places = self._places_named(self._inputs, "inputs", asset, partition)
-        with _refusing(ReadRefused, f"Cannot read {asset}", self._course):
-            frames = [place.frame(partial(self._input_version, place)) for place in places]
+    def _read_spark_frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
+        places = self._find_locations(self._inputs, "inputs", asset, partition)
+        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._course):
+            frames = [place.read_spark_frame(partial(self._read_input_version, place)) for place in places]
         frame = reduce(lambda one, other: one.unionByName(other), frames)
         self._columns_read.setdefault(asset, set()).update(frame.columns)
         if columns is None:
@@ -292,7 +309,7 @@ class Step:
             WriteRefused: The table can't be made to comply with the permit, or the store rejected it.
             ConfigError: `asset` is not an output of the step, or `classes` or `sources` refers to a missing column.
         """
-        place, *others = self._places_named(self._outputs, "outputs", asset, partition)
+        place, *others = self._find_locations(self._outputs, "outputs", asset, partition)
         if others:
             raise ConfigError(
                 f"The step writes several partitions of {asset}. Specify one with partition=..."
@@ -300,23 +317,23 @@ class Step:
         self._written.pop(id(place), None)
         has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
         read = set[str]().union(*self._columns_read.values()) if has_read_all else None
-        place.asset.require_notes_fit(columns_in(table), read)
-        with _refusing(WriteRefused, f"{asset} was not written", self._course):
-            place.drop()
-            place.write(self._course, place.table_of(table))
+        place.asset.validate_column_annotations(find_column_names(table), read)
+        with _translate_errors(WriteRefused, f"{asset} was not written", self._course):
+            place.discard_output()
+            place.write(self._course, place.validate_output_value(table))
         if self._course.answer.in_audit_mode:
             store = place.store
             course = self._course
-            observe(
+            report_audit_mode_output(
                 course.client,
                 course.form,
                 course.answer,
                 place.name,
-                lambda: store.described(table) if store else table,
+                lambda: store.resolve_written_tables(table) if store else table,
             )
         self._written[id(place)] = place
 
-    def _places_named(
+    def _find_locations(
         self, places: Sequence[AssetLocation], option: str, asset: object, partition: str | None
     ) -> list[AssetLocation]:
         if not isinstance(asset, str):
@@ -336,13 +353,13 @@ class Step:
             )
         return named
 
-    def _input_version(self, place: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
+    def _read_input_version(self, place: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
         """The version of an input, verified if a policy covers it."""
-        asset, partition = place.input(self._course, loads=loads), place.asset.partition
+        asset, partition = place.to_input_asset(self._course, loads=loads), place.asset.partition
         try:
-            if not self._is_verified(place):
-                return asset.find(partition)
-            version = self._course.read(asset, partition)
+            if not self._needs_verification(place):
+                return asset.read_current(partition)
+            version = self._course.read_input(asset, partition)
         except FileMissingError as exc:
             advice = " If the asset is stored elsewhere, specify its store with store=... or COMITY_STORE."
             if place.is_partners and place.store is not None:
@@ -351,61 +368,63 @@ class Step:
                     " asset."
                 )
             text = f"Cannot read {place.asset.name}: {as_sentence(exc)}{'' if place.asset.table else advice}"
-            raise missing(text, place.asset.name) from exc
+            raise build_input_missing_error(text, place.asset.name) from exc
         except ReadRefused as exc:
             is_other = exc.codes == ["content_changed"] and place.is_callers
-            if not (is_other and is_in_engine(self._course.recorded_as(place.name, partition))):
+            if not (
+                is_other and is_engine_table(self._course.fetch_recorded_media_type(place.name, partition))
+            ):
                 raise
             advice = (
                 "The recorded content hash was computed inside a database or Spark. Specify"
                 " table=comity.Table(...) for the asset, or load it as a Spark DataFrame."
             )
             raise ReadRefused(f"{as_sentence(exc)} {advice}", exc.causes, self._course.answer) from None
-        self._copy_if_due(place, version)
+        self._retry_partner_copies(place, version)
         return version
 
-    def _copy_if_due(self, place: AssetLocation, version: StoredVersion[Any]) -> None:
+    def _retry_partner_copies(self, place: AssetLocation, version: StoredVersion[Any]) -> None:
         """Retry the copies of an own input that were refused or have failed."""
         store = place.store
         if place.is_partners or not isinstance(store, Files) or not store.publish:
             return
         client = self._course.client
         with contextlib.suppress(NodeError):
-            member = client.governed_assets().member
-            copied = store.copy_if_due(lambda: client, member, place.asset.slot, version)
+            member = client.get_governed_assets().member
+            copied = store.retry_pending_copies(lambda: client, member, place.asset.slot, version)
             if copied.given is not None:
-                log.warning("Comity: %s", copied.given.in_words())
+                log.warning("Comity: %s", copied.given.format_warning())
             for cause in copied.refused:
                 log.warning(
                     "Comity: %s was not copied to some or all partners: %s", place.name, cause.message
                 )
 
-    def _is_verified(self, place: AssetLocation) -> bool:
-        return place.is_partners or self._course.verifies(place.name)
+    def _needs_verification(self, place: AssetLocation) -> bool:
+        return place.is_partners or self._course.should_verify_input(place.name)
 
-    def _reach_writers(self) -> None:
+    def _prefetch_partner_inputs(self) -> None:
         """Have the writers of shared inputs give a first range. So the block does not run if one of them refuses."""
         shared = [place for place in self._inputs if isinstance(place, PartnerNodeLocation)]
         first = {place.name: place for place in sorted(shared, key=lambda p: p.asset.partition, reverse=True)}
         for place in first.values():
-            with _refusing(ReadRefused, f"Cannot read {place.name}", self._course):
-                place.input(self._course, loads=False)
+            with _translate_errors(ReadRefused, f"Cannot read {place.name}", self._course):
+                place.to_input_asset(self._course, loads=False)
 
-    def _verify_tables(self) -> None:
+    def _verify_engine_inputs(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""
         for place in self._inputs:
-            if place.asset.table is not None and self._is_verified(place):
-                with _refusing(ReadRefused, f"Cannot verify {place.name}", self._course):
-                    self._input_version(place)
+            if place.asset.table is not None and self._needs_verification(place):
+                with _translate_errors(ReadRefused, f"Cannot verify {place.name}", self._course):
+                    self._read_input_version(place)
 
     def _verify_unread_inputs(self) -> None:
         """The records name every input, and the block may have opened one by itself."""
         for place in self._inputs:
             if (place.name, place.asset.partition) in self._course.reads:
                 continue
-            if self._is_verified(place):
-                with _refusing(ReadRefused, f"Cannot verify {place.name}", self._course):
-                    self._input_version(place)
+            if self._needs_verification(place):
+                with _translate_errors(ReadRefused, f"Cannot verify {place.name}", self._course):
+                    self._read_input_version(place)
 
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
@@ -415,12 +434,12 @@ class Step:
         for place in self._outputs:
             if id(place) not in self._written:
                 log.warning(
-                    "Comity: The step did not write %s, so it is unchanged.", place.asset.slot.words()
+                    "Comity: The step did not write %s, so it is unchanged.", place.asset.slot.describe()
                 )
         if written and course.has_permit:
             self._verify_unread_inputs()
         for place in written:
-            with _refusing(WriteRefused, f"{place.name} was not written", course):
+            with _translate_errors(WriteRefused, f"{place.name} was not written", course):
                 if place.verify(course) is not None:
                     # This records why the version is discarded, and raises the error.
                     place.commit(course)
@@ -431,7 +450,7 @@ class Step:
             )
             if place.asset.table is not None:
                 what = "was not recorded" if place.asset.writes_itself else "was not written"
-            with _refusing(WriteRefused, f"{place.name} {what}", course):
+            with _translate_errors(WriteRefused, f"{place.name} {what}", course):
                 version = place.commit(course)
             if version is not None:
                 self._report_version(place.asset, version)
@@ -439,22 +458,22 @@ class Step:
     def _report_version(self, asset: Asset, version: NewVersion) -> None:
         """Note a recorded version, and warn of what differs from the table that the block wrote."""
         course, kept, content = self._course, version.restricted, version.measured
-        sentences = [sentence for _, sentence in withheld_sentences(asset.name, [version])]
+        sentences = [sentence for _, sentence in iter_withheld_log_messages(asset.name, [version])]
         written = content.columns if content is not None else ()
         sentences += [
             f"The permit masks column {source} by name, but does not mask column {column}, which is derived"
             " from it."
             for column in set(asset.sources).intersection(written)
-            - replaced_names(written, version.permitted)
-            for source in replaced_names(asset.sources[column], version.permitted)
+            - find_replaced_columns(written, version.permitted)
+            for source in find_replaced_columns(asset.sources[column], version.permitted)
         ]
         if version.became != "promoted":
             way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
             sentences.append(f"The new version of {asset.name} does not replace the previous version: {way}")
         if (copied := version.copied) is not None:
             form = RefusalRequest(course.form.run, course.name, [asset.name], "")
-            sentences.append(copied.given.in_words() if copied.given is not None else "")
-            sentences.append(tell_not_copied(course.client, form, [copied])[0])
+            sentences.append(copied.given.format_warning() if copied.given is not None else "")
+            sentences.append(report_refused_copies(course.client, form, [copied])[0])
         for sentence in filter(None, sentences):
             log.warning("Comity: %s", sentence)
         rows, columns = content.rows if content is not None else 0, tuple(written)
@@ -468,11 +487,11 @@ class Step:
         for place in self._outputs:
             # The next writer deletes a staged version that the disk does not let go now.
             with contextlib.suppress(FileError):
-                place.drop()
+                place.discard_output()
 
 
 @contextlib.contextmanager
-def _governed(
+def _run_governed_block(
     form: StepRequest,
     code: CodeMeasurement,
     node: NodeLocation | None,
@@ -482,38 +501,40 @@ def _governed(
 ) -> Generator[Step]:
     """Take a block through the course of a step."""
     # The frame with the `with` statement. The one in between is contextlib's.
-    scan = cache(partial(own_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    course = _permitted_course(form, code, node, wait_max_s, [*inputs, *outputs])
+    scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    course = _request_permit(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
-        block._reach_writers()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        block._prefetch_partner_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
             # The permit is for the other outputs, and a block cannot leave one out.
             raise StepRefused(
-                f"Step {form.step} was refused: {permit_requests.listed(causes)}.", causes, course.answer
+                f"Step {form.step} was refused: {permit_requests.format_reasons(causes)}.",
+                causes,
+                course.answer,
             )
-        permitted = course.all_permitted()
+        permitted = course.require_all_outputs_permitted()
         for place in outputs:
-            with _refusing(WriteRefused, f"Cannot materialize {place.name}", course):
-                place.require_room(course)
-        block._verify_tables()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            with _translate_errors(WriteRefused, f"Cannot materialize {place.name}", course):
+                place.require_writable(course)
+        block._verify_engine_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
             course.start(permitted, has_read=bool(course.reads))
             for place in outputs:
-                with _refusing(WriteRefused, f"Cannot materialize {place.name}", course):
-                    place.begin(course)
-        course.client.work_begins(log.warning)
+                with _translate_errors(WriteRefused, f"Cannot materialize {place.name}", course):
+                    place.begin_output(course)
+        course.client.enable_retries(log.warning)
         for output in permitted:
-            course.exports.warn_of_own_writes(output, scan)
-            course.exports.warn_if_sent(output, scan)
+            course.exports.warn_about_direct_writes(output, scan)
+            course.exports.warn_if_undeclared_export(output, scan)
         yield block
-        with noting_append(course):
+        with mark_errors_after_append(course):
             block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except StepError as exc:
-        course.say_failed(exc.codes)
-        course.exports.note_stop(exc.causes)
+        course.report_failure(exc.codes)
+        course.exports.report_blocking_personal_columns(exc.causes)
         if exc.is_local:
-            course.say_stopped(f"Comity: {exc}", exc.codes)
+            course.report_stop(f"Comity: {exc}", exc.codes)
         raise
     except BaseException as exc:
         if isinstance(exc, SystemExit):
@@ -521,14 +542,14 @@ def _governed(
                 "Comity: SystemExit was raised inside the `with` block of step %s, so nothing was recorded.",
                 form.step,
             )
-        course.say_failed()
-        course.explain(exc, form.step)
+        course.report_failure()
+        course.annotate_error(exc, form.step)
         raise
     finally:
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def _permitted_course(
+def _request_permit(
     form: StepRequest,
     code: CodeMeasurement,
     node: NodeLocation | None,
@@ -542,74 +563,80 @@ def _permitted_course(
     )
     form = replace(form, context=measure_context(code), wait_s=wait_s)
 
-    def tell(answer: StepResponse, needs: str, left_s: float) -> None:
+    def log_waiting(answer: StepResponse, needs: str, left_s: float) -> None:
         text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
         log.warning(text, form.step, left_s, needs, answer.intent[: permit_requests.INTENT_SHOWN])
 
     if isinstance(node, LocalNode) and not is_listening(node.home):
-        log.warning("Comity: %s", node.in_words())
-    if isinstance(node, LocalNode) and (notice := node.said_of_reviews()):
+        log.warning("Comity: %s", node.format_startup_message())
+    if isinstance(node, LocalNode) and (notice := node.format_skipped_rules_notice()):
         log.warning("Comity: %s", notice)
     try:
-        client = RetryingClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
+        client = RetryingClient(create_node_client(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
     except ConfigError as exc:
-        raise unavailable(f"Cannot get a decision for step {form.step}", exc) from exc
+        raise build_node_unavailable_error(f"Cannot get a decision for step {form.step}", exc) from exc
     for number, place in enumerate(places):
         asset, store, is_input = place.asset, place.store, number < len(form.inputs)
-        if problem := name_problem(place.name, governed):
+        if problem := explain_invalid_asset_name(place.name, governed):
             raise ConfigError(problem)
         # A local node's samples and its inputs from outside have other names than their records.
         if isinstance(store, NamedFileStore) and not place.name.startswith(OUTSIDE):
-            problem = file_problem(asset.name, asset.partition, store.file, governed, is_input=is_input)
+            problem = explain_file_asset_mismatch(
+                asset.name, asset.partition, store.file, governed, is_input=is_input
+            )
         if problem:
-            raise ConfigError(f"Cannot use {asset.file} for {asset.slot.words()}: {problem}")
-    if causes := foreign_output_causes([output.asset for output in form.outputs], governed):
-        raise StepRefused(f"Step {form.step} was refused: {permit_requests.listed(causes)}.", causes)
+            raise ConfigError(f"Cannot use {asset.file} for {asset.slot.describe()}: {problem}")
+    if causes := find_foreign_output_causes([output.asset for output in form.outputs], governed):
+        raise StepRefused(f"Step {form.step} was refused: {permit_requests.format_reasons(causes)}.", causes)
     try:
-        answer = permit_requests.decided(client, form, wait_max_s, tell, code.root)
+        answer = permit_requests.request_decision(client, form, wait_max_s, log_waiting, code.root)
     except NodeError as exc:
-        raise permit_requests.not_asked(form.step, exc) from exc
+        raise permit_requests.build_submission_error(form.step, exc) from exc
     if answer.outcome not in permit_requests.GOES_AHEAD:
-        raise permit_requests.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
+        raise permit_requests.build_not_permitted_error(
+            form.step, answer, time.monotonic() - began, _RUN_AGAIN
+        )
     return StepLifecycle(client, form, answer, code, wait_max_s=wait_max_s)
 
 
 @contextlib.contextmanager
-def _refusing(kind: type[StepRefused], what: str, course: StepLifecycle) -> Generator[None]:
+def _translate_errors(kind: type[StepRefused], what: str, course: StepLifecycle) -> Generator[None]:
     """As `refusing`. A version stays recorded if its copy for partners fails."""
     try:
         yield
     except CopyFailedError as exc:
-        raise unusable(
+        raise build_store_error(
             kind, "The asset was materialized, but has not been copied to partners yet", exc
         ) from exc
     except Exception:
         # A second intent may have replaced the answer meanwhile.
-        with refusing(kind, what, course.answer):
+        with translate_store_errors(kind, what, course.answer):
             raise
 
 
-def _with_authority(
+def _attach_authorization(
     form: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
 ) -> StepRequest:
     if credential and ticket is not None:
         raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
-    credential, requester = who_asks(credential, None, ticket, node)
+    credential, requester = resolve_requester(credential, None, ticket, node)
     facts = TicketFacts(form.run, form.job, (), (), form.purpose)
-    credential, signed = authority(
-        credential, encoded_ticket(requester.sign_ticket(facts)) if requester else ""
+    credential, signed = select_credential_or_ticket(
+        credential, encode_ticket(requester.sign_ticket(facts)) if requester else ""
     )
     return replace(form, credential=credential, ticket=signed)
 
 
-def _sign_of(place: AssetLocation) -> str:
+def _describe_export_indicator(place: AssetLocation) -> str:
     store = place.store
-    is_published = isinstance(store, Files) and published_by(store.publish, place.asset.name) is not None
-    return sign_of_leaving("", published=is_published)
+    is_published = (
+        isinstance(store, Files) and find_publish_pattern(store.publish, place.asset.name) is not None
+    )
+    return detect_export("", published=is_published)
 
 
-def _output_form(place: AssetLocation) -> OutputSpec:
+def _build_output_spec(place: AssetLocation) -> OutputSpec:
     asset, store = place.asset, place.store
     return OutputSpec(
         place.name,
@@ -618,8 +645,8 @@ def _output_form(place: AssetLocation) -> OutputSpec:
         reversible=store is not None and store.versions > 0,
         isolates=store is not None,
         external_effect=asset.external_effect,
-        sign=_sign_of(place),
-        column_notes=asset.column_notes(),
+        sign=_describe_export_indicator(place),
+        column_notes=asset.build_column_annotations(),
         # Nobody can tell beforehand whether `save` replaces the table.
         keeps_rows=place.is_callers or asset.writes_itself,
     )

@@ -16,26 +16,26 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.spark_frames import as_applied
-from comity.steps.project_stores.stored_content import PICKLE, ProjectStoreInput, loaded_content
-from comity.steps.project_stores.stored_table import placed_content, within_permit
+from comity.steps.project_stores.spark_frames import mark_permit_applied
+from comity.steps.project_stores.stored_content import PICKLE, ProjectStoreInput, measure_loaded_value
+from comity.steps.project_stores.stored_table import verify_declared_location, verify_stored_table
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.lake_tables import (
-    begun_output,
-    lake_content,
-    may_be_lake,
-    snapshot,
-    unseen_error,
+    build_not_inspected_error,
+    get_lake_snapshot,
+    may_be_lake_table,
+    measure_lake_input,
+    prepare_lake_output,
 )
 from comity.steps.python_api.location_base import AssetLocation, require_table
 from comity.steps.python_api.saved_tables import SavedTable
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import FileMissingError, MeasuredVersion, StoredVersion
-from comity.steps.tables.arrow import arrow_table
-from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of, own_copy
-from comity.steps.tables.formats import is_batch_frame, unwritable
-from comity.steps.tables.table_inspection import seen_in
+from comity.steps.tables.arrow import convert_to_arrow
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind, is_lazy, snapshot_table
+from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
+from comity.steps.tables.table_inspection import inspect_table_value
 
 
 class UnstagedLocation(AssetLocation):
@@ -50,18 +50,22 @@ class UnstagedLocation(AssetLocation):
     def _save(self, summary: ValueSummary) -> None: ...
 
     @abstractmethod
-    def _stored(
+    def _verify_stored(
         self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
     def write(self, course: StepLifecycle, table: object) -> None:
         if course.has_permit:
-            self._output = SavedTable(course, self.asset, table, self._stored)
-            self._output.hand_over()
+            self._output = SavedTable(course, self.asset, table, self._verify_stored)
+            self._output.prepare_result()
             self._table = self._output.value
         else:
-            self._table = table if is_batch_frame(table) else in_kind(own_copy(table), kind_of(table))
+            self._table = (
+                table
+                if is_spark_batch_frame(table)
+                else convert_to_kind(snapshot_table(table), get_default_table_kind(table))
+            )
 
     def commit(self, course: StepLifecycle) -> NewVersion | None:
         output, asset = self._output, self.asset
@@ -73,7 +77,7 @@ class UnstagedLocation(AssetLocation):
         output.record()
         return output.versions[0]
 
-    def drop(self) -> None:
+    def discard_output(self) -> None:
         self._output = self._table = None
 
 
@@ -89,92 +93,104 @@ class LoadSaveLocation(UnstagedLocation):
         self._begun_under = ""
         self._has_looked = False
 
-    def table_of(self, value: object) -> object:
-        return value if is_batch_frame(value) else super().table_of(value)
+    def validate_output_value(self, value: object) -> object:
+        return value if is_spark_batch_frame(value) else super().validate_output_value(value)
 
     def write(self, course: StepLifecycle, table: object) -> None:
         super().write(course, table)
         if self._lake is not None and course.answer.intent != self._begun_under:
-            self.begin(course)
-        if self._lake is not None and not is_batch_frame(table):
-            self._lake.require_none_flagged(table)
-            self._lake.require_partitions(self._table)
+            self.begin_output(course)
+        if self._lake is not None and not is_spark_batch_frame(table):
+            self._lake.require_no_flagged_existing_rows(table)
+            self._lake.validate_partition_rows(self._table)
 
-    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
-        return loaded if is_batch_frame(loaded := read_version().content) else super().frame(read_version)
+    def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
+        return (
+            loaded
+            if is_spark_batch_frame(loaded := read_version().content)
+            else super().read_spark_frame(read_version)
+        )
 
-    def parsed(self, version: StoredVersion[Any]) -> object:
-        if is_batch_frame(version.content):
+    def parse_version(self, version: StoredVersion[Any]) -> object:
+        if is_spark_batch_frame(version.content):
             raise ConfigError(
                 "The asset's rows are in Spark and are not collected into this process's memory. Read it"
                 " with read(name, pyspark.sql.DataFrame)."
             )
-        return arrow_table(version.content() if callable(version.content) else version.content)
+        return convert_to_arrow(version.content() if callable(version.content) else version.content)
 
-    def require_room(self, course: StepLifecycle) -> None:
-        self.require_in_place(course, "`save`")
+    def require_writable(self, course: StepLifecycle) -> None:
+        self.require_no_isolation(course, "`save`")
 
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
 
-        def content(partition: str) -> tuple[MeasuredVersion, object]:
+        def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
             loaded = self._load()
-            if (lake := snapshot(self.asset, loaded, as_loaded=True)) is None:
-                return self._content_of(loaded)
-            recorded = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
-            return lake_content(lake, recorded, lambda: snapshot(self.asset, loaded, as_loaded=True))
+            if (lake := get_lake_snapshot(self.asset, loaded, as_loaded=True)) is None:
+                return self._measure_loaded_table(loaded)
+            recorded = (
+                course.fetch_recorded_media_type(self.name, partition)
+                if course.should_verify_input(self.name)
+                else ""
+            )
+            return measure_lake_input(
+                lake, recorded, lambda: get_lake_snapshot(self.asset, loaded, as_loaded=True)
+            )
 
-        return ProjectStoreInput(self.name, content, partners=self.is_partners)
+        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partners)
 
-    def begin(self, course: StepLifecycle) -> None:
-        self._has_looked = may_be_lake(course, self.asset)
-        self._lake = begun_output(course, self.asset, self._load) if self._has_looked else None
+    def begin_output(self, course: StepLifecycle) -> None:
+        self._has_looked = may_be_lake_table(course, self.asset)
+        self._lake = prepare_lake_output(course, self.asset, self._load) if self._has_looked else None
         self._begun_under = course.answer.intent
 
-    def _content_of(self, loaded: object) -> tuple[MeasuredVersion, object]:
-        if is_batch_frame(loaded):
-            return loaded_content(loaded)
+    def _measure_loaded_table(self, loaded: object) -> tuple[MeasuredVersion, object]:
+        if is_spark_batch_frame(loaded):
+            return measure_loaded_value(loaded)
         table = require_table(loaded, "The return value of `load`")
         # A query is executed once, so that the block gets the rows that were hashed.
-        return loaded_content(arrow_table(table) if is_lazy(table) else table)
+        return measure_loaded_value(convert_to_arrow(table) if is_lazy(table) else table)
 
     def _save(self, summary: ValueSummary) -> None:
-        table, is_frame = self._table, is_batch_frame(self._table)
+        table, is_frame = self._table, is_spark_batch_frame(self._table)
         if self._lake is not None and not is_frame:
-            table = self._lake.fitted(table, summary.restricted)
-        with spark_frames.without_values() if is_frame and summary.restricted else nullcontext():
+            table = self._lake.conform_to_table(table, summary.restricted)
+        with spark_frames.redact_spark_errors() if is_frame and summary.restricted else nullcontext():
             if self.asset.save is not None:
                 self.asset.save(table)
 
-    def _stored(
+    def _verify_stored(
         self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
         loaded = self._load()
-        if is_batch_frame(self._table):
+        if is_spark_batch_frame(self._table):
             if summary.is_counted:
-                spark_frames.release(self._table, loaded)
-            content, _ = loaded_content(loaded)
-            seen = seen_in(spark_frames.with_all_columns(self._table, self._load))
+                spark_frames.release_checkpoint(self._table, loaded)
+            content, _ = measure_loaded_value(loaded)
+            seen = inspect_table_value(spark_frames.load_with_merged_schema(self._table, self._load))
             if seen is None or content.bound_by == "nothing":
-                raise unwritable(
+                raise build_unwritable_error(
                     "output_not_bound", "`load` did not return a table.", asset=held.permitted.asset
                 )
-            return as_applied(within_permit(content, seen, held, summary))
-        if (lake := snapshot(self.asset, loaded)) is not None:
+            return mark_permit_applied(verify_stored_table(content, seen, held, summary))
+        if (lake := get_lake_snapshot(self.asset, loaded)) is not None:
             if not self._has_looked:
-                raise unseen_error(lake, held.permitted.asset)
+                raise build_not_inspected_error(lake, held.permitted.asset)
             output = self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)
-            return output.stored(summary, lake)
-        _, loaded = self._content_of(loaded)
-        content = placed_content(lambda *_: loaded, held, summary, must_see=held.must_see)
+            return output.verify_after_write(summary, lake)
+        _, loaded = self._measure_loaded_table(loaded)
+        content = verify_declared_location(
+            lambda *_: loaded, held, summary, must_see=held.requires_inspection
+        )
         if content.bound_by == "nothing":
-            raise unwritable(
+            raise build_unwritable_error(
                 "output_not_bound",
                 "The return value of `load` has no stable content hash, so Comity cannot record what was"
                 " stored.",
                 asset=held.permitted.asset,
             )
-        return as_applied(content)
+        return mark_permit_applied(content)
 
 
 class LocalNodeLocation(UnstagedLocation):
@@ -184,30 +200,30 @@ class LocalNodeLocation(UnstagedLocation):
         super().__init__(asset)
         self._folder = AssetFolder(folder, shared=False)
         # The path has checked parts, without the ending that a table would have.
-        named = self._folder.path(asset.slot.path, "", "pickle").with_suffix("")
+        named = self._folder.resolve_path(asset.slot.path, "", "pickle").with_suffix("")
         parts = asset.partition.replace("|", "/").split("/")
         self.file = named.joinpath(*(part for part in parts if part not in ("", ".", "..")))
 
-    def parsed(self, version: StoredVersion[Any]) -> object:
+    def parse_version(self, version: StoredVersion[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
-        return arrow_table(pickle.loads(version.content))  # noqa: S301
+        return convert_to_arrow(pickle.loads(version.content))  # noqa: S301
 
-    def _content(self) -> tuple[MeasuredVersion, object]:
+    def _read_and_measure(self) -> tuple[MeasuredVersion, object]:
         file = read_file(self.file)
         if file is None:
-            raise FileMissingError(f"There is no file for {self.asset.slot.words()} at {self.file} yet.")
+            raise FileMissingError(f"There is no file for {self.asset.slot.describe()} at {self.file} yet.")
         return MeasuredVersion(file.digest, file.size, PICKLE), file.data
 
-    def input(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del course, loads
-        return ProjectStoreInput(self.name, lambda _: self._content(), partners=self.is_partners)
+        return ProjectStoreInput(self.name, lambda _: self._read_and_measure(), partners=self.is_partners)
 
     def _save(self, summary: ValueSummary) -> None:
         del summary
         self._folder.write(self.file, pickle.dumps(self._table))
 
-    def _stored(
+    def _verify_stored(
         self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
         del course, held
-        return replace(self._content()[0], rows=summary.rows, columns=summary.names or ())
+        return replace(self._read_and_measure()[0], rows=summary.rows, columns=summary.names or ())

@@ -14,12 +14,12 @@ from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from typing import Any, Final, cast
 
-from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
-from comity.steps.tables.digest import np, table_digest
+from comity.steps.tables.digest import compute_table_digest, np
 from comity.steps.tables.formats import UnhashableError, is_table
-from comity.steps.tables.pandas_types import decoded
+from comity.steps.tables.pandas_types import decode_dictionary
 
 TABLE_CONTENT: Final = "application/vnd.comity.table-content.v1"
 VALUE_CONTENT: Final = "application/vnd.comity.value-content.v1"
@@ -34,7 +34,7 @@ PARTS_MAX: Final = 1_000_000
 """Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
 
 
-def content_digest(value: object) -> MeasuredVersion:
+def compute_content_digest(value: object) -> MeasuredVersion:
     """SHA-256 (hex) of what a value means, as a store returned it, and the number of bytes that were hashed.
 
     Raises:
@@ -42,33 +42,33 @@ def content_digest(value: object) -> MeasuredVersion:
     """
     try:
         if is_table(value):
-            return _table_content(value)
+            return _hash_table_content(value)
         hashing = _StructureHasher()
-        hashing.take(value)
+        hashing.add_value(value)
         return MeasuredVersion(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
     except UnhashableError:
         raise
     except Exception as exc:  # a value's own class may raise anything
         raise UnhashableError(
-            f"cannot hash {with_article(type(value).__name__)}: {type(exc).__name__}"
+            f"cannot hash {add_indefinite_article(type(value).__name__)}: {type(exc).__name__}"
         ) from exc
 
 
-def _table_content(value: object) -> MeasuredVersion:
+def _hash_table_content(value: object) -> MeasuredVersion:
     # An index that holds data is kept by some stores. Row numbers are not data.
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
-    hashed = table_digest(canonical_table(table))
+    hashed = compute_table_digest(canonicalize_table(table))
     return MeasuredVersion(
         hashed.digest, hashed.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
     )
 
 
-def canonical_table(table: Table) -> Table:
+def canonicalize_table(table: Table) -> Table:
     """The table as docs/spec/table.md section 5 hashes it: columns by name, few types, and rows in order."""
     names: list[str] = []
     columns: list[Any] = []
     for name in sorted(map(str, table.column_names)):
-        for column in _canonical_columns(table.column(name)):
+        for column in _canonicalize_column(table.column(name)):
             names.append(name)
             columns.append(column)
     # Names can occur twice, so the rows are sorted by the columns' numbers.
@@ -80,16 +80,16 @@ def canonical_table(table: Table) -> Table:
     return numbered.rename_columns(names)
 
 
-def _canonical_columns(column: Any) -> Iterable[Any]:
+def _canonicalize_column(column: Any) -> Iterable[Any]:
     """One column of a canonical type, or two: doubles, and the exact text of numbers that doubles do not hold."""
-    column = decoded(column)
+    column = decode_dictionary(column)
     kind, types = column.type, pa.types
     if column.null_count == len(column):
         return (pa.nulls(len(column), pa.float64()),)
     if types.is_boolean(kind):
         return (column.cast(pa.int8()).cast(pa.float64()),)
     if types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind):
-        return _numbers(column)
+        return _canonicalize_numeric_column(column)
     if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
         return (column.cast(pa.string()),)
     if types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind):
@@ -103,11 +103,11 @@ def _canonical_columns(column: Any) -> Iterable[Any]:
     if types.is_duration(kind):
         return (column.cast(pa.duration("us"), safe=False).cast(pa.int64()),)
     return (
-        pa.array([None if cell is None else _cell_digest(cell) for cell in column.to_pylist()], pa.binary()),
+        pa.array([None if cell is None else _hash_cell(cell) for cell in column.to_pylist()], pa.binary()),
     )
 
 
-def _numbers(column: Any) -> Iterable[Any]:
+def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
     kind = column.type
     doubles = column.cast(pa.float64(), safe=False)
     exact: Any = None
@@ -115,31 +115,34 @@ def _numbers(column: Any) -> Iterable[Any]:
         # NaN counts as a missing value, and there is one zero.
         doubles = pc.if_else(pc.is_nan(doubles), None, pc.add(doubles, 0.0))
     elif pa.types.is_decimal(kind) and kind.precision > DIGITS_EXACT:
-        exact = [None if cell is None else _exact_text(cell) for cell in column.to_pylist()]
+        exact = [None if cell is None else _format_if_double_is_inexact(cell) for cell in column.to_pylist()]
     elif not pa.types.is_decimal(kind) and kind.bit_width > _SAFE_BITS:
         values = column.fill_null(0).to_numpy()
         if (values > WHOLE_MAX).any() or (values < -WHOLE_MAX).any():
-            exact = [None if cell is None else _exact_text(Decimal(cell)) for cell in column.to_pylist()]
+            exact = [
+                None if cell is None else _format_if_double_is_inexact(Decimal(cell))
+                for cell in column.to_pylist()
+            ]
     if exact is None or not any(exact):
         return (doubles,)
     return doubles, pa.array(exact, pa.string())
 
 
-def _exact_text(number: Decimal) -> str | None:
+def _format_if_double_is_inexact(number: Decimal) -> str | None:
     """The digits of a number, if the nearest double stands for another number."""
     nearest = float(number)
     meant = Decimal(nearest) if abs(nearest) >= WHOLE_MAX else Decimal(repr(nearest))
-    return None if meant == number else _digits(number)
+    return None if meant == number else _format_decimal(number)
 
 
-def _digits(number: Decimal) -> str:
+def _format_decimal(number: Decimal) -> str:
     text = f"{number:f}"
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
-def _cell_digest(value: object) -> bytes:
+def _hash_cell(value: object) -> bytes:
     hashing = _StructureHasher()
-    hashing.take(value)
+    hashing.add_value(value)
     return hashing.digest.digest()
 
 
@@ -152,11 +155,11 @@ class _StructureHasher:
         self.left = left
         self._above: list[int] = []
 
-    def take(self, value: object) -> None:
+    def add_value(self, value: object) -> None:
         self.left -= 1
         if self.left < 0:
             raise UnhashableError(f"the value has more than {PARTS_MAX:,} elements")
-        plain = _plain(value)
+        plain = _encode_leaf_value(value)
         if plain is not None:
             self._update(*plain)
             return
@@ -165,34 +168,34 @@ class _StructureHasher:
         self._above.append(id(value))
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
-            self._update("map", b"".join(sorted(map(self._unordered_digest, entries.items()))))
+            self._update("map", b"".join(sorted(map(self._hash_unordered_element, entries.items()))))
         elif isinstance(value, AbstractSet):
             members = cast("AbstractSet[object]", value)
-            self._update("set", b"".join(sorted(map(self._unordered_digest, members))))
+            self._update("set", b"".join(sorted(map(self._hash_unordered_element, members))))
         elif isinstance(value, (list, tuple)):
             parts = cast("list[object]", value)
             self._update("list", str(len(parts)).encode())
             for part in parts:
-                self.take(part)
+                self.add_value(part)
         else:
-            self._object(value)
+            self._add_object(value)
         self._above.pop()
 
-    def _object(self, value: object) -> None:
+    def _add_object(self, value: object) -> None:
         """Hash what pickling would keep: the class, and the state."""
         kind, arguments, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
         self._update("object", f"{kind.__module__}.{kind.__qualname__}".encode())
-        self.take(arguments)
+        self.add_value(arguments)
         if state:
-            self.take(state[0])
+            self.add_value(state[0])
         for more in state[1:3]:
-            self.take(list(more) if more is not None else None)
+            self.add_value(list(more) if more is not None else None)
 
-    def _unordered_digest(self, value: object) -> bytes:
+    def _hash_unordered_element(self, value: object) -> bytes:
         """The digest of a part whose place in the whole means nothing."""
         part = _StructureHasher(self.left)
         part._above = self._above
-        part.take(value)
+        part.add_value(value)
         self.left = part.left
         self.size += part.size
         return part.digest.digest()
@@ -203,7 +206,7 @@ class _StructureHasher:
             self.size += len(part)
 
 
-def _plain(value: object) -> tuple[str, bytes] | None:
+def _encode_leaf_value(value: object) -> tuple[str, bytes] | None:
     """The kind and the bytes of a value without parts; None for any other."""
     if value is None:
         return "none", b""
@@ -212,9 +215,9 @@ def _plain(value: object) -> tuple[str, bytes] | None:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return "bytes", bytes(cast("bytes", value))
     if isinstance(value, (numbers.Integral, float, np.floating, Decimal)):
-        return _number(value)
+        return _encode_number(value)
     if is_table(value):
-        return "table", content_digest(value).digest.encode()
+        return "table", compute_content_digest(value).digest.encode()
     if isinstance(value, np.ndarray) and cast("Any", value).dtype.kind in "biufcSUmM":
         array: Any = value
         return "array", f"{array.dtype.str}{array.shape}".encode() + np.ascontiguousarray(array).tobytes()
@@ -224,11 +227,11 @@ def _plain(value: object) -> tuple[str, bytes] | None:
     return None
 
 
-def _number(value: Any) -> tuple[str, bytes]:
+def _encode_number(value: Any) -> tuple[str, bytes]:
     """A number by its value: 3 and 3.0 are one number. NaN is a missing value."""
     if isinstance(value, numbers.Integral):
         value = Decimal(int(value))
     number = value if isinstance(value, Decimal) else Decimal(repr(float(value)))
     if number.is_nan():
         return "none", b""
-    return "number", _digits(number).encode() if number.is_finite() else str(number).encode()
+    return "number", _format_decimal(number).encode() if number.is_finite() else str(number).encode()

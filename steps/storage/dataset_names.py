@@ -7,21 +7,21 @@ from pathlib import Path
 from comity.node.client.step_schemas import DatasetLocation
 
 
-def file_dataset(path: object) -> DatasetLocation | None:
+def build_file_dataset_name(path: object) -> DatasetLocation | None:
     """The name of a local file or folder, or of an object in S3 or Google Cloud Storage; None for other stores."""
     scheme, is_url, rest = str(path).partition("://")
     if not is_url or scheme in ("file", "local"):
-        return _named("file", str(Path(rest if is_url else scheme).absolute()))
+        return _build_dataset_name("file", str(Path(rest if is_url else scheme).absolute()))
     bucket, _, key = rest.partition("/")
     known = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}.get(scheme)
-    return _named(f"{known}://{bucket}", key) if known else None
+    return _build_dataset_name(f"{known}://{bucket}", key) if known else None
 
 
-def table_dataset(namespace: str, *parts: str | None) -> DatasetLocation | None:
+def build_table_dataset_name(namespace: str, *parts: str | None) -> DatasetLocation | None:
     """The name of a table, from its database, its schema and its own name."""
-    return _named(namespace, ".".join(part for part in parts if part))
+    return _build_dataset_name(namespace, ".".join(part for part in parts if part))
 
 
-def _named(namespace: str, name: str) -> DatasetLocation | None:
+def _build_dataset_name(namespace: str, name: str) -> DatasetLocation | None:
     # A path may have bytes that JSON cannot hold.
     return DatasetLocation(namespace, name) if (namespace + name).isprintable() else None

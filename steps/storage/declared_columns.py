@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.steps.enforcement.checking import TableToCheck
-from comity.steps.tables.formats import pluralize, unwritable
+from comity.steps.tables.formats import build_unwritable_error, pluralize
 
 if TYPE_CHECKING:
     from comity.node.data_subjects.subject_index import SubjectSet
@@ -37,7 +37,9 @@ class DeclaredColumns:
 NOTHING: Final = DeclaredColumns()
 
 
-def require_declared(result: TableToCheck, schema: Any, declared: DeclaredColumns) -> SubjectSet | None:
+def validate_declared_columns(
+    result: TableToCheck, schema: Any, declared: DeclaredColumns
+) -> SubjectSet | None:
     """Check a staged table against its declaration. Withheld columns cannot be checked. Returns its subjects.
 
     Args:
@@ -46,23 +48,29 @@ def require_declared(result: TableToCheck, schema: Any, declared: DeclaredColumn
     Raises:
         UnwritableError: a column is of another type, a row belongs to another partition, or a subject is invalid.
     """
-    from comity.steps.tables.column_checks import count_outside, same_type, type_names
-    from comity.steps.tables.subjects import subjects_in
+    from comity.steps.tables.column_checks import (
+        count_rows_outside_partition,
+        get_column_type_names,
+        matches_declared_type,
+    )
+    from comity.steps.tables.subjects import collect_subjects
 
-    types = type_names(schema) if schema is not None and declared.types else {}
+    types = get_column_type_names(schema) if schema is not None and declared.types else {}
     for column, wanted in declared.types.items():
         actual = types.get(column)
-        if actual is not None and not same_type(actual, wanted):
+        if actual is not None and not matches_declared_type(actual, wanted):
             message = f"Column {column!r} has type {actual}, but is declared as {wanted}."
-            raise unwritable("staged_type_differs", message, type=actual)
+            raise build_unwritable_error("staged_type_differs", message, type=actual)
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
     if columns:
-        for batch in result.parts_of(columns):
+        for batch in result.iter_batches(columns):
             for column, wanted_rows in declared.belongs.items():
-                outsides[column] += count_outside(batch, column, wanted_rows, typed=schema is not None)
+                outsides[column] += count_rows_outside_partition(
+                    batch, column, wanted_rows, typed=schema is not None
+                )
     for column, outside in outsides.items():
         if outside:
             message = f"Found {pluralize(outside, 'row')} outside this partition, based on the values of {column!r}."
-            raise unwritable("staged_rows_of_another_partition", message, rows=outside)
-    return subjects_in(declared.subject, result.names, result.parts_of) if declared.subject else None
+            raise build_unwritable_error("staged_rows_of_another_partition", message, rows=outside)
+    return collect_subjects(declared.subject, result.names, result.iter_batches) if declared.subject else None

@@ -27,7 +27,7 @@ class Generation:
     partition: str
     number: int
 
-    def follows(self, other: Generation | None) -> bool:
+    def is_later_than(self, other: Generation | None) -> bool:
         """Whether this version was made after the other one. False if they belong to different coalitions or slots."""
         if other is None:
             return False
@@ -35,9 +35,9 @@ class Generation:
         return slot_of(self) == slot_of(other) and self.number > other.number
 
 
-def generation_of(sidecar: bytes) -> Generation | None:
+def parse_generation(sidecar: bytes) -> Generation | None:
     """The generation that a sidecar names; None if the sidecar is invalid or cannot be read here."""
-    record = actuation_in(sidecar)
+    record = parse_materialization_record(sidecar)
     if record is None:
         # An older program or somebody else wrote it. Then the order in which versions arrive has to suffice.
         return None
@@ -45,13 +45,13 @@ def generation_of(sidecar: bytes) -> Generation | None:
     return Generation(header.coalition, header.member, body.asset, body.partition, body.generation)
 
 
-def digest_in(sidecar: bytes) -> str | None:
+def parse_sidecar_digest(sidecar: bytes) -> str | None:
     """The digest (hex) of the content that a sidecar vouches for; None if the sidecar cannot be read here."""
-    record = actuation_in(sidecar)
+    record = parse_materialization_record(sidecar)
     return record[1].content.digest.hex() if record is not None else None
 
 
-def actuation_in(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
+def parse_materialization_record(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
     """The actuation in a sidecar. Nothing in it is verified."""
     # A step with a store of its project reads no sidecar, and need not load the forms of all records.
     from comity.protocol.bodies.execution import MaterializationRecord
@@ -70,6 +70,6 @@ def actuation_in(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
     return None
 
 
-def number_after(last: int, generation: Generation | None) -> int:
+def compute_next_version_number(last: int, generation: Generation | None) -> int:
     """The number of a store's next version: its generation, but at least one more than the last number."""
     return max(last + 1, generation.number if generation is not None else 0)

@@ -16,9 +16,9 @@ from comity.steps.storage.interfaces import (
     FileMissingError,
     Storage,
     StoredVersion,
-    words_of,
+    describe_asset_partition,
 )
-from comity.steps.storage.samples_and_previews import IN_PLACE, is_kept_apart
+from comity.steps.storage.samples_and_previews import IN_PLACE, is_isolated_folder
 from comity.steps.tables.formats import as_sentence
 
 C = TypeVar("C")
@@ -32,7 +32,7 @@ class InputRejectedError(FileError):
         self.causes, self.digest = causes, digest
 
 
-def why_refused(answer: ReadResponse, *, partners: bool) -> list[CodedReason]:
+def list_rejection_causes(answer: ReadResponse, *, partners: bool) -> list[CodedReason]:
     """The reasons why bytes are not admitted, with advice if the data of an own asset are not the wanted ones."""
     first, *others = answer.causes or [CodedReason("read_refused")]
     remedy = ""
@@ -64,7 +64,7 @@ class InputAsset(Protocol[C]):
         """Whether the asset is a partner's. The store never changes the files of partners."""
         ...
 
-    def find(self, partition: str) -> StoredVersion[C]:
+    def read_current(self, partition: str) -> StoredVersion[C]:
         """The version of one partition that is in place. A recorded version of an own asset is put in place first.
 
         Raises:
@@ -83,21 +83,24 @@ class StoredAsset:
     path: tuple[str, ...]
     partners: bool = False
 
-    def find(self, partition: str) -> StoredVersion[Any]:
-        return self.storage.find(AssetPartition(self.path, partition), words_of(self.name, partition))
+    def read_current(self, partition: str) -> StoredVersion[Any]:
+        return self.storage.read_current(
+            AssetPartition(self.path, partition), describe_asset_partition(self.name, partition)
+        )
 
-    def apart(self, way: str) -> StoredAsset:
+    def with_isolated_storage(self, way: str) -> StoredAsset:
         """The same asset in the place for results of another way."""
-        return replace(self, storage=self.storage.apart(way))
+        return replace(self, storage=self.storage.with_isolated_storage(way))
 
-    def expecting(self, partitions: Sequence[str]) -> StoredAsset:
+    def with_expected_reads(self, partitions: Sequence[str]) -> StoredAsset:
         """The asset, prepared for reading several partitions in this order."""
         return replace(
-            self, storage=self.storage.expecting([AssetPartition(self.path, key) for key in partitions])
+            self,
+            storage=self.storage.with_expected_reads([AssetPartition(self.path, key) for key in partitions]),
         )
 
 
-def admitted(
+def find_accepted_version(
     asset: InputAsset[C],
     partition: str,
     ask: Callable[[StoredVersion[C]], ReadResponse],
@@ -114,13 +117,13 @@ def admitted(
         FileError: there is no version, or there are several.
     """
     own = asset if isinstance(asset, StoredAsset) else None
-    if own is not None and is_kept_apart(folder):
+    if own is not None and is_isolated_folder(folder):
         with contextlib.suppress(FileMissingError):
-            version = own.apart(folder).find(partition)
+            version = own.with_isolated_storage(folder).read_current(partition)
             if (answer := ask(version)).admitted:
-                return _with_record(version, answer)
+                return _attach_record_details(version, answer)
     try:
-        version = asset.find(partition)
+        version = asset.read_current(partition)
     except FileMissingError:
         recorded = _recover_staged(own, partition, ask) if own else None
         if recorded is None:
@@ -130,24 +133,30 @@ def admitted(
     if not answer.admitted and version.unfiltered is not None:
         unfiltered = replace(version, digest=version.unfiltered[0], size=version.unfiltered[1])
         if (second_answer := ask(unfiltered)).admitted:
-            return _with_record(unfiltered, second_answer)
+            return _attach_record_details(unfiltered, second_answer)
     if not answer.admitted:
-        again = asset.find(partition)
+        again = asset.read_current(partition)
         if (again.digest, again.sidecar) != (version.digest, version.sidecar):
             # The writer has just put a new version in place.
             version, answer = again, ask(again)
-    if own and answer.put_back and own.storage.put_back(AssetPartition(own.path, partition), answer.put_back):
+    if (
+        own
+        and answer.put_back
+        and own.storage.restore_version(AssetPartition(own.path, partition), answer.put_back)
+    ):
         # The node's organization has rolled back the version that was found.
-        version = asset.find(partition)
+        version = asset.read_current(partition)
         answer = ask(version)
     if answer.admitted:
-        return _with_record(version, answer)
+        return _attach_record_details(version, answer)
     recorded = _recover_staged(own, partition, ask) if own else None
     if recorded is not None:
         return recorded
-    causes = why_refused(answer, partners=asset.partners)
+    causes = list_rejection_causes(answer, partners=asset.partners)
     reasons = "; ".join((cause.message or cause.code).removesuffix(".") for cause in causes)
-    message = f"Input {words_of(asset.name, partition)} ({version.where}) was rejected: {reasons}."
+    message = (
+        f"Input {describe_asset_partition(asset.name, partition)} ({version.where}) was rejected: {reasons}."
+    )
     raise InputRejectedError(message, causes, version.digest)
 
 
@@ -156,21 +165,21 @@ def _recover_staged(
 ) -> StoredVersion[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
-    for staged in storage.unfinished(slot):
+    for staged in storage.iter_staged_versions(slot):
         answer = ask(staged)
         if not answer.admitted or not answer.sidecar:
             continue
-        storage.finish(slot, staged, decoded_sidecar(answer.sidecar))
-        current = asset.find(partition)
-        if current.digest != staged.digest and storage.put_back(slot, staged.digest):
+        storage.commit_recovered_version(slot, staged, decode_base64_sidecar(answer.sidecar))
+        current = asset.read_current(partition)
+        if current.digest != staged.digest and storage.restore_version(slot, staged.digest):
             # A later version is in place, but was rolled back before this version was put in place.
-            current = asset.find(partition)
+            current = asset.read_current(partition)
         if current.digest == staged.digest:
-            return _with_record(current, answer)
+            return _attach_record_details(current, answer)
     return None
 
 
-def _with_record(version: StoredVersion[C], answer: ReadResponse) -> StoredVersion[C]:
+def _attach_record_details(version: StoredVersion[C], answer: ReadResponse) -> StoredVersion[C]:
     return replace(version, rows=answer.rows, actuation=answer.actuation)
 
 
@@ -178,7 +187,9 @@ _UNKNOWN: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_a
 """Causes that mean that the bytes are not the version that the node has recorded last."""
 
 
-def finish_recorded(client: NodeClient, asset: StoredAsset, partition: str, realm: str = "") -> None:
+def recover_interrupted_writes(
+    client: NodeClient, asset: StoredAsset, partition: str, realm: str = ""
+) -> None:
     """Settle the staged versions of an own asset. Recorded versions are put in place.
 
     A version that the node does not know is deleted when its writer must have ended. Call this before anything else is
@@ -192,24 +203,24 @@ def finish_recorded(client: NodeClient, asset: StoredAsset, partition: str, real
         NodeError: the node gives no answer.
     """
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
-    for staged in storage.unfinished(slot):
+    for staged in storage.iter_staged_versions(slot):
         form = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
-        answer = client.read(form)
-        if _is_unknown(answer):
+        answer = client.verify_input(form)
+        if _is_unrecorded(answer):
             # The writer's last request may have arrived at the same time as this one. The node handles it before the
             # next request.
-            answer = client.read(form)
+            answer = client.verify_input(form)
         if answer.admitted and answer.sidecar:
-            storage.finish(slot, staged, decoded_sidecar(answer.sidecar))
-        elif _is_unknown(answer):
-            storage.sweep(slot, staged)
+            storage.commit_recovered_version(slot, staged, decode_base64_sidecar(answer.sidecar))
+        elif _is_unrecorded(answer):
+            storage.delete_if_abandoned(slot, staged)
 
 
-def _is_unknown(answer: ReadResponse) -> bool:
+def _is_unrecorded(answer: ReadResponse) -> bool:
     return any(cause.code in _UNKNOWN for cause in answer.causes)
 
 
-def decoded_sidecar(sidecar: str) -> bytes:
+def decode_base64_sidecar(sidecar: str) -> bytes:
     """The bytes of a sidecar that the node gave in base64. Other text raises `FileError`."""
     try:
         return base64.b64decode(sidecar, validate=True)

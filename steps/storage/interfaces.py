@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protoc
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.errors import ComityError
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class FileMissingError(FileError):
 
 
 @contextmanager
-def disk_errors(what: str) -> Generator[None]:
+def translate_disk_errors(what: str) -> Generator[None]:
     """Turn an `OSError` into a `FileError`. `what` says what has failed."""
     try:
         yield
@@ -85,18 +85,18 @@ class AssetPartition:
     partition: str = ""
 
     @classmethod
-    def named(cls, name: str, partition: str) -> AssetPartition:
-        return cls(parts_of(name), partition)
+    def from_name(cls, name: str, partition: str) -> AssetPartition:
+        return cls(split_asset_name(name), partition)
 
     @property
     def name(self) -> str:
         return "/".join(self.path)
 
-    def words(self) -> str:
-        return words_of(self.name, self.partition)
+    def describe(self) -> str:
+        return describe_asset_partition(self.name, self.partition)
 
 
-def words_of(name: str, partition: str) -> str:
+def describe_asset_partition(name: str, partition: str) -> str:
     """The name of one partition of an asset, for people."""
     return f"partition {partition} of {name}" if partition else name
 
@@ -136,7 +136,7 @@ LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
 """The media type of the files of a Delta or Iceberg table."""
 
 
-def with_older_rows(measurement: MeasuredVersion, *, kept: bool) -> MeasuredVersion:
+def mark_older_rows(measurement: MeasuredVersion, *, kept: bool) -> MeasuredVersion:
     """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
     if kept and measurement.media_type:
         return replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
@@ -201,10 +201,10 @@ class Storage(ABC, Generic[P, S]):
     __slots__ = ()
 
     @abstractmethod
-    def apart(self, way: str) -> Self:
+    def with_isolated_storage(self, way: str) -> Self:
         """The store for results of another way. It keeps no earlier versions."""
 
-    def together(self) -> AbstractContextManager[Self]:
+    def open_batch(self) -> AbstractContextManager[Self]:
         """A context with the store, in which several versions are staged, verified or promoted at the cost of one.
 
         Other processes may have to wait meanwhile, so the node must not be asked within the context.
@@ -214,17 +214,17 @@ class Storage(ABC, Generic[P, S]):
         """
         return nullcontext(self)
 
-    def unsettled(self, slots: Sequence[AssetPartition]) -> Sequence[AssetPartition]:
+    def filter_possibly_staged(self, slots: Sequence[AssetPartition]) -> Sequence[AssetPartition]:
         """The given slots that may have staged versions."""
         return slots
 
-    def expecting(self, slots: Sequence[AssetPartition]) -> Self:
+    def with_expected_reads(self, slots: Sequence[AssetPartition]) -> Self:
         """This store, prepared for reading the current versions of these slots in this order."""
         del slots
         return self
 
     @abstractmethod
-    def require_place(self, *slots: AssetPartition) -> None:
+    def require_valid_names(self, *slots: AssetPartition) -> None:
         """Check that slots can be kept under their names. Otherwise the work on them does not begin.
 
         Raises:
@@ -232,7 +232,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
         """The place in which readers find a slot, as OpenLineage names it."""
 
     @abstractmethod
@@ -244,7 +244,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def adopt(self, written: Any, permitted: PermittedOutput | None = None) -> P:
+    def import_written_table(self, written: Any, permitted: PermittedOutput | None = None) -> P:
         """Take a table that the work has written itself.
 
         If the permit withholds something, only the table's cells are taken. If the table exceeds its permit, or cannot
@@ -254,12 +254,12 @@ class Storage(ABC, Generic[P, S]):
             UnwritableError: the store does not accept the table.
         """
 
-    def to_seal(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
+    def with_sealing(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
         """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
         del prepared, key
         raise FileError(f"Cannot seal {heading.asset}, because this store does not support sealing.")
 
-    def to_salt(self, prepared: P) -> P:
+    def with_salted_digest(self, prepared: P) -> P:
         """A prepared table that gets a salted digest. A store that has no place for a salt leaves it as it is."""
         return prepared
 
@@ -276,15 +276,15 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def describe(self, staged: S) -> MeasuredVersion:
+    def measure_staged(self, staged: S) -> MeasuredVersion:
         """Describe a staged version without checking it. It may not even be a table."""
 
     @abstractmethod
-    def shared_file(self, staged: S, prepared: P) -> Callable[[BinaryIO], None]:
+    def create_shared_file_writer(self, staged: S, prepared: P) -> Callable[[BinaryIO], None]:
         """Writes the file in which a verified version travels: a file as it is, with its salt, or else Parquet."""
 
     @abstractmethod
-    def promote(self, slot: AssetPartition, staged: S, sidecar: bytes) -> None:
+    def commit_version(self, slot: AssetPartition, staged: S, sidecar: bytes) -> None:
         """Put a staged version that the node has recorded in the place of the version before, at once.
 
         If a later version is already in place, this version becomes an earlier one. Another process may have promoted
@@ -295,7 +295,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def put_back(self, slot: AssetPartition, digest: str) -> bool:
+    def restore_version(self, slot: AssetPartition, digest: str) -> bool:
         """Put an earlier version with this digest (hex) back in place, at once.
 
         The versions after it are rolled back, and do not count among the versions that are kept. Returns whether the
@@ -307,18 +307,18 @@ class Storage(ABC, Generic[P, S]):
         """Delete a staged version. It is no error if the version is already gone."""
 
     @abstractmethod
-    def leave(self, staged: S) -> None:
+    def release_staged(self, staged: S) -> None:
         """Release a staged version when its writer is done with it.
 
         If the version was neither promoted nor discarded, the next process settles it.
         """
 
     @abstractmethod
-    def put(self, slot: AssetPartition, prepared: P) -> None:
+    def put_ungoverned(self, slot: AssetPartition, prepared: P) -> None:
         """Put a version in place that no policy covers. It has no sidecar."""
 
     @abstractmethod
-    def find(self, slot: AssetPartition, words: str) -> StoredVersion[Any]:
+    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[Any]:
         """The version that is in place. `words` name the slot in errors.
 
         Raises:
@@ -326,11 +326,13 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[Any]]:
+    def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[Any]]:
         """Yield the last staged versions, at most `NEXT_MAX`, the oldest first. They are read on demand."""
 
     @abstractmethod
-    def finish(self, slot: AssetPartition, staged: StoredVersion[Any], sidecar: bytes) -> None:
+    def commit_recovered_version(
+        self, slot: AssetPartition, staged: StoredVersion[Any], sidecar: bytes
+    ) -> None:
         """Promote a version that another process has staged, and that the node has recorded.
 
         That process may still be running, and the record may belong to another staged version with the same content.
@@ -338,11 +340,11 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def sweep(self, slot: AssetPartition, staged: StoredVersion[Any]) -> None:
+    def delete_if_abandoned(self, slot: AssetPartition, staged: StoredVersion[Any]) -> None:
         """Delete a staged version that the node does not know, if its writer must have ended."""
 
 
-def portions(new: Iterable[T], prepared: Callable[[T], StorableTable]) -> Iterator[list[T]]:
+def iter_write_batches(new: Iterable[T], prepared: Callable[[T], StorableTable]) -> Iterator[list[T]]:
     """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
     some: list[T] = []
     size = 0

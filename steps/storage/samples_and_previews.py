@@ -18,17 +18,17 @@ IN_PLACE: Final = "staged"
 """The results replace the version before."""
 
 
-def kept_in(answer: StepResponse) -> str:
+def get_output_folder(answer: StepResponse) -> str:
     """The place for the results of a step: `IN_PLACE`, or the name of a separate folder, such as `preview/pr-12`."""
     return answer.way if answer.way != IN_PLACE else answer.apart or IN_PLACE
 
 
-def is_kept_apart(folder: str) -> bool:
+def is_isolated_folder(folder: str) -> bool:
     """Whether results are kept in a separate folder, where the next step of the same preview or way finds them."""
     return folder not in (IN_PLACE, "dry_run")
 
 
-def sample_of(value: object) -> Table:
+def sample_rows(value: object) -> Table:
     """A sample of a table: all rows, or `SAMPLE_ROWS_MAX` rows at even distances, beginning with the first row.
 
     The same table always gives the same sample. Obligations about groups of rows are checked against the sample.
@@ -36,9 +36,9 @@ def sample_of(value: object) -> Table:
     Raises:
         UnwritableError: the value is not a table.
     """
-    from comity.steps.tables.arrow import arrow_table
+    from comity.steps.tables.arrow import convert_to_arrow
 
-    table: Any = arrow_table(value)
+    table: Any = convert_to_arrow(value)
     rows = table.num_rows
     if rows <= SAMPLE_ROWS_MAX:
         return table

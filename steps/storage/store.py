@@ -13,9 +13,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.enforcement.obligations import require_known
+from comity.steps.enforcement.obligations import validate_obligations
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.interfaces import AssetPartition, FileError, Storage, StoredVersion, portions
+from comity.steps.storage.interfaces import (
+    AssetPartition,
+    FileError,
+    Storage,
+    StoredVersion,
+    iter_write_batches,
+)
 from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 
@@ -27,7 +33,7 @@ VERSIONS_MAX: Final = 1_000
 """Versions before the newest that a store keeps of each asset: by default, and at most."""
 
 
-def require_versions(versions: int) -> None:
+def validate_retained_versions(versions: int) -> None:
     """Raises: ConfigError: a store cannot keep so many earlier versions."""
     if not 0 <= versions <= VERSIONS_MAX:
         raise ConfigError(f"`versions` must be between 0 and {VERSIONS_MAX}, got {versions}.")
@@ -48,11 +54,11 @@ class Store(ABC):
 
     @property
     @abstractmethod
-    def in_place(self) -> Storage[Any, Any]:
+    def primary_storage(self) -> Storage[Any, Any]:
         """The place of the assets themselves."""
 
     @abstractmethod
-    def of_partner(self, name: str) -> InputAsset[Any]:
+    def get_partner_asset(self, name: str) -> InputAsset[Any]:
         """The copies of a partner's asset, by its whole id.
 
         Raises:
@@ -65,25 +71,27 @@ class Store(ABC):
         return False
 
     @abstractmethod
-    def parsed(self, found: StoredVersion[Any], *, partners: bool) -> object:
+    def parse_version(self, found: StoredVersion[Any], *, partners: bool) -> object:
         """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""
 
     @abstractmethod
-    def table_written(self, written: Any) -> object:
+    def read_written_table(self, written: Any) -> object:
         """The table that the work has written itself."""
 
-    def storage(self, folder: str) -> Storage[Any, Any]:
+    def get_storage(self, folder: str) -> Storage[Any, Any]:
         """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`kept_in`)."""
-        return self.in_place if folder == IN_PLACE else self.in_place.apart(folder)
+        return (
+            self.primary_storage if folder == IN_PLACE else self.primary_storage.with_isolated_storage(folder)
+        )
 
-    def own(self, name: str, path: Sequence[str]) -> StoredAsset:
+    def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
         """An own asset that is to be read, by its id and by the parts of its name in this store."""
-        return StoredAsset(name, self.in_place, tuple(path))
+        return StoredAsset(name, self.primary_storage, tuple(path))
 
-    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
-        return self.of_partner(name) if partners else self.own(name, path)
+    def get_input_asset(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
+        return self.get_partner_asset(name) if partners else self.get_own_asset(name, path)
 
-    def copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
+    def get_partner_copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
         """The copies of a partition for partners; None if the asset is not published.
 
         Raises:
@@ -92,7 +100,7 @@ class Store(ABC):
         del member, slot
         return None
 
-    def require_place(
+    def require_writable(
         self, folder: str, slots: Sequence[AssetPartition], permitted: Sequence[PermittedOutput]
     ) -> None:
         """Check before the work that some slots could be written, each under its permit if it has one.
@@ -101,38 +109,50 @@ class Store(ABC):
             UnwritableError: this version of Comity cannot meet an obligation of a permit.
             ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
         """
-        self.storage(folder).require_place(*slots)
+        self.get_storage(folder).require_valid_names(*slots)
         for slot, output in zip(slots, permitted, strict=False):
-            require_known(output.obligations)
+            validate_obligations(output.obligations)
             if folder == IN_PLACE:
-                self.copies(AssetName.of_id(output.asset).member, slot)
+                self.get_partner_copies(AssetName.from_id(output.asset).member, slot)
 
-    def is_written(self, value: object) -> bool:
+    def is_written_table(self, value: object) -> bool:
         return isinstance(value, self.written_kind)
 
-    def described(self, value: object) -> object:
+    def resolve_written_tables(self, value: object) -> object:
         """The tables of a result, also those that the work has written itself. Staging reports an unreadable file."""
         if isinstance(value, Mapping):
             return {
-                name: self.described(part) for name, part in cast("Mapping[object, object]", value).items()
+                name: self.resolve_written_tables(part)
+                for name, part in cast("Mapping[object, object]", value).items()
             }
         with contextlib.suppress(UnwritableError, FileError):
-            return self.table_written(value) if self.is_written(value) else value
+            return self.read_written_table(value) if self.is_written_table(value) else value
         return None
 
     def prepare_ungoverned(self, value: object) -> Any:
         """A whole table in the store's own form. Raises: UnwritableError: the store cannot hold it."""
-        from comity.steps.tables.batches import returned_table
-        from comity.steps.tables.data_frames import kind_of, with_kind
+        from comity.steps.tables.batches import convert_step_output
+        from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
 
-        if self.is_written(value):
-            return self.in_place.adopt(value)
-        return self.in_place.prepare(with_kind(returned_table(value), kind_of(value)))
+        if self.is_written_table(value):
+            return self.primary_storage.import_written_table(value)
+        return self.primary_storage.prepare(
+            with_table_kind(convert_step_output(value), get_default_table_kind(value))
+        )
 
     def write_ungoverned(self, tables: Mapping[AssetPartition, object], folder: str = IN_PLACE) -> None:
         """Write tables that no policy covers, in place or to a preview's folder. They get no record."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
-        for some in portions(prepared, lambda pair: pair[1]):
-            with self.storage(folder).together() as storage:
+        for some in iter_write_batches(prepared, lambda pair: pair[1]):
+            with self.get_storage(folder).open_batch() as storage:
                 for slot, table in some:
-                    storage.put(slot, table)
+                    storage.put_ungoverned(slot, table)
+
+    # Aliases for the names in earlier releases.
+    copies = get_partner_copies
+    described = resolve_written_tables
+    input = get_input_asset
+    is_written = is_written_table
+    own = get_own_asset
+    require_place = require_writable
+    storage = get_storage

@@ -19,27 +19,31 @@ from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.tables import csv_cells
-from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
+from comity.steps.tables.duckdb_types import (
+    is_duckdb_relation,
+    require_lossless_arrow_types,
+    with_relation_type_markers,
+)
 from comity.steps.tables.formats import (
     FileFormat,
     FileFormatError,
     UnwritableError,
+    build_unwritable_error,
     is_table,
-    streams_itself,
-    unwritable,
+    supports_arrow_stream,
 )
 from comity.steps.tables.frame_layout import flatten_frame, with_layout
 from comity.steps.tables.pandas_types import (
     ARROW_ERRORS,
-    kept_metadata,
+    build_stored_metadata,
+    convert_frame_losslessly,
     to_original_frame,
-    whole_table_of,
 )
 from comity.steps.tables.parquet_reader import ParquetReader
 from comity.steps.tables.parquet_types import (
-    describe_types,
+    build_type_hint_metadata,
     has_special_categories,
     to_stored_field,
     to_stored_values,
@@ -86,14 +90,14 @@ class ReadLimits:
     rows: int | None = None
 
 
-def shows_no_value(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Hide the text of errors from Arrow, pandas or a value's own class, because it may hold withheld values.
 
     This is the only place that translates foreign exceptions. The foreign exception is not chained.
     """
 
     @functools.wraps(function)
-    def shielded(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call_with_redaction(*args: _P.args, **kwargs: _P.kwargs) -> _R:
         kind = ""
         try:
             return function(*args, **kwargs)
@@ -101,29 +105,29 @@ def shows_no_value(function: Callable[_P, _R]) -> Callable[_P, _R]:
             raise
         except Exception as exc:  # noqa: BLE001  # a value's own class may raise anything
             kind = type(exc).__name__
-        raise unwritable("not_a_table", f"Cannot process the table ({kind}).")
+        raise build_unwritable_error("not_a_table", f"Cannot process the table ({kind}).")
 
-    return shielded
+    return call_with_redaction
 
 
-def gives_table(value: object) -> bool:
+def is_table_source(value: object) -> bool:
     """Whether a value is a table, or gives one: a query of polars, or a reader of Arrow."""
-    return is_table(value) or is_query(value) or is_reader(value)
+    return is_table(value) or is_lazy_frame(value) or is_batch_reader(value)
 
 
-def is_reader(value: object) -> bool:
+def is_batch_reader(value: object) -> bool:
     """Whether a value is a `RecordBatchReader` of Arrow, which gives its rows once."""
     return isinstance(value, pa.RecordBatchReader)
 
 
-def is_query(value: object) -> bool:
+def is_lazy_frame(value: object) -> bool:
     """Whether a value is a `LazyFrame` of polars. polars is asked only if the step has imported it."""
     polars: Any = sys.modules.get("polars")
     return polars is not None and isinstance(value, polars.LazyFrame)
 
 
-@shows_no_value
-def arrow_table(value: object) -> Table:
+@redact_errors
+def convert_to_arrow(value: object) -> Table:
     """Convert a value to an Arrow table. Index levels become columns, except for row numbers.
 
     Raises:
@@ -132,36 +136,38 @@ def arrow_table(value: object) -> Table:
     """
     if isinstance(value, pd.DataFrame):
         frame, layout = flatten_frame(value)
-        check_names(list(frame.columns), recorded=False)
-        return with_layout(whole_table_of(frame), layout)
+        validate_column_names(list(frame.columns), recorded=False)
+        return with_layout(convert_frame_losslessly(frame), layout)
     if isinstance(value, pa.Table):
         table: Table = value
-        check_names(table.column_names, recorded=False)
-        return without_views(table)
-    if is_query(value):
+        validate_column_names(table.column_names, recorded=False)
+        return replace_view_types(table)
+    if is_lazy_frame(value):
         query: Any = value
         value = query.collect()
-    if streams_itself(value) or is_reader(value):
-        if is_relation(value):
-            require_whole_in_arrow(value)
-        _require_known_to_arrow(value)
+    if supports_arrow_stream(value) or is_batch_reader(value):
+        if is_duckdb_relation(value):
+            require_lossless_arrow_types(value)
+        _reject_polars_only_types(value)
         streamed: Table = pa.table(value)
-        check_names(streamed.column_names, recorded=False)
-        return without_views(marked_as(streamed, value) if is_relation(value) else streamed)
+        validate_column_names(streamed.column_names, recorded=False)
+        return replace_view_types(
+            with_relation_type_markers(streamed, value) if is_duckdb_relation(value) else streamed
+        )
     if value is None:
-        raise unwritable(
+        raise build_unwritable_error(
             "not_a_table",
             "There is no value to write. Return a table, or annotate the function with -> None if it writes"
             " its own output.",
         )
-    raise unwritable(
+    raise build_unwritable_error(
         "not_a_table",
         f"Expected a table, got {type(value).__name__}. Return a pandas DataFrame or an Arrow table, or use"
         " a different IO manager for this asset.",
     )
 
 
-def _require_known_to_arrow(value: Any) -> None:
+def _reject_polars_only_types(value: Any) -> None:
     """Refuse the types that only polars has. Arrow would get the addresses of Python objects, not their values."""
     polars: Any = sys.modules.get("polars")
     if polars is None or not isinstance(value, polars.DataFrame):
@@ -171,13 +177,13 @@ def _require_known_to_arrow(value: Any) -> None:
             message = (
                 f"Column {name!r} has type {match[0]}, which exists only in Polars. Cast it to another type."
             )
-            raise unwritable("column_not_writable", message, column=name)
+            raise build_unwritable_error("column_not_writable", message, column=name)
 
 
-def without_views(table: Table) -> Table:
+def replace_view_types(table: Table) -> Table:
     """The table with texts and byte strings as every reader and format knows them."""
     for position, field in enumerate(table.schema):
-        column, kind = table.column(position), _bare(field).type
+        column, kind = table.column(position), _normalize_field(field).type
         if kind == field.type:
             continue
         if pa.types.is_dictionary(kind):
@@ -191,8 +197,8 @@ def without_views(table: Table) -> Table:
     return table
 
 
-@shows_no_value
-def table_bytes(table: Table, form: FileFormat) -> bytes:
+@redact_errors
+def serialize_table(table: Table, form: FileFormat) -> bytes:
     """Write a table: the same bytes for the same table, whatever its chunks and metadata.
 
     Of pandas' metadata, only the types of columns are written.
@@ -203,25 +209,25 @@ def table_bytes(table: Table, form: FileFormat) -> bytes:
     try:
         return _encode_table(table, form)
     except ARROW_ERRORS:
-        raise format_error(table, form) from None
+        raise build_write_error(table, form) from None
 
 
 def _encode_table(table: Table, form: FileFormat) -> bytes:
     if form == "csv":
-        return csv_cells.table_csv(table)
+        return csv_cells.serialize_table_to_csv(table)
     sink = io.BytesIO()
-    plain = in_schema(table, build_file_schema(table.schema, table))
+    plain = cast_to_schema(table, build_file_schema(table.schema, table))
     pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
     return sink.getvalue()
 
 
 def build_file_schema(schema: Any, rows: Table) -> Any:
     """Return the schema of a Parquet file. `rows` is the table or its first row group, and supplies the categories."""
-    metadata = (kept_metadata(schema) or {}) | describe_types(rows)
-    return pa.schema(map(to_stored_field, bare_fields(schema)), metadata=metadata or None)
+    metadata = (build_stored_metadata(schema) or {}) | build_type_hint_metadata(rows)
+    return pa.schema(map(to_stored_field, normalize_fields(schema)), metadata=metadata or None)
 
 
-def in_schema(table: Table, schema: Any) -> Table:
+def cast_to_schema(table: Table, schema: Any) -> Table:
     """A table with the types and the metadata of a schema, in one chunk."""
     columns = [
         pa.chunked_array(list(map(to_stored_values, column.chunks)), field.type)
@@ -232,7 +238,7 @@ def in_schema(table: Table, schema: Any) -> Table:
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
-def format_error(table: Table, form: FileFormat) -> UnwritableError:
+def build_write_error(table: Table, form: FileFormat) -> UnwritableError:
     """Explain a failed write by finding the first column that also fails on its own."""
     for position, field in enumerate(table.schema):
         try:
@@ -241,9 +247,9 @@ def format_error(table: Table, form: FileFormat) -> UnwritableError:
             message = (
                 f"Cannot write column {field.name!r} to a {form} file, because {_suggest_conversion(field)}."
             )
-            return unwritable("column_not_writable", message, column=field.name)
+            return build_unwritable_error("column_not_writable", message, column=field.name)
     kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
-    return unwritable(
+    return build_unwritable_error(
         "column_not_writable", f"Cannot write this combination of columns to a {form} file: {kinds}"
     )
 
@@ -257,38 +263,38 @@ def _suggest_conversion(field: Any) -> str:
     return f"its type is {field.type}. Convert it to another type, such as string"
 
 
-@shows_no_value
+@redact_errors
 def parse_table(data: bytes, form: FileFormat, *, as_arrow: bool, bounds: ReadLimits | None = None) -> object:
     """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
 
     Raises:
         UnwritableError: the bytes are no such table, or it exceeds `bounds`.
     """
-    with parsing(form):
+    with translate_parse_errors(form):
         if form == "csv":
             if bounds is not None:
-                _check_csv(data, bounds)
-            frame = csv_cells.data_frame(data)
+                _check_csv_size(data, bounds)
+            frame = csv_cells.read_typed_frame(data)
             return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
         file = ParquetReader(pa.BufferReader(data))
-        table = file.read() if bounds is None else _read_within(file, bounds)
+        table = file.read() if bounds is None else _read_parquet_within_limits(file, bounds)
         return table if as_arrow else to_original_frame(table)
 
 
-@shows_no_value
-def written_table(data: bytes, form: FileFormat) -> Table:
+@redact_errors
+def parse_written_table(data: bytes, form: FileFormat) -> Table:
     """The table that the work has written itself, unchanged. In CSV, each cell is its text.
 
     Raises:
         UnwritableError: the bytes are no such table, or two columns have one name.
     """
-    with parsing(form):
+    with translate_parse_errors(form):
         if form == "csv":
-            names = csv_cells.column_names(data)
-            check_names(names)
-            return csv_cells.written_cells(data, names)
+            names = csv_cells.read_csv_header(data)
+            validate_column_names(names)
+            return csv_cells.read_raw_csv_cells(data, names)
         table = ParquetReader(pa.BufferReader(data)).read()
-        check_names(column_names(table))
+        validate_column_names(get_column_names(table))
         return table
 
 
@@ -301,8 +307,8 @@ class CsvSummary:
     some: Table
 
 
-@shows_no_value
-def csv_summary(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
+@redact_errors
+def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
     """Read the column names and the number of rows of a CSV table, and the values of some columns if they exist.
 
     Args:
@@ -313,50 +319,50 @@ def csv_summary(data: bytes, columns: Iterable[str], *, adopted: bool = False) -
     Raises:
         UnwritableError: the bytes are no such table, or two columns have one name.
     """
-    with parsing("csv"):
-        names = csv_cells.column_names(data)
-        check_names(names)
+    with translate_parse_errors("csv"):
+        names = csv_cells.read_csv_header(data)
+        validate_column_names(names)
         wanted = sorted(set(columns) & set(names))
-        table = csv_cells.cells(data, names, names if adopted else wanted, empty_is_none=adopted)
+        table = csv_cells.read_csv_strings(data, names, names if adopted else wanted, empty_is_none=adopted)
         return CsvSummary(tuple(names), table.num_rows, table.select(wanted))
 
 
-def _read_within(file: ParquetReader, bounds: ReadLimits) -> Table:
+def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Table:
     """Read a Parquet file in batches of rows, because a few bytes of the file may stand for any number of values."""
     rows = file.rows
     if bounds.rows is not None and rows != bounds.rows:
-        raise unwritable(
+        raise build_unwritable_error(
             "rows_not_as_signed",
             f"The file declares {rows} rows, but its record specifies {bounds.rows}.",
             rows=rows,
         )
-    _check_size(rows * len(file.names) * CELL_BYTES_MIN, bounds)
-    check_names(file.names, recorded=False)
+    _require_size_within_limit(rows * len(file.names) * CELL_BYTES_MIN, bounds)
+    validate_column_names(file.names, recorded=False)
     # Arrow copies a row group's whole dictionary into every batch, so these columns are read in larger batches.
     chunks: dict[str, list[Any]] = {name: [] for name in file.names}
     encoded = [field.name for field in file.schema if pa.types.is_dictionary(field.type)]
     plain = [field.name for field in file.schema if not pa.types.is_dictionary(field.type)]
     size = 0
     for names, batch_rows in ((plain, BATCH_ROWS), (encoded, ROW_GROUP_ROWS)):
-        for batch in file.batches(batch_rows, names) if names else ():
+        for batch in file.iter_batches(batch_rows, names) if names else ():
             size += batch.nbytes
-            _check_size(size, bounds)
+            _require_size_within_limit(size, bounds)
             for name in names:
                 chunks[name].append(batch[name])
     columns = [pa.chunked_array(chunks[field.name], field.type) for field in file.schema]
     return pa.Table.from_arrays(columns, schema=file.schema)
 
 
-def _check_csv(data: bytes, bounds: ReadLimits) -> None:
+def _check_csv_size(data: bytes, bounds: ReadLimits) -> None:
     """Check the size of a CSV table in memory. Short lines count in full: they get as many cells as the first line."""
     lines = data.count(b"\n") + data.count(b"\r")
     columns = data.partition(b"\n")[0].count(b",") + 1
-    _check_size(len(data) + lines * columns * CELL_BYTES_MIN, bounds)
+    _require_size_within_limit(len(data) + lines * columns * CELL_BYTES_MIN, bounds)
 
 
-def _check_size(size: int, bounds: ReadLimits) -> None:
+def _require_size_within_limit(size: int, bounds: ReadLimits) -> None:
     if size > bounds.bytes_max:
-        raise unwritable(
+        raise build_unwritable_error(
             "table_too_large",
             f"The table uses more than {bounds.bytes_max} bytes of memory, which is the limit for partner"
             " tables. To load it anyway, increase the IO manager's `partner_bytes_max`.",
@@ -364,12 +370,12 @@ def _check_size(size: int, bounds: ReadLimits) -> None:
         )
 
 
-def column_names(table: Any) -> list[str]:
+def get_column_names(table: Any) -> list[str]:
     return [str(name) for name in (table.column_names if isinstance(table, pa.Table) else table.columns)]
 
 
 @contextmanager
-def parsing(form: FileFormat) -> Generator[None]:
+def translate_parse_errors(form: FileFormat) -> Generator[None]:
     """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
     hints: dict[FileFormat, str] = {
         "csv": "It must be UTF-8, and every row must have as many fields as the header.",
@@ -382,17 +388,17 @@ def parsing(form: FileFormat) -> Generator[None]:
         raise FileFormatError(f"The file is not a valid {name} file.", hints[form], setting) from None
 
 
-def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
+def validate_column_names(names: Sequence[object], *, recorded: bool = True) -> None:
     """Raise `UnwritableError` unless the names of columns are distinct strings that UTF-8 can hold.
 
     With `recorded`, they must also fit into a record: none is empty or too long, and there are not too many.
     """
     places: dict[object, int] = {}
     for place, name in enumerate(names, 1):
-        if problem := _name_problem(name, recorded=recorded):
-            raise unwritable("columns_not_named", f"Column {place} {problem}")
+        if problem := _explain_invalid_name(name, recorded=recorded):
+            raise build_unwritable_error("columns_not_named", f"Column {place} {problem}")
         if name in places:
-            raise unwritable(
+            raise build_unwritable_error(
                 "columns_not_named",
                 f"Columns {places[name]} and {place} are both named {name!r}. Rename one of them.",
             )
@@ -402,10 +408,10 @@ def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
             f"The table has {len(places)} columns, but a record can list at most {COLUMNS_MAX}. Split it"
             " into several tables."
         )
-        raise unwritable("columns_not_named", message)
+        raise build_unwritable_error("columns_not_named", message)
 
 
-def _name_problem(name: object, *, recorded: bool) -> str:
+def _explain_invalid_name(name: object, *, recorded: bool) -> str:
     if not isinstance(name, str):
         kind = type(name).__name__
         return (
@@ -419,7 +425,7 @@ def _name_problem(name: object, *, recorded: bool) -> str:
         )
     if recorded and not name:
         return "has no name. Give it a name."
-    if recorded and (length := len(column_spelled(name))) > COLUMN_CHARS_MAX:
+    if recorded and (length := len(escape_column_name(name))) > COLUMN_CHARS_MAX:
         return (
             f"has a name of {length} characters, but a record allows at most {COLUMN_CHARS_MAX}. Use a"
             " shorter name."
@@ -427,22 +433,22 @@ def _name_problem(name: object, *, recorded: bool) -> str:
     return ""
 
 
-def inner_fields(kind: Any) -> list[Any]:
+def get_child_fields(kind: Any) -> list[Any]:
     """The fields inside of a nested type. Those of a map are its key and its value."""
     if pa.types.is_map(kind):
         return [kind.key_field, kind.item_field]
     return [kind.field(index) for index in range(kind.num_fields)]
 
 
-def bare_fields(schema: Any) -> list[Any]:
+def normalize_fields(schema: Any) -> list[Any]:
     """The fields of a schema without metadata, however deep."""
-    return [_bare(field) for field in schema]
+    return [_normalize_field(field) for field in schema]
 
 
-def _bare(field: Any) -> Any:
+def _normalize_field(field: Any) -> Any:
     """A field without metadata and views, however deep: Parquet keeps Arrow's schema whole."""
     kind = field.type
-    inner = [] if isinstance(kind, pa.BaseExtensionType) else bare_fields(inner_fields(kind))
+    inner = [] if isinstance(kind, pa.BaseExtensionType) else normalize_fields(get_child_fields(kind))
     if pa.types.is_struct(kind):
         kind = pa.struct(inner)
     elif pa.types.is_large_list(kind):
@@ -454,7 +460,9 @@ def _bare(field: Any) -> Any:
     elif pa.types.is_map(kind):
         kind = pa.map_(*inner, keys_sorted=kind.keys_sorted)
     elif pa.types.is_dictionary(kind):
-        kind = pa.dictionary(kind.index_type, _bare(pa.field("", kind.value_type)).type, ordered=kind.ordered)
+        kind = pa.dictionary(
+            kind.index_type, _normalize_field(pa.field("", kind.value_type)).type, ordered=kind.ordered
+        )
     elif pa.types.is_string_view(kind):
         kind = pa.string()
     elif pa.types.is_binary_view(kind):

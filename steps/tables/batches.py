@@ -14,16 +14,21 @@ from typing import Any, Final
 
 from comity.steps.tables.arrow import (
     Table,
-    arrow_table,
-    check_names,
-    is_query,
-    is_reader,
+    convert_to_arrow,
+    is_batch_reader,
+    is_lazy_frame,
     pa,
     pc,
-    shows_no_value,
-    without_views,
+    redact_errors,
+    replace_view_types,
+    validate_column_names,
 )
-from comity.steps.tables.duckdb_types import is_relation, marked_as, quoted, require_whole_in_arrow
+from comity.steps.tables.duckdb_types import (
+    is_duckdb_relation,
+    quote_identifier,
+    require_lossless_arrow_types,
+    with_relation_type_markers,
+)
 from comity.steps.tables.pandas_types import TEXTS
 
 LARGE_BYTES: Final = 64 * 1_048_576
@@ -59,7 +64,7 @@ class BatchSource:
     again: bool = True
 
 
-def source_of(value: object) -> BatchSource | None:
+def get_batch_source(value: object) -> BatchSource | None:
     """The batches of a value; None for a value that is handled as a whole, such as a data frame of pandas.
 
     Raises:
@@ -68,33 +73,35 @@ def source_of(value: object) -> BatchSource | None:
     untyped: Any = value
     if isinstance(value, BatchedTable):
         return BatchSource(lambda _: untyped.tables, again=False)
-    if is_query(value):
+    if is_lazy_frame(value):
         # Older versions of polars only collect a query as a whole.
-        return _source(_of_query, untyped) if hasattr(untyped, "collect_batches") else None
-    if is_relation(value):
-        require_whole_in_arrow(value)
-        return _source(_of_relation, untyped)
-    if is_reader(value):
-        return replace(_source(_of_reader, untyped), again=False)
-    return _source(_of_table, untyped) if isinstance(value, pa.Table) else None
+        return (
+            _build_source(_iter_lazy_frame_batches, untyped) if hasattr(untyped, "collect_batches") else None
+        )
+    if is_duckdb_relation(value):
+        require_lossless_arrow_types(value)
+        return _build_source(_iter_relation_batches, untyped)
+    if is_batch_reader(value):
+        return replace(_build_source(_iter_reader_batches, untyped), again=False)
+    return _build_source(_iter_table_batches, untyped) if isinstance(value, pa.Table) else None
 
 
-@shows_no_value
-def next_batch(batches: Iterator[Any]) -> Any:
+@redact_errors
+def read_next_batch(batches: Iterator[Any]) -> Any:
     """The next batch, or None. No error shows a value."""
     return next(batches, None)
 
 
-def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> BatchSource:
-    def shown(names: Sequence[str] | None) -> Iterator[Table]:
+def _build_source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> BatchSource:
+    def iter_with_redacted_errors(names: Sequence[str] | None) -> Iterator[Table]:
         tables = read(value, names)
-        while (table := next_batch(tables)) is not None:
+        while (table := read_next_batch(tables)) is not None:
             yield table
 
-    return BatchSource(shown)
+    return BatchSource(iter_with_redacted_errors)
 
 
-def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
+def _iter_lazy_frame_batches(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
     polars: Any = importlib.import_module("polars")
     some = query if names is None else query.select(names)
     frames = some.collect_batches(chunk_size=BATCH_ROWS, maintain_order=True)
@@ -106,50 +113,57 @@ def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
         frames = iter(())
     if first is not None:
         for frame in chain([first], frames):
-            yield arrow_table(frame)
+            yield convert_to_arrow(frame)
 
 
-def _of_relation(relation: Any, names: Sequence[str] | None) -> Iterator[Table]:
-    some = relation if names is None else relation.project(", ".join(map(quoted, names)))
-    return (marked_as(table, some) for table in _of_reader(pa.RecordBatchReader.from_stream(some), None))
+def _iter_relation_batches(relation: Any, names: Sequence[str] | None) -> Iterator[Table]:
+    some = relation if names is None else relation.project(", ".join(map(quote_identifier, names)))
+    return (
+        with_relation_type_markers(table, some)
+        for table in _iter_reader_batches(pa.RecordBatchReader.from_stream(some), None)
+    )
 
 
-def _of_reader(reader: Any, names: Sequence[str] | None) -> Iterator[Table]:
-    check_names(list(reader.schema.names), recorded=False)
+def _iter_reader_batches(reader: Any, names: Sequence[str] | None) -> Iterator[Table]:
+    validate_column_names(list(reader.schema.names), recorded=False)
     if not reader.schema.names:
         return
     # A table without rows has its columns, too.
     for batch in chain([reader.schema.empty_table()], reader):
         table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
-        yield without_views(table if names is None else table.select(names))
+        yield replace_view_types(table if names is None else table.select(names))
 
 
-def _of_table(table: Table, names: Sequence[str] | None) -> Iterator[Table]:
-    table = arrow_table(table if names is None else table.select(names))
+def _iter_table_batches(table: Table, names: Sequence[str] | None) -> Iterator[Table]:
+    table = convert_to_arrow(table if names is None else table.select(names))
     for start in range(0, max(1, table.num_rows), BATCH_ROWS):
         yield table.slice(start, BATCH_ROWS)
 
 
-def first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
+def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
     """The first batches of a table, until they are large, and the other batches. A small table has None for these."""
     first: list[Table] = []
     size = 0
     for table in tables:
         first.append(table)
-        size += bytes_of(table)
+        size += measure_table_bytes(table)
         if size >= LARGE_BYTES:
             return first, tables
     return first, None
 
 
-def in_batches(table: Table | BatchedTable) -> BatchedTable | None:
+def to_batches_if_large(table: Table | BatchedTable) -> BatchedTable | None:
     """A large table in batches; None for a small one."""
     if isinstance(table, BatchedTable):
         return table
-    return BatchedTable(table.schema, _of_table(table, None)) if bytes_of(table) >= LARGE_BYTES else None
+    return (
+        BatchedTable(table.schema, _iter_table_batches(table, None))
+        if measure_table_bytes(table) >= LARGE_BYTES
+        else None
+    )
 
 
-def whole(table: Table | BatchedTable) -> Table:
+def collect_table(table: Table | BatchedTable) -> Table:
     """A table in memory as a whole."""
     if not isinstance(table, BatchedTable):
         return table
@@ -158,24 +172,24 @@ def whole(table: Table | BatchedTable) -> Table:
     )
 
 
-def returned_table(value: object) -> Table | BatchedTable:
+def convert_step_output(value: object) -> Table | BatchedTable:
     """The table that a step returned, in batches if it is large. Raises as `arrow_table`."""
-    source = source_of(value)
+    source = get_batch_source(value)
     if source is None:
-        return arrow_table(value)
-    first, rest = first_batches(source.read(None))
+        return convert_to_arrow(value)
+    first, rest = read_first_batches(source.read(None))
     if rest is None:
-        return pa.concat_tables(first) if first else arrow_table(value)
+        return pa.concat_tables(first) if first else convert_to_arrow(value)
     return BatchedTable(first[0].schema, chain(first, rest))
 
 
-@shows_no_value
-def bytes_of(table: Table) -> int:
+@redact_errors
+def measure_table_bytes(table: Table) -> int:
     """The size of a table's values, whatever their layout in memory is."""
-    return sum(_bytes_of(column) for column in table.columns)
+    return sum(_measure_column_bytes(column) for column in table.columns)
 
 
-def _bytes_of(column: Any) -> int:
+def _measure_column_bytes(column: Any) -> int:
     kind = column.type
     if pa.types.is_dictionary(kind):
         return len(column) * int(kind.index_type.bit_width) // _BITS
@@ -187,17 +201,17 @@ def _bytes_of(column: Any) -> int:
         return int(column.nbytes)
 
 
-def groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[Table]:
+def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[Table]:
     """The rows of a table in groups, which end at `rows_max` rows, or earlier once they have `bytes_max` bytes.
 
     Equal tables have equal groups, whatever batches they come in.
     """
     group: list[Table] = []
     rows = size = 0
-    for step in even_batches(tables):
+    for step in iter_even_batches(tables):
         group.append(step)
         rows += step.num_rows
-        size += bytes_of(step)
+        size += measure_table_bytes(step)
         if rows >= rows_max or size >= bytes_max:
             yield pa.concat_tables(group)
             group, rows, size = [], 0, 0
@@ -205,7 +219,7 @@ def groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[T
         yield pa.concat_tables(group)
 
 
-def even_batches(tables: Iterable[Table]) -> Iterator[Table]:
+def iter_even_batches(tables: Iterable[Table]) -> Iterator[Table]:
     """The rows of a table, `STEP_ROWS` at a time."""
     left: list[Table] = []
     rows = 0

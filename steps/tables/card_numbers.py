@@ -50,7 +50,7 @@ class CardNumberCounter:
         self._samples: dict[tuple[str, ...], Any] = {layouts: np.zeros(0, "uint64") for layouts in _LAYOUTS}
 
     def add(self, text: TextBytes) -> None:
-        starts = _starts(text)
+        starts = _find_number_starts(text)
         is_bare = text.digit[starts + 4]
         bare, grouped = starts[is_bare], starts[~is_bare]
         for layouts, kept in self._samples.items():
@@ -72,17 +72,17 @@ class CardNumberCounter:
         for mixed in self._samples.values():
             sample = (mixed * np.uint64(_UNMIXER)).tolist()
             numbers = set(filterfalse(_is_ean, map(str, sample))).difference(self._harmless)
-            valid = list(filter(_is_card, numbers))
+            valid = list(filter(_is_card_number, numbers))
             one_in = 4 if len(valid) >= _SURE_FROM else 2
             if one_in * len(valid) >= len(numbers):
                 cards.update(valid)
         return len(cards)
 
 
-def _starts(text: TextBytes) -> Any:
+def _find_number_starts(text: TextBytes) -> Any:
     """The places at which a long number begins that is no part of something else."""
     signs, digit = text.signs, text.digit
-    starts = text.places((-1, ~text.in_word), *((distance, digit) for distance in _ALWAYS_DIGITS))
+    starts = text.find_positions((-1, ~text.in_word), *((distance, digit) for distance in _ALWAYS_DIGITS))
     first, before = signs[starts], signs[starts - 1]
     is_time = (first <= ord("1")) | ((first == ord("2")) & (signs[starts + 1] == ord("0")))
     starts = starts[~is_time & (before != ord("+"))]
@@ -123,7 +123,7 @@ def _is_ean(number: str) -> bool:
     return len(number) == _EAN_DIGITS and bool(importlib.import_module("stdnum.ean").is_valid(number))
 
 
-def _is_card(number: str) -> bool:
+def _is_card_number(number: str) -> bool:
     if not _ISSUED.fullmatch(number):
         return False
     return bool(importlib.import_module("stdnum.luhn").is_valid(number))

@@ -14,10 +14,10 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
-from comity.steps.tables.data_frames import in_kind, kind_of
-from comity.steps.tables.formats import pluralize, unwritable
-from comity.steps.tables.pandas_types import TEXTS, decoded
+from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pc, pd, redact_errors
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
+from comity.steps.tables.formats import build_unwritable_error, pluralize
+from comity.steps.tables.pandas_types import TEXTS, decode_dictionary
 
 TimeWindow: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""
@@ -66,48 +66,55 @@ _MEANINGS: Final = {
 """Names of types in Arrow, pandas, polars, Python and SQL, with the meanings that a column of such a type can have."""
 
 
-def type_names(schema: Any) -> dict[str, str]:
+def get_column_type_names(schema: Any) -> dict[str, str]:
     """The type of each column, by its name in Arrow. For a dictionary, this is the type of its values."""
-    return {str(field.name): str(_plain(field.type)) for field in schema}
+    return {str(field.name): str(_to_logical_type(field.type)) for field in schema}
 
 
-def same_type(actual: str, wanted: str) -> bool:
+def matches_declared_type(actual: str, wanted: str) -> bool:
     """Whether a column of a type, by its name in Arrow, is of the declared type, by its meaning.
 
     `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
     a type whose name is not known.
     """
-    meant, meaning = _MEANINGS.get(_base_name(wanted)), _ARROW_MEANINGS.get(_base_name(actual))
+    meant, meaning = (
+        _MEANINGS.get(_strip_type_parameters(wanted)),
+        _ARROW_MEANINGS.get(_strip_type_parameters(actual)),
+    )
     return meant is None or meaning is None or meaning in meant
 
 
-def with_empty_texts(table: Table, declared: Mapping[str, str]) -> Table:
+def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Table:
     """The table of a data frame without rows, with text columns for those of Python objects.
 
     pandas keeps texts as objects, and Arrow finds no type without a value. A declaration of another type prevents it.
     """
     for place, field in enumerate(table.schema):
-        if pa.types.is_null(field.type) and same_type("string", declared.get(field.name, "string")):
+        if pa.types.is_null(field.type) and matches_declared_type(
+            "string", declared.get(field.name, "string")
+        ):
             table = table.set_column(place, field.name, pa.array([], pa.string()))
     return table
 
 
-def _base_name(name: str) -> str:
+def _strip_type_parameters(name: str) -> str:
     """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
     return _PARAMETERS.sub("", name).strip().lower()
 
 
-def _plain(kind: Any) -> Any:
+def _to_logical_type(kind: Any) -> Any:
     """A type without its layout in memory."""
     if pa.types.is_dictionary(kind):
-        return _plain(kind.value_type)
+        return _to_logical_type(kind.value_type)
     if pa.types.is_large_string(kind):
         return pa.string()
     return pa.binary() if pa.types.is_large_binary(kind) else kind
 
 
-@shows_no_value
-def count_outside(table: Table, column: str, wanted: str | TimeWindow, *, typed: bool = True) -> int:
+@redact_errors
+def count_rows_outside_partition(
+    table: Table, column: str, wanted: str | TimeWindow, *, typed: bool = True
+) -> int:
     """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
 
     A missing value counts as outside. Times without a zone count as local times in the window's zone. If an hour comes
@@ -122,12 +129,14 @@ def count_outside(table: Table, column: str, wanted: str | TimeWindow, *, typed:
     """
     if column not in table.column_names or not table.num_rows:
         return 0
-    inside = _inside(table.column(column), wanted, typed=typed)
+    inside = _build_partition_mask(table.column(column), wanted, typed=typed)
     return int(table.num_rows - (pc.sum(inside).as_py() or 0))
 
 
-@shows_no_value
-def split(value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]) -> dict[str, object]:
+@redact_errors
+def split_into_partitions(
+    value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]
+) -> dict[str, object]:
     """Split a table into the tables of several partitions, each of the same kind.
 
     Args:
@@ -136,15 +145,15 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]) -> 
     Raises:
         UnwritableError: the table lacks a column, or a row belongs to none of the partitions.
     """
-    table = value if isinstance(value, pd.DataFrame) else arrow_table(value)
+    table = value if isinstance(value, pd.DataFrame) else convert_to_arrow(value)
     columns = sorted({column for conditions in belongs.values() for column in conditions})
     is_frame = isinstance(table, pd.DataFrame)
     if set(columns).issubset(table.columns if is_frame else table.column_names):
-        named = arrow_table(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
+        named = convert_to_arrow(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
     else:
-        named = _sql_values(arrow_table(value), columns)
+        named = _evaluate_sql_expressions(convert_to_arrow(value), columns)
     if named is None:
-        raise unwritable(
+        raise build_unwritable_error(
             "partitions_not_mapped",
             f"Cannot split the table into its {len(belongs)} partitions, because `partition_expr` refers to"
             f" {', '.join(map(repr, columns))}, which is missing from the table. Include the partition"
@@ -156,22 +165,22 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]) -> 
         # A local time in the hour that comes twice goes to the first of the two.
         rows = left
         for column, condition in wanted.items():
-            rows = pc.and_(rows, _inside(named.column(column), condition, typed=True))
+            rows = pc.and_(rows, _build_partition_mask(named.column(column), condition, typed=True))
         left = pc.and_not(left, rows)
         if is_frame:
             tables[partition] = table[rows.to_numpy(zero_copy_only=False)]
         else:
-            tables[partition] = in_kind(table.filter(rows), kind_of(value))
+            tables[partition] = convert_to_kind(table.filter(rows), get_default_table_kind(value))
     if outside := pc.sum(left).as_py():
         message = (
             f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
             f" {', '.join(map(repr, columns))}."
         )
-        raise unwritable("staged_rows_of_another_partition", message, rows=outside)
+        raise build_unwritable_error("staged_rows_of_another_partition", message, rows=outside)
     return tables
 
 
-def _sql_values(table: Table, expressions: Sequence[str]) -> Table | None:
+def _evaluate_sql_expressions(table: Table, expressions: Sequence[str]) -> Table | None:
     """The values of SQL expressions, which Dagster's IO managers for databases take; None if DuckDB has no answer."""
     if importlib.util.find_spec("duckdb") is None:
         return None
@@ -186,16 +195,20 @@ def _sql_values(table: Table, expressions: Sequence[str]) -> Table | None:
     return values.rename_columns(list(expressions))
 
 
-def _inside(values: Any, wanted: str | TimeWindow, *, typed: bool) -> Any:
+def _build_partition_mask(values: Any, wanted: str | TimeWindow, *, typed: bool) -> Any:
     """Whether each value of a column is the wanted key, or a time within the wanted window."""
     if pa.types.is_null(values.type):
         return pa.array([False] * len(values), pa.bool_())
-    values = decoded(values)
-    inside = _equals(values, wanted, typed=typed) if isinstance(wanted, str) else _within(values, *wanted)
+    values = decode_dictionary(values)
+    inside = (
+        _build_key_mask(values, wanted, typed=typed)
+        if isinstance(wanted, str)
+        else _build_window_mask(values, *wanted)
+    )
     return pc.fill_null(inside, fill_value=False).combine_chunks()
 
 
-def _equals(values: Any, wanted: str, *, typed: bool) -> Any:
+def _build_key_mask(values: Any, wanted: str, *, typed: bool) -> Any:
     texts = [wanted]
     if not typed:
         texts += [f"{wanted}.0"] if _WHOLE.fullmatch(wanted) else []
@@ -203,7 +216,7 @@ def _equals(values: Any, wanted: str, *, typed: bool) -> Any:
     return pc.is_in(values.cast(pa.string()), value_set=pa.array(texts))
 
 
-def _within(values: Any, start: datetime, end: datetime) -> Any:
+def _build_window_mask(values: Any, start: datetime, end: datetime) -> Any:
     if values.type in TEXTS:
         values = pa.chunked_array(
             [pa.Array.from_pandas(pd.to_datetime(values.to_pandas(), format="ISO8601"))]
@@ -212,12 +225,12 @@ def _within(values: Any, start: datetime, end: datetime) -> Any:
     times = values.cast(pa.timestamp("us", tz=zone), safe=False)
     first, last = start.astimezone(UTC), end.astimezone(UTC)
     if zone is not None:
-        return _between(times, first, last)
+        return _build_range_mask(times, first, last)
     begins = start.replace(tzinfo=None)
-    inside = _between(times, begins, end.replace(tzinfo=None))
+    inside = _build_range_mask(times, begins, end.replace(tzinfo=None))
     if start.utcoffset() != end.utcoffset():
         # The clock is changed in this window. If it goes back, the local times of an hour stand for two moments each.
-        near = pc.if_else(_between(times, begins, begins + (last - first)), times, None).to_pandas()
+        near = pc.if_else(_build_range_mask(times, begins, begins + (last - first)), times, None).to_pandas()
         for summer in (True, False):
             moments = near.dt.tz_localize(
                 start.tzinfo, ambiguous=np.full(len(near), summer), nonexistent="NaT"
@@ -226,6 +239,6 @@ def _within(values: Any, start: datetime, end: datetime) -> Any:
     return inside
 
 
-def _between(times: Any, start: datetime, end: datetime) -> Any:
+def _build_range_mask(times: Any, start: datetime, end: datetime) -> Any:
     after = pc.greater_equal(times, pa.scalar(start, times.type))
     return pc.fill_null(pc.and_(after, pc.less(times, pa.scalar(end, times.type))), fill_value=False)

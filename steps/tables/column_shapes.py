@@ -13,12 +13,12 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client.column_schemas import LABELS_MAX, SHAPE_ROWS, ColumnShape, ShapeType
-from comity.steps.tables.arrow import is_reader, pa, pc, without_views
-from comity.steps.tables.column_values import LazyColumn, columns_computed, columns_in_memory
-from comity.steps.tables.contact_values import kind_in
+from comity.steps.tables.arrow import is_batch_reader, pa, pc, replace_view_types
+from comity.steps.tables.column_values import LazyColumn, iter_computed_columns, iter_in_memory_columns
+from comity.steps.tables.contact_values import detect_contact_kind
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.pii_heuristics import resemblance
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.pii_heuristics import guess_pii_kind
+from comity.steps.tables.table_inspection import find_column_names
 
 _UUID: Final = pa.binary(16)
 _LABEL_CHARS_MAX: Final = 500
@@ -38,26 +38,26 @@ class _ColumnSample:
         self._step, self._cells = 1, 0
 
     def add(self, cells: Any) -> None:
-        filled = _plain(cells).drop_null()
+        filled = _decode_column(cells).drop_null()
         first, self._cells = self._cells, self._cells + len(filled)
         while self._cells > self._step * SHAPE_ROWS:
             self._step *= 2
-            self._halve()
+            self._drop_every_other_value()
         self.parts.append(filled.take(np.arange(-first % self._step, len(filled), self._step)))
 
-    def _halve(self) -> None:
+    def _drop_every_other_value(self) -> None:
         before = 0
         for place, part in enumerate(self.parts):
             self.parts[place] = part.take(np.arange(before % 2, len(part), 2))
             before += len(part)
 
-    def whole(self) -> Any:
+    def concatenate(self) -> Any:
         """Raises if the parts have no common type."""
         tables = [pa.table({"": part}) for part in self.parts]
         return pa.concat_tables(tables, promote_options="permissive").column(0)
 
 
-def shapes_in(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:
+def compute_column_shapes(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:
     """The shapes of the columns of a table, or of those in `names`. A column that cannot be read has the type `other`.
 
     A lazy table is computed once more. A reader of Arrow is left unread. A relation of DuckDB over such a reader is
@@ -66,10 +66,10 @@ def shapes_in(value: object, names: Collection[str] | None = None) -> list[Colum
     samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()
     with suppress(Exception):
-        listed = value.columns if isinstance(value, ParquetTable) else columns_in(value)
+        listed = value.columns if isinstance(value, ParquetTable) else find_column_names(value)
         samples = {name: _ColumnSample() for name in listed or ()}
     with suppress(Exception):
-        for column in _columns(value, names):
+        for column in _iter_columns(value, names):
             sample = samples.setdefault(column.name, _ColumnSample())
             if names is None or column.name in names:
                 try:
@@ -79,49 +79,51 @@ def shapes_in(value: object, names: Collection[str] | None = None) -> list[Colum
     shapes = {name: ColumnShape(name, "other", 0, 0) for name in samples if names is None or name in names}
     for name in shapes.keys() - unreadable:
         with suppress(Exception):
-            shapes[name] = shape_of(name, samples[name].whole())
+            shapes[name] = compute_shape(name, samples[name].concatenate())
     return list(shapes.values())
 
 
-def _columns(value: Any, names: Collection[str] | None) -> Iterator[LazyColumn]:
+def _iter_columns(value: Any, names: Collection[str] | None) -> Iterator[LazyColumn]:
     if isinstance(value, ParquetTable):
         chosen = [name for name in value.columns if names is None or name in names]
-        for table in chain([value.schema.empty_table()], value.rows_of(chosen)):
-            yield from columns_in_memory(table)
-    elif is_reader(value):
-        yield from columns_in_memory(value.schema.empty_table())
+        for table in chain([value.schema.empty_table()], value.iter_column_batches(chosen)):
+            yield from iter_in_memory_columns(table)
+    elif is_batch_reader(value):
+        yield from iter_in_memory_columns(value.schema.empty_table())
     else:
-        yield from columns_computed(value)
+        yield from iter_computed_columns(value)
 
 
-def _plain(cells: Any) -> Any:
+def _decode_column(cells: Any) -> Any:
     """A column without views and dictionaries. Only its values count, not the unused labels of a dictionary."""
-    cells = without_views(pa.table({"": cells})).column(0)
+    cells = replace_view_types(pa.table({"": cells})).column(0)
     if pa.types.is_dictionary(cells.type):
         return pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], cells.type.value_type)
     return cells
 
 
-def shape_of(name: str, sample: Any, known: ShapeType | None = None) -> ColumnShape:
+def compute_shape(name: str, sample: Any, known: ShapeType | None = None) -> ColumnShape:
     """The shape of some cells in Arrow. `known` is their type if an engine has given them as texts."""
     cells = sample.drop_null()
-    kind = known or _type_of(cells.type)
+    kind = known or _classify_type(cells.type)
     if kind in ("whole", "fraction"):
-        return _shape_of_numbers(name, cells, kind)
+        return _compute_numeric_shape(name, cells, kind)
     if kind == "text":
-        cells = _without_empty(cells)
+        cells = _drop_empty_strings(cells)
     try:
         distinct = len(unique := pc.unique(cells))
     except pa.ArrowException:
         distinct, unique = len(set(map(repr, cells.to_pylist()))), cells[:0]
     if kind == "time":
-        return ColumnShape(name, kind, len(cells), distinct, years=_years(cells))
+        return ColumnShape(name, kind, len(cells), distinct, years=_compute_year_span(cells))
     labels: list[object] = unique.to_pylist() if kind == "text" and distinct <= LABELS_MAX else []
-    resembles = resemblance([label[:_LABEL_CHARS_MAX] for label in labels if isinstance(label, str)])
-    return ColumnShape(name, kind, len(cells), distinct, contact=kind_in([cells]) or "", resembles=resembles)
+    resembles = guess_pii_kind([label[:_LABEL_CHARS_MAX] for label in labels if isinstance(label, str)])
+    return ColumnShape(
+        name, kind, len(cells), distinct, contact=detect_contact_kind([cells]) or "", resembles=resembles
+    )
 
 
-def _type_of(kind: Any) -> ShapeType:
+def _classify_type(kind: Any) -> ShapeType:
     if isinstance(kind, pa.BaseExtensionType):
         return _EXTENSIONS.get(kind.extension_name, "other")
     tests: dict[ShapeType, tuple[Any, ...]] = {
@@ -138,14 +140,14 @@ def _type_of(kind: Any) -> ShapeType:
     return "other"
 
 
-def _without_empty(texts: Any) -> Any:
+def _drop_empty_strings(texts: Any) -> Any:
     """An empty text stands for a missing value. It would make a sparse column of names look repetitive."""
     if isinstance(texts.type, pa.BaseExtensionType):
         return texts
     return texts.filter(pc.not_equal(pc.binary_length(texts), 0))
 
 
-def _shape_of_numbers(name: str, cells: Any, kind: ShapeType) -> ColumnShape:
+def _compute_numeric_shape(name: str, cells: Any, kind: ShapeType) -> ColumnShape:
     numbers: list[float] = [number for number in cells.to_pylist() if math.isfinite(number)]
     if not numbers:
         return ColumnShape(name, kind, 0, 0)
@@ -156,7 +158,7 @@ def _shape_of_numbers(name: str, cells: Any, kind: ShapeType) -> ColumnShape:
     return ColumnShape(name, "whole", len(numbers), len(set(numbers)), digits=len(str(median)))
 
 
-def _years(cells: Any) -> int:
+def _compute_year_span(cells: Any) -> int:
     if pa.types.is_date(cells.type) or pa.types.is_timestamp(cells.type):
         years = pc.year(cells).to_pylist()
     else:

@@ -14,13 +14,26 @@ from uuid import UUID
 
 import numpy as np
 
-from comity.steps.tables.arrow import is_query, is_reader, pa, pc, pd, shows_no_value, without_views
-from comity.steps.tables.batches import first_batches, source_of
-from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, kind_of_class
-from comity.steps.tables.duckdb_types import is_relation
-from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
+from comity.steps.tables.arrow import (
+    is_batch_reader,
+    is_lazy_frame,
+    pa,
+    pc,
+    pd,
+    redact_errors,
+    replace_view_types,
+)
+from comity.steps.tables.batches import get_batch_source, read_first_batches
+from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, convert_to_kind, get_table_kind_for_class
+from comity.steps.tables.duckdb_types import is_duckdb_relation
+from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame, is_spark_class, is_table
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.table_inspection import InspectedTable, array_of, columns_in, is_columnar
+from comity.steps.tables.table_inspection import (
+    InspectedTable,
+    convert_series_to_arrow,
+    find_column_names,
+    is_columnar_dict,
+)
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
@@ -45,17 +58,19 @@ class LazyColumn:
     read: Callable[[], Any]
 
 
-def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[LazyColumn]:
+def iter_in_memory_columns(value: Any, *, unchanging: bool = False) -> Iterator[LazyColumn]:
     """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
 
     With `unchanging`, the columns keep their cells if somebody changes the value.
     """
-    kind = kind_of_class(value.__class__)
+    kind = get_table_kind_for_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):
         frame: Any = pd.DataFrame(value)
-        for cells in (*_index_levels(frame.index), *(cells for _, cells in frame.items())):
+        for cells in (*_iter_index_columns(frame.index), *(cells for _, cells in frame.items())):
             yield LazyColumn(
-                str(cells.name), len(frame), partial(_of_pandas, cells.copy() if unchanging else cells)
+                str(cells.name),
+                len(frame),
+                partial(_convert_series_to_arrow, cells.copy() if unchanging else cells),
             )
     elif kind == ARROW:
         for place, name in enumerate(value.column_names):
@@ -65,16 +80,18 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[LazyC
             LazyColumn(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns()
         )
     elif isinstance(value, ParquetTable):
-        yield from (LazyColumn(name, len(value), partial(_in_file, value, name)) for name in value.columns)
-    elif _has_parts(value):
+        yield from (
+            LazyColumn(name, len(value), partial(_read_parquet_column, value, name)) for name in value.columns
+        )
+    elif _is_table_mapping(value):
         for part in value.values():
-            yield from columns_in_memory(part, unchanging=unchanging)
-    elif value.__class__ in (dict, list, tuple) and columns_in(value):
-        for part in value if any(map(is_table, value)) else [_frame_of(value)]:
-            yield from columns_in_memory(part, unchanging=unchanging)
+            yield from iter_in_memory_columns(part, unchanging=unchanging)
+    elif value.__class__ in (dict, list, tuple) and find_column_names(value):
+        for part in value if any(map(is_table, value)) else [_convert_rows_to_frame(value)]:
+            yield from iter_in_memory_columns(part, unchanging=unchanging)
 
 
-def _index_levels(index: Any) -> Iterator[Any]:
+def _iter_index_columns(index: Any) -> Iterator[Any]:
     """The levels of an index as columns, except for row numbers."""
     for level in map(index.get_level_values, range(index.nlevels)):
         if level.name is not None:
@@ -83,113 +100,121 @@ def _index_levels(index: Any) -> Iterator[Any]:
             yield pd.Series(level, name=UNNAMED_INDEX)
 
 
-def _has_parts(value: Any) -> bool:
+def _is_table_mapping(value: Any) -> bool:
     """Whether a value may have a table for each of its keys, such as partitions."""
-    return issubclass(value.__class__, Mapping) and not is_columnar(value)
+    return issubclass(value.__class__, Mapping) and not is_columnar_dict(value)
 
 
-def _of_pandas(cells: Any) -> Any:
+def _convert_series_to_arrow(cells: Any) -> Any:
     if cells.dtype == object and any(isinstance(cell, UUID) for cell in cells.head()):
         # Arrow takes several times as long for these.
         with contextlib.suppress(AttributeError):
             return pa.array([cell.bytes for cell in cells.dropna().tolist()], pa.binary(_UUID_BYTES))
     try:
-        return array_of(cells)
+        return convert_series_to_arrow(cells)
     except (TypeError, ValueError):
         # A store of the project may take cells that Arrow does not, such as sparse ones.
         return pa.array([str(cell).encode(errors="replace") for cell in cells.dropna()], pa.binary())
 
 
-def _in_file(table: ParquetTable, name: str) -> Any:
-    return table.select([name]).whole().column(0)
+def _read_parquet_column(table: ParquetTable, name: str) -> Any:
+    return table.select([name]).read_all().column(0)
 
 
-def _frame_of(rows: Any) -> Any:
+def _convert_rows_to_frame(rows: Any) -> Any:
     """Plain rows as a data frame. pandas does not know the fields of pydantic's models."""
-    if is_columnar(rows):
+    if is_columnar_dict(rows):
         return pd.DataFrame(rows)
     return pd.DataFrame([dict(row) if hasattr(row.__class__, "model_fields") else row for row in rows])
 
 
-@shows_no_value
-def read_twice(value: Any) -> tuple[object, object]:
+@redact_errors
+def tee_table(value: Any) -> tuple[object, object]:
     """A value to look at, and an equal one to write. A reader of Arrow gives its rows only once."""
-    if is_reader(value):
+    if is_batch_reader(value):
         table = value.read_all()
         return table, table.to_reader()
-    if is_relation(value):
-        first, rest = first_batches(_batches(value))
+    if is_duckdb_relation(value):
+        first, rest = read_first_batches(_iter_query_batches(value))
         if rest is None and first:
             table = pa.concat_tables(first)
-            return table, in_kind(table, RELATION) if _is_used_up(value) else value
-    if not _has_parts(value) or not any(is_reader(part) or is_relation(part) for part in value.values()):
+            return table, convert_to_kind(table, RELATION) if _is_exhausted(value) else value
+    if not _is_table_mapping(value) or not any(
+        is_batch_reader(part) or is_duckdb_relation(part) for part in value.values()
+    ):
         return value, value
-    pairs = {name: read_twice(part) for name, part in value.items()}
+    pairs = {name: tee_table(part) for name, part in value.items()}
     return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
 
 
-def _batches(query: Any) -> Iterator[Any]:
-    if is_relation(query):
+def _iter_query_batches(query: Any) -> Iterator[Any]:
+    if is_duckdb_relation(query):
         # `source_of` would refuse types that only the project's own store can keep.
         return map(pa.table, pa.RecordBatchReader.from_stream(query))
-    source = source_of(query)
+    source = get_batch_source(query)
     return source.read(None) if source is not None else iter([query.collect()])
 
 
-def _is_used_up(relation: Any) -> bool:
+def _is_exhausted(relation: Any) -> bool:
     """Whether a relation that has given rows gives no more, because it reads from a reader of Arrow."""
     with contextlib.suppress(Exception):
         return not len(relation.limit(1))
     return True
 
 
-def columns_computed(value: Any) -> Iterator[LazyColumn]:
+def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
     """As `columns_in_memory`, also for a query or a stored table, which are read in batches.
 
     Raises:
         UnwritableError: a query fails, or would give no rows to the next reader.
     """
-    if is_batch_frame(frame := value.frame if isinstance(value, InspectedTable) else value):
-        yield from columns_in_memory(frame.limit(ENGINE_ROWS).toPandas())
+    if is_spark_batch_frame(frame := value.frame if isinstance(value, InspectedTable) else value):
+        yield from iter_in_memory_columns(frame.limit(ENGINE_ROWS).toPandas())
     elif isinstance(value, InspectedTable):
-        yield from (column for part in value.parts(value.names) for column in columns_in_memory(part))
-    elif _has_parts(value):
+        yield from (column for part in value.parts(value.names) for column in iter_in_memory_columns(part))
+    elif _is_table_mapping(value):
         for part in value.values():
-            yield from columns_computed(part)
-    elif is_query(value) or is_relation(value):
+            yield from iter_computed_columns(part)
+    elif is_lazy_frame(value) or is_duckdb_relation(value):
         rows = 0
-        for batch in _batches(value):
+        for batch in _iter_query_batches(value):
             rows += len(batch)
-            yield from columns_in_memory(batch)
-        if rows and is_relation(value) and _is_used_up(value):
-            raise unwritable(
+            yield from iter_in_memory_columns(batch)
+        if rows and is_duckdb_relation(value) and _is_exhausted(value):
+            raise build_unwritable_error(
                 "not_a_table",
                 "The relation can be read only once, but Comity needs to read it again after inspecting it."
                 " Return its rows as an Arrow table instead.",
             )
-    elif is_table(value) and kind_of_class(value.__class__) is None and not is_spark(value.__class__):
-        yield from columns_in_memory(pa.table(value))
+    elif (
+        is_table(value)
+        and get_table_kind_for_class(value.__class__) is None
+        and not is_spark_class(value.__class__)
+    ):
+        yield from iter_in_memory_columns(pa.table(value))
     else:
-        yield from columns_in_memory(value)
+        yield from iter_in_memory_columns(value)
 
 
-def leaves_of(cells: Any) -> Iterator[Any]:
+def iter_leaf_arrays(cells: Any) -> Iterator[Any]:
     """The arrays of single values in a column: the column itself, or the items and fields that it nests."""
-    cells = without_views(pa.table({"": cells})).column(0)
+    cells = replace_view_types(pa.table({"": cells})).column(0)
     kind = cells.type
     if pa.types.is_dictionary(kind):
         # Arrow cannot cast a dictionary of nested values, such as the intervals of `pandas.cut`.
-        yield from leaves_of(
+        yield from iter_leaf_arrays(
             pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], kind.value_type)
         )
     elif isinstance(kind, pa.BaseExtensionType):
-        yield from leaves_of(pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type))
+        yield from iter_leaf_arrays(
+            pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type)
+        )
     elif pa.types.is_map(kind):
-        yield from leaves_of(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
+        yield from iter_leaf_arrays(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
     elif pa.types.is_struct(kind):
-        yield from (leaf for field in cells.flatten() for leaf in leaves_of(field))
+        yield from (leaf for field in cells.flatten() for leaf in iter_leaf_arrays(field))
     elif hasattr(kind, "value_field"):
-        yield from leaves_of(pc.list_flatten(cells))
+        yield from iter_leaf_arrays(pc.list_flatten(cells))
     else:
         yield cells
 
@@ -199,16 +224,16 @@ def is_number_or_time(cells: Any) -> bool:
     return bool(pa.types.is_primitive(cells.type) or pa.types.is_decimal(cells.type))
 
 
-def spelled(cells: Any) -> Any:
+def normalize_to_strings(cells: Any) -> Any:
     """The values of a leaf as texts, trimmed and in lower case, in their order. Empty values are left out."""
     try:
-        texts = _as_texts(cells.drop_null()).cast(pa.large_string()).combine_chunks()
+        texts = _normalize_for_string_cast(cells.drop_null()).cast(pa.large_string()).combine_chunks()
     except pa.ArrowException:
         # Bytes that are no text, and types such as intervals.
         texts = pa.array(list(map(repr, cells.drop_null().to_pylist())), pa.large_string())
     if is_number_or_time(cells) or not len(texts):
         return texts
-    if bytes_in(texts).isascii():
+    if concatenate_string_bytes(texts).isascii():
         texts = pc.ascii_lower(pc.ascii_trim_whitespace(texts))
     else:
         # Python writes `ß` as `SS` in capitals.
@@ -220,7 +245,7 @@ def spelled(cells: Any) -> Any:
     return texts if pc.all(is_filled).as_py() else texts.filter(is_filled)
 
 
-def bytes_in(texts: Any) -> bytes:
+def concatenate_string_bytes(texts: Any) -> bytes:
     """The bytes of all texts of an array. One search in them is much faster than one in each text."""
     if not len(texts):
         return b""
@@ -229,7 +254,7 @@ def bytes_in(texts: Any) -> bytes:
     return bytes((data or b"")[int(first) : int(end)])
 
 
-def _as_texts(cells: Any) -> Any:
+def _normalize_for_string_cast(cells: Any) -> Any:
     """A column whose cast to text spells equal values alike: `3.0` as `3`, and midnight as its date."""
     kind = cells.type
     if pa.types.is_timestamp(kind):
@@ -257,7 +282,7 @@ def _as_texts(cells: Any) -> Any:
     return cells
 
 
-def has_any(cells: Any, texts: Any) -> bool:
+def may_contain_any(cells: Any, texts: Any) -> bool:
     """Whether a leaf may have one of some texts of `spelled`. Numbers and moments are compared as they are."""
     kind = cells.type
     is_moment = pa.types.is_timestamp(kind) or pa.types.is_date(kind)
@@ -267,10 +292,10 @@ def has_any(cells: Any, texts: Any) -> bool:
         with contextlib.suppress(pa.ArrowException):
             wanted = texts.filter(pc.match_substring_regex(texts, form)).cast(common)
             return bool(len(wanted) and pc.any(pc.is_in(cells.cast(common, safe=False), wanted)).as_py())
-    return bool(pc.any(pc.is_in(spelled(without_repeats(cells)), texts)).as_py())
+    return bool(pc.any(pc.is_in(normalize_to_strings(deduplicate_if_repetitive(cells)), texts)).as_py())
 
 
-def without_repeats(cells: Any) -> Any:
+def deduplicate_if_repetitive(cells: Any) -> Any:
     """The distinct values of a leaf of texts that seems to have few; otherwise the leaf."""
     if cells.type not in (pa.string(), pa.large_string()):
         return cells
@@ -278,7 +303,7 @@ def without_repeats(cells: Any) -> Any:
     return pa.chunked_array([pc.unique(cells)]) if 2 * len(pc.unique(head)) < len(head) else cells
 
 
-def sample_of(cells: Any, size: int) -> Any:
+def sample_non_null(cells: Any, size: int) -> Any:
     """At most so many filled cells, from all over an array."""
     filled = cells.drop_null()
     return (
@@ -286,7 +311,7 @@ def sample_of(cells: Any, size: int) -> Any:
     )
 
 
-def _as_read_from_csv(texts: Any) -> Any:
+def _strip_integer_prefixes(texts: Any) -> Any:
     """Texts whose whole numbers have no `+` or zeros in front. A reader takes them from a telephone number."""
     digits = pc.ascii_ltrim(texts, "+0")
     if digits.equals(texts):
@@ -294,7 +319,7 @@ def _as_read_from_csv(texts: Any) -> Any:
     return pc.if_else(pc.ascii_is_decimal(digits), digits, texts)
 
 
-def hashes_of(texts: Any | Sequence[str]) -> Any:
+def hash_strings(texts: Any | Sequence[str]) -> Any:
     """A hash of 64 bits for each text of `spelled`. It holds only in this process, and hides nothing.
 
     The hashes of pandas and Python would need an object for each text.
@@ -304,11 +329,11 @@ def hashes_of(texts: Any | Sequence[str]) -> Any:
         return np.zeros(0, "uint64")
     if len(array) > _HASHED_TOGETHER:
         return np.concatenate(
-            [hashes_of(array.slice(at, _HASHED_TOGETHER)) for at in range(0, len(array), _HASHED_TOGETHER)]
+            [hash_strings(array.slice(at, _HASHED_TOGETHER)) for at in range(0, len(array), _HASHED_TOGETHER)]
         )
-    array = _as_read_from_csv(array)
+    array = _strip_integer_prefixes(array)
     bounds = np.frombuffer(array.buffers()[1], "int64")[array.offset :][: len(array) + 1]
-    padded = bytes_in(array) + bytes(_WORD)
+    padded = concatenate_string_bytes(array) + bytes(_WORD)
     words: Any = np.ndarray(len(padded) - _WORD + 1, "<u8", padded, strides=(1,))
     starts, sizes = bounds[:-1] - bounds[0], np.diff(bounds)
     hashes = sizes.astype("uint64") * _MIXER

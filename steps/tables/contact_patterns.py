@@ -149,15 +149,15 @@ def normalize_typography(text: str) -> str:
     return text
 
 
-def compared(value: str) -> str:
+def normalize_contact_value(value: str) -> str:
     """A value as it is counted, and as `harmless` exempts it."""
     value = normalize_typography(value)
     return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
 
 
-def _addresses(text: str) -> Iterator[str]:
+def _find_email_addresses(text: str) -> Iterator[str]:
     names = reversed(_BEFORE_AT.findall(text[::-1]))
-    domain_in = cache(_domain_in)
+    domain_in = cache(_extract_domain)
     for backwards, after in zip(names, _AFTER_AT.findall(text), strict=True):
         if not (domain := domain_in(after)):
             continue
@@ -165,7 +165,7 @@ def _addresses(text: str) -> Iterator[str]:
             yield f"{name}@{domain}".lower()
 
 
-def _domain_in(text: str) -> str:
+def _extract_domain(text: str) -> str:
     if not (match := _DOMAIN.match(text)):
         return ""
     return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
@@ -185,7 +185,7 @@ def _detach_plus_signs(text: str) -> str:
 
 def _find_telephone_numbers(text: str) -> Iterator[str]:
     text = _detach_plus_signs(text)
-    yield from _find_clear_numbers(text)
+    yield from _find_unambiguous_numbers(text)
     parse = cache(_parse_ambiguous_number)
     for match in _AMBIGUOUS_TELEPHONE.finditer(text):
         operand = _LEFT_OPERAND.match(text, max(0, match.start() - len("1 ")))
@@ -200,37 +200,37 @@ def _parse_ambiguous_number(whole: str, written: str, operand: str) -> str:
     """
     if _DECIMAL.fullmatch(written):
         return ""
-    groups, numbers = _split_number(written)
+    groups, numbers = _split_phone_number(written)
     if _AMOUNT.fullmatch(written):
         numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX and not operand.isdigit()]
     if operand or "." in written:
-        numbers = [digits for digits in numbers if groups[0] == str(_parsed(digits).country_code)]
-    return "" if any(_find_clear_numbers(whole)) else next(filter(_is_assigned, numbers), "")
+        numbers = [digits for digits in numbers if groups[0] == str(_parse_phone_number(digits).country_code)]
+    return "" if any(_find_unambiguous_numbers(whole)) else next(filter(_is_valid_phone_number, numbers), "")
 
 
-def _split_number(written: str) -> tuple[list[str], list[str]]:
+def _split_phone_number(written: str) -> tuple[list[str], list[str]]:
     """Return the groups of digits, and the possible telephone numbers that they start with, longest first."""
     groups = re.findall("[0-9]+", written.replace("(0)", " "))
     # Another number may follow the telephone number.
     starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
-    return groups, [digits for digits in starts if _is_possible(digits[:4], len(digits))]
+    return groups, [digits for digits in starts if _is_possible_phone_length(digits[:4], len(digits))]
 
 
-def _find_clear_numbers(text: str) -> Iterator[str]:
+def _find_unambiguous_numbers(text: str) -> Iterator[str]:
     for written in dict.fromkeys(_TELEPHONE.findall(text)):
-        groups, numbers = _split_number(written)
+        groups, numbers = _split_phone_number(written)
         is_amount = bool(_AMOUNT.fullmatch(written))
         if is_amount:
             numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX]
-        valid = next(filter(_is_assigned, numbers), None)
+        valid = next(filter(_is_valid_phone_number, numbers), None)
         if valid:
             yield valid
-        elif numbers and not is_amount and groups[0] == str(_parsed(numbers[0]).country_code):
+        elif numbers and not is_amount and groups[0] == str(_parse_phone_number(numbers[0]).country_code):
             # The country code stands apart, as people write it. The range may be newer than the library.
             yield numbers[0]
 
 
-def _parsed(digits: str) -> Any:
+def _parse_phone_number(digits: str) -> Any:
     import phonenumbers
 
     try:
@@ -240,27 +240,27 @@ def _parsed(digits: str) -> Any:
 
 
 @cache
-def _is_possible(start: str, digits: int) -> bool:
+def _is_possible_phone_length(start: str, digits: int) -> bool:
     """Whether a country has numbers of this length. The cache holds no more than the first digits."""
     if digits not in _TELEPHONE_DIGITS:
         return False
     import phonenumbers
 
-    reason = phonenumbers.is_possible_number_with_reason(_parsed(start.ljust(digits, "5")))
+    reason = phonenumbers.is_possible_number_with_reason(_parse_phone_number(start.ljust(digits, "5")))
     return reason == phonenumbers.ValidationResult.IS_POSSIBLE
 
 
-def _is_assigned(digits: str) -> bool:
+def _is_valid_phone_number(digits: str) -> bool:
     import phonenumbers
 
-    return phonenumbers.is_valid_number(_parsed(digits))
+    return phonenumbers.is_valid_number(_parse_phone_number(digits))
 
 
-def _ibans(text: str) -> Iterator[str]:
-    is_iban = cache(_is_iban)
+def _find_ibans(text: str) -> Iterator[str]:
+    is_iban = cache(_is_valid_iban)
     text = _LINE_BREAK.sub("\n", _ATTACHED_LABEL.sub(r" \g<0> ", text))
     for match in _IBAN.finditer(text.replace("_", ROW_SEPARATOR)):
-        if not (length := _iban_length(match[0])):
+        if not (length := _get_iban_length(match[0])):
             continue
         words, number, end = re.finditer(r"\w+", match[1]), match[0], match.end()
         while len(number) < length and (word := next(words, None)):
@@ -274,14 +274,14 @@ def _ibans(text: str) -> Iterator[str]:
 
 
 @cache
-def _iban_length(country: str) -> int:
+def _get_iban_length(country: str) -> int:
     """The length of a country's IBANs; 0 if it has none."""
     registry = importlib.import_module("stdnum.numdb").get("iban")
     parts = re.findall("[0-9]+", registry.info(country.upper())[0][1].get("bban", ""))
     return len("DE00") + sum(map(int, parts)) if parts else 0
 
 
-def _is_iban(number: str) -> bool:
+def _is_valid_iban(number: str) -> bool:
     """One random id in 97 has the right check digits. So ids of letters, and hexadecimal ids, need more evidence."""
     # The library takes fifty times as long to reject a number.
     if int((number[4:] + number[:4]).translate(_AS_DIGITS)) % _IBAN_MODULUS != 1:
@@ -302,7 +302,7 @@ def _is_iban(number: str) -> bool:
 
 
 FINDERS: Final[Mapping[ContactKind, Callable[[str], Iterator[str]]]] = {
-    "e-mail addresses": _addresses,
+    "e-mail addresses": _find_email_addresses,
     "telephone numbers": _find_telephone_numbers,
-    "IBANs": _ibans,
+    "IBANs": _find_ibans,
 }

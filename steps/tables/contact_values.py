@@ -16,16 +16,16 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
-from comity.steps.tables.arrow import pa, pc, shows_no_value
+from comity.steps.tables.arrow import pa, pc, redact_errors
 from comity.steps.tables.card_numbers import CardNumberCounter
 from comity.steps.tables.column_values import (
     LazyColumn,
-    bytes_in,
-    columns_in_memory,
+    concatenate_string_bytes,
     is_number_or_time,
-    leaves_of,
-    sample_of,
-    spelled,
+    iter_in_memory_columns,
+    iter_leaf_arrays,
+    normalize_to_strings,
+    sample_non_null,
 )
 from comity.steps.tables.contact_patterns import (
     ANY_CANDIDATE,
@@ -33,7 +33,7 @@ from comity.steps.tables.contact_patterns import (
     FINDERS,
     LOOKALIKES,
     ROW_SEPARATOR,
-    compared,
+    normalize_contact_value,
 )
 from comity.steps.tables.text_bytes import TextBytes
 
@@ -42,9 +42,9 @@ SAMPLE_CELLS: Final = 1_000
 _SEARCHED_BYTES: Final = 1_048_576
 """So much text is searched together. Its masks stay in the cache of the processor."""
 _PIECES: Final = {
-    "e-mail addresses": TextBytes.around_at_signs,
-    "telephone numbers": TextBytes.around_plus_signs,
-    "IBANs": TextBytes.around_country_codes,
+    "e-mail addresses": TextBytes.extract_email_candidates,
+    "telephone numbers": TextBytes.extract_phone_candidates,
+    "IBANs": TextBytes.extract_iban_candidates,
 }
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
 _SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
@@ -67,21 +67,21 @@ class PiiScanner:
     """
 
     def __init__(self, harmless: Collection[str] = ()) -> None:
-        self._harmless = frozenset(map(compared, harmless))
+        self._harmless = frozenset(map(normalize_contact_value, harmless))
         self._values: dict[ContactKind, set[str]] = {kind: set() for kind in FINDERS}
         self._cards = CardNumberCounter(self._harmless)
 
-    @shows_no_value
+    @redact_errors
     def add(self, values: Any) -> None:
         """Search an array of Arrow, of any type."""
-        for leaf in _text_leaves(values):
+        for leaf in _iter_text_arrays(values):
             cells = leaf.drop_null().cast(pa.large_binary())
             if leaf.type not in (pa.string(), pa.large_string()):
-                cells = _holding_text(cells)
-            for rows in _blocks(cells):
+                cells = _filter_valid_utf8(cells)
+            for rows in _iter_blocks(cells):
                 self._search(TextBytes(rows))
 
-    def findings(self) -> dict[ContactKind, int]:
+    def count_findings(self) -> dict[ContactKind, int]:
         """The number of distinct values of each kind that the column has, up to `FINDINGS_MAX`."""
         counts: dict[ContactKind, int] = {kind: len(values) for kind, values in self._values.items()}
         counts["card numbers"] = self._cards.count()
@@ -92,27 +92,27 @@ class PiiScanner:
         for kind, values in self._values.items():
             if len(values) >= FINDINGS_MAX:
                 continue
-            for value in FINDERS[kind](_candidates(_PIECES[kind](text), kind)):
+            for value in FINDERS[kind](_join_candidates(_PIECES[kind](text), kind)):
                 if value not in self._harmless:
                     values.add(value)
                 if len(values) >= FINDINGS_MAX:
                     break
 
 
-def _text_leaves(values: Any) -> Iterator[Any]:
+def _iter_text_arrays(values: Any) -> Iterator[Any]:
     """The arrays of texts or bytes in a column."""
     if is_number_or_time(values):
         return
-    for leaf in leaves_of(values):
+    for leaf in iter_leaf_arrays(values):
         if pa.types.is_run_end_encoded(leaf.type):
-            yield from _text_leaves(pc.run_end_decode(leaf))
+            yield from _iter_text_arrays(pc.run_end_decode(leaf))
         elif pa.types.is_union(leaf.type):
             yield pa.chunked_array([list(map(str, leaf.to_pylist()))], pa.large_string())
         elif not is_number_or_time(leaf):
             yield leaf
 
 
-def _blocks(cells: Any) -> Iterator[Any]:
+def _iter_blocks(cells: Any) -> Iterator[Any]:
     """The rows in arrays of about `_SEARCHED_BYTES`."""
     if not len(cells):
         return
@@ -123,7 +123,7 @@ def _blocks(cells: Any) -> Iterator[Any]:
         yield block.chunk(0) if block.num_chunks == 1 else block.combine_chunks()
 
 
-def _candidates(pieces: Any, kind: ContactKind) -> str:
+def _join_candidates(pieces: Any, kind: ContactKind) -> str:
     """The distinct pieces that may be of a kind, joined into one text."""
     if not len(pieces):
         return ""
@@ -133,7 +133,7 @@ def _candidates(pieces: Any, kind: ContactKind) -> str:
     return ROW_SEPARATOR.encode().join(lines).decode(errors="replace")
 
 
-def _holding_text(cells: Any) -> Any:
+def _filter_valid_utf8(cells: Any) -> Any:
     """The cells in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
     with suppress(pa.ArrowInvalid):
         return cells.cast(pa.large_string()).cast(pa.large_binary())
@@ -142,30 +142,33 @@ def _holding_text(cells: Any) -> Any:
     return pa.chunked_array([texts], pa.large_binary())
 
 
-def kind_in(batches: Iterable[Any]) -> ContactKind | None:
+def detect_contact_kind(batches: Iterable[Any]) -> ContactKind | None:
     """The kind of which a column has most, as advice. A column of national telephone numbers counts too."""
     search, is_national = PiiScanner(), False
     for cells in batches:
         search.add(cells)
-        samples = (pc.unique(spelled(sample_of(leaf, SAMPLE_CELLS))) for leaf in _text_leaves(cells))
-        is_national |= "telephone numbers" in map(kind_of_most, samples)
-    if findings := search.findings():
+        samples = (
+            pc.unique(normalize_to_strings(sample_non_null(leaf, SAMPLE_CELLS)))
+            for leaf in _iter_text_arrays(cells)
+        )
+        is_national |= "telephone numbers" in map(find_majority_contact_kind, samples)
+    if findings := search.count_findings():
         return max(findings, key=findings.__getitem__)
     return "telephone numbers" if is_national else None
 
 
-def contact_columns(value: object) -> dict[str, ContactKind]:
+def find_contact_columns(value: object) -> dict[str, ContactKind]:
     """The columns of a table in memory whose values look like contact or account data."""
     parts: dict[str, list[LazyColumn]] = {}
-    for column in columns_in_memory(value):
+    for column in iter_in_memory_columns(value):
         parts.setdefault(column.name, []).append(column)
     kinds: dict[str, ContactKind | None] = {
-        name: kind_in(part.read() for part in columns) for name, columns in parts.items()
+        name: detect_contact_kind(part.read() for part in columns) for name, columns in parts.items()
     }
     return {name: kind for name, kind in kinds.items() if kind}
 
 
-def contact_kind(text: str) -> ContactKind | None:
+def classify_contact_value(text: str) -> ContactKind | None:
     """The kind of a text in the spelling of `spelled`; None for any other text."""
     if _ADDRESS.fullmatch(text):
         return "e-mail addresses"
@@ -177,18 +180,20 @@ def contact_kind(text: str) -> ContactKind | None:
     return None
 
 
-def kind_of_most(texts: Any) -> ContactKind | None:
+def find_majority_contact_kind(texts: Any) -> ContactKind | None:
     """The kind that at least half of some texts have."""
-    kinds = Counter[ContactKind | None](map(contact_kind, sample_of(texts, SAMPLE_CELLS).to_pylist()))
+    kinds = Counter[ContactKind | None](
+        map(classify_contact_value, sample_non_null(texts, SAMPLE_CELLS).to_pylist())
+    )
     for kind, count in kinds.items():
         if kind and 2 * count >= kinds.total():
             return kind
     return None
 
 
-def addresses_within(texts: Any) -> Any:
+def extract_embedded_addresses(texts: Any) -> Any:
     """The words with an `@` in texts that have other words, too."""
-    data = bytes_in(texts)
+    data = concatenate_string_bytes(texts)
     if b"@" not in data or not any(sign.encode() in data for sign in _SEPARATORS):
         return texts[:0]
     marked = texts.filter(pc.match_substring(texts, "@"))

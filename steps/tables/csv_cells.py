@@ -32,8 +32,8 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables import duckdb_types
-from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pandas_frame, pc, pd
+from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.pandas_types import TEXTS, convert_to_pandas, decode_dictionary, pa, pc, pd
 
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
@@ -81,7 +81,7 @@ _MOMENTS: Final = (
 )
 
 
-def column_names(data: bytes) -> list[str]:
+def read_csv_header(data: bytes) -> list[str]:
     """The names in the header. A column without a name gets the name that pandas gives it.
 
     Raises:
@@ -99,7 +99,7 @@ def column_names(data: bytes) -> list[str]:
     return [name or f"Unnamed: {position}" for position, name in enumerate(names)]
 
 
-def cells(
+def read_csv_strings(
     data: bytes, names: Sequence[str], columns: Iterable[str] = (), *, empty_is_none: bool = False
 ) -> Any:
     """Read some columns of a CSV file as text, into an Arrow table with all rows. All rows must fit the header.
@@ -115,16 +115,16 @@ def cells(
     wanted = set(columns)
     # By position, because two columns may have the same name.
     read = [position for position, name in enumerate(names) if name in wanted] or [0]
-    table = _read(data, len(names), read, null_values=[""], strings_can_be_null=empty_is_none)
+    table = _read_columns(data, len(names), read, null_values=[""], strings_can_be_null=empty_is_none)
     return table.rename_columns([names[position] for position in read])
 
 
-def text_frame(data: bytes) -> Any:
+def read_string_frame(data: bytes) -> Any:
     """The cells as texts in a pandas data frame. Empty cells are missing, and so are the last cells of a short row."""
     return pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False, na_values=[""])
 
 
-def in_batches(file: Any, schema: Any) -> Iterator[Any]:
+def iter_csv_batches(file: Any, schema: Any) -> Iterator[Any]:
     """The cells of an open file as texts, in batches. An empty cell without quotes is missing."""
     reading = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)
     converting = arrow_csv.ConvertOptions(
@@ -135,7 +135,7 @@ def in_batches(file: Any, schema: Any) -> Iterator[Any]:
         yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
 
-def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> Any:
+def _read_columns(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> Any:
     """Some columns of a CSV file as text. `missing` are Arrow's options about the cells that count as missing."""
     keys, wanted = list(map(str, range(width))), list(map(str, positions))
     converting = arrow_csv.ConvertOptions(
@@ -146,7 +146,7 @@ def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> 
         # Threads cost more than they save in a file of one block.
         threads = len(data) > BLOCK_BYTES
         reading = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
-        return arrow_csv.read_csv(_below_header(data), reading, _PARSING, converting)
+        return arrow_csv.read_csv(_strip_header(data), reading, _PARSING, converting)
 
     try:
         return parse(BLOCK_BYTES)
@@ -155,13 +155,13 @@ def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> 
         return parse(ROW_BYTES_MAX)
 
 
-def _guessed_frame(data: bytes, names: Sequence[str]) -> Any:
+def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
     """A CSV file as a pandas data frame. Texts stay texts, whole numbers stay whole, and pandas guesses other types."""
     # All cells are read, because each row has to fit the header.
-    columns = _read(data, len(names), range(len(names)), null_values=[]).columns
-    others = {place: column for place, column in enumerate(columns) if seems_typed(column)}
+    columns = _read_columns(data, len(names), range(len(names)), null_values=[]).columns
+    others = {place: column for place, column in enumerate(columns) if looks_numeric_or_boolean(column)}
     # If all names are in quotes, as R writes them, a text `NA` is in quotes as well. Otherwise it is no missing value.
-    absent = MISSING if _quotes_all_names(data) else [""]
+    absent = MISSING if _is_header_fully_quoted(data) else [""]
     frame = pd.read_csv(
         io.BytesIO(data),
         index_col=False,
@@ -180,12 +180,12 @@ def _guessed_frame(data: bytes, names: Sequence[str]) -> Any:
             if 0 < numbers.null_count < len(numbers):
                 for kind in (pa.int64(), pa.uint64()):
                     with contextlib.suppress(pa.ArrowInvalid):
-                        frame.isetitem(place, pandas_frame(pa.table({"": numbers.cast(kind)}))[""])
+                        frame.isetitem(place, convert_to_pandas(pa.table({"": numbers.cast(kind)}))[""])
                         break
     return frame
 
 
-def csv_bytes(frame: Any) -> bytes:
+def serialize_frame_to_csv(frame: Any) -> bytes:
     """The cells of a pandas data frame as CSV, without its index. No quotes tell text that looks like numbers.
 
     Raises:
@@ -197,7 +197,7 @@ def csv_bytes(frame: Any) -> bytes:
             "A column name is empty or contains a NUL character, so it cannot be written to CSV. Rename the"
             " column."
         )
-        raise unwritable("columns_not_named", message)
+        raise build_unwritable_error("columns_not_named", message)
     sink = io.BytesIO()
     # Lists are written as numpy shows them, which leaves out most of a long one and the last digits of its numbers.
     with np.printoptions(threshold=sys.maxsize, floatmode="unique"):
@@ -213,7 +213,7 @@ def csv_bytes(frame: Any) -> bytes:
     return sink.getvalue()
 
 
-def _below_header(data: bytes) -> Any:
+def _strip_header(data: bytes) -> Any:
     """The bytes below the header, with a line end after the last line.
 
     Arrow may lose rows if it has to skip a header with a zero byte. So the header is left out here.
@@ -221,31 +221,31 @@ def _below_header(data: bytes) -> Any:
     data = data.lstrip(b"\r\n")
     if not data.endswith((b"\n", b"\r")):
         data += b"\n"
-    rows = pa.py_buffer(data).slice(_header_bytes(data))
+    rows = pa.py_buffer(data).slice(_measure_header_length(data))
     # Arrow accepts a file with an empty line, and no empty file.
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
-def any_matches(column: Any, form: str) -> bool:
+def has_regex_match(column: Any, form: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(column, form)).as_py())
 
 
-def seems_typed(column: Any) -> bool:
+def looks_numeric_or_boolean(column: Any) -> bool:
     """Whether readers take cells without quotes for numbers or truth values.
 
     They are texts if they are not all numbers or truth values, or if a number would lose digits: `01067` is a code, and
     `NA` may be a country.
     """
-    if _is_text(column.slice(0, _HEAD_ROWS)):
+    if _has_non_numeric_text(column.slice(0, _HEAD_ROWS)):
         return False
-    if len(column) > _HEAD_ROWS and _is_text(column):
+    if len(column) > _HEAD_ROWS and _has_non_numeric_text(column):
         return False
-    return not any_matches(column, _DIALLED) or any_matches(column, _SIGNED)
+    return not has_regex_match(column, _DIALLED) or has_regex_match(column, _SIGNED)
 
 
-def would_merge(column: Any) -> bool:
+def has_numeric_collisions(column: Any) -> bool:
     """Whether different cells would be read as one number, as the codes `250.1` and `250.10` would."""
-    if not seems_typed(column):
+    if not looks_numeric_or_boolean(column):
         return False
     texts = pc.unique(pc.utf8_trim_whitespace(column.drop_null()))
     texts = texts.filter(pc.invert(pc.is_in(texts, value_set=pa.array(MISSING))))
@@ -255,81 +255,90 @@ def would_merge(column: Any) -> bool:
         return False
 
 
-def _is_text(column: Any) -> bool:
+def _has_non_numeric_text(column: Any) -> bool:
     absent = pc.is_in(column, value_set=pa.array([*MISSING, None], pa.string()))
     numbers = pc.fill_null(pc.match_substring_regex(column, _NUMBER), fill_value=True)
     truths = pc.is_in(column, value_set=pa.array(_TRUTHS))
     return not any(pc.all(pc.or_(kind, absent), min_count=0).as_py() for kind in (numbers, truths))
 
 
-def _header_bytes(data: bytes) -> int:
+def _measure_header_length(data: bytes) -> int:
     """The length of the header with its line end."""
     return next(cell.end() for cell in _CELL.finditer(data) if cell[2] != b",")
 
 
-def _quotes_all_names(data: bytes) -> bool:
+def _is_header_fully_quoted(data: bytes) -> bool:
     """Whether each name is in quotes. Programs that write names so, such as R, also write texts in quotes."""
-    end = _header_bytes(data)
+    end = _measure_header_length(data)
     names = takewhile(lambda cell: cell.start() < end, _CELL.finditer(data))
     return all(name[1] is not None for name in names)
 
 
-def table_csv(table: Any) -> bytes:
+def serialize_table_to_csv(table: Any) -> bytes:
     """An Arrow table as CSV, with the quotes that tell its types. Raises as `csv_bytes`."""
     if _AS_WRITTEN in (table.schema.metadata or {}):
         # Its texts may stand for numbers, too.
-        return with_quotes(csv_bytes(pandas_frame(table)), quoted_in(table))
+        return quote_text_columns(serialize_frame_to_csv(convert_to_pandas(table)), get_quoted_columns(table))
     names = [str(name) for name in table.column_names]
-    plain = csv_bytes(pandas_frame(table.replace_schema_metadata(None)))
+    plain = serialize_frame_to_csv(convert_to_pandas(table.replace_schema_metadata(None)))
     if not table.num_rows:
         return plain
-    texts = cells(plain, names, names)
+    texts = read_csv_strings(plain, names, names)
     pairs = zip(table.columns, texts.columns, strict=True)
     header = [
-        duckdb_types.quoted(name) if _is_exact(field.type) or _NEEDS_QUOTES.search(name) else name
+        duckdb_types.quote_identifier(name)
+        if _is_temporal_or_decimal(field.type) or _NEEDS_QUOTES.search(name)
+        else name
         for name, field in zip(names, table.schema, strict=True)
     ]
     return _join_into_csv(
-        header, [_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
+        header, [_format_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
     )
 
 
-def data_frame(data: bytes) -> Any:
+def read_typed_frame(data: bytes) -> Any:
     """A CSV file in pandas, with the types that its quotes tell. The others are guessed. Raises as `cells`."""
-    names = column_names(data)
-    frame = _guessed_frame(data, names)
-    quoted, bare = _quote_counts(data, len(names))
-    columns = _quoted_texts(data, quoted, bare)
+    names = read_csv_header(data)
+    frame = _read_with_inferred_types(data, names)
+    quoted, bare = _count_quotes_if_aligned(data, len(names))
+    columns = _read_quoted_text_columns(data, quoted, bare)
     plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
     exact = np.flatnonzero(bare[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
-    for position, texts in _texts(data, len(names), [at for at in exact if at not in columns]).items():
-        columns[position] = _exact_values(texts, surely=bool(bare[0].any()))
+    for position, texts in _read_nullable_strings(
+        data, len(names), [at for at in exact if at not in columns]
+    ).items():
+        columns[position] = _parse_decimals_or_times(texts, surely=bool(bare[0].any()))
     typed = {str(position): column for position, column in columns.items() if column is not None}
-    for position, column in pandas_frame(pa.table(typed)).items():
+    for position, column in convert_to_pandas(pa.table(typed)).items():
         frame.isetitem(int(position), column)
     return frame
 
 
-def written_cells(data: bytes, names: Sequence[str]) -> Any:
+def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
     """All cells of a file that the work has written. An empty one is missing. `table_csv` keeps the quotes of texts."""
-    table = cells(data, names, names, empty_is_none=True)
-    quoted = [names[position] for position in _quoted_texts(data, *_quote_counts(data, len(names)))]
+    table = read_csv_strings(data, names, names, empty_is_none=True)
+    quoted = [
+        names[position]
+        for position in _read_quoted_text_columns(data, *_count_quotes_if_aligned(data, len(names)))
+    ]
     return table.replace_schema_metadata({_AS_WRITTEN: json.dumps(quoted)})
 
 
-def quoted_in(table: Any) -> list[str]:
+def get_quoted_columns(table: Any) -> list[str]:
     """The columns of a table from `written_cells` whose quotes say that they are text."""
     columns: list[str] = json.loads(table.schema.metadata[_AS_WRITTEN])
     return columns
 
 
-def with_quotes(data: bytes, columns: Collection[str]) -> bytes:
+def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
     """A CSV file with quotes around the cells of these columns, if readers would take them for numbers without."""
     if not columns:
         return data
-    names = column_names(data)
-    texts = cells(data, names, names)
-    wanted = [name in columns and seems_typed(texts.column(place)) for place, name in enumerate(names)]
+    names = read_csv_header(data)
+    texts = read_csv_strings(data, names, names)
+    wanted = [
+        name in columns and looks_numeric_or_boolean(texts.column(place)) for place, name in enumerate(names)
+    ]
     if not any(wanted):
         return data
     written: list[Any] = []
@@ -337,22 +346,22 @@ def with_quotes(data: bytes, columns: Collection[str]) -> bytes:
         text = column.combine_chunks().cast(pa.large_string())
         is_missing = pc.is_in(text, value_set=pa.array(MISSING, text.type))
         needs = pc.invert(is_missing) if is_wanted else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
-        written.append(pc.if_else(needs, _quoted_cells(text), text))
-    header = [duckdb_types.quoted(name) if _NEEDS_QUOTES.search(name) else name for name in names]
+        written.append(pc.if_else(needs, _quote_cells(text), text))
+    header = [duckdb_types.quote_identifier(name) if _NEEDS_QUOTES.search(name) else name for name in names]
     return _join_into_csv(header, written)
 
 
-def as_moments(column: Any) -> Any:
+def parse_iso_datetimes(column: Any) -> Any:
     """A column of texts as dates or times, if each text is one as ISO 8601 writes it. Any other column as it is."""
     if column.type not in TEXTS:
         return column
     if not pc.all(pc.match_substring_regex(column, _MOMENT)).as_py():
         return column
-    moments = _moments(column)
+    moments = _try_parse_temporal(column)
     return column if moments is None else moments
 
 
-def _quote_counts(data: bytes, width: int) -> tuple[Any, Any]:
+def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
     """As `_count_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
     if _QUOTE in data:
         quoted, bare = _count_quotes(data, width)
@@ -361,12 +370,12 @@ def _quote_counts(data: bytes, width: int) -> tuple[Any, Any]:
     return np.zeros((2, width), dtype=np.int64), np.zeros((2, width), dtype=np.int64)
 
 
-def _quoted_texts(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
+def _read_quoted_text_columns(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
     """The columns that quotes tell to be text, by position. R writes a missing text as `NA` without quotes."""
     width, positions = len(quoted[1]), np.flatnonzero(quoted[1]).tolist()
-    columns = _texts(data, width, positions, MISSING)
+    columns = _read_nullable_strings(data, width, positions, MISSING)
     if not bare.any():
-        return {place: column for place, column in columns.items() if would_merge(column)}
+        return {place: column for place, column in columns.items() if has_numeric_collisions(column)}
     return {place: text for place, text in columns.items() if len(text) - text.null_count == quoted[1][place]}
 
 
@@ -375,37 +384,37 @@ def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
     missing = "" if len(header) > 1 else _NOTHING
     filled = (column.cast(pa.large_string()).fill_null("") for column in cells)
     columns = [pc.if_else(pc.equal(column, ""), missing, column) for column in filled]
-    lines = _joined(_joined(*columns, between=","), "", between="\n")
+    lines = _join_elementwise(_join_elementwise(*columns, between=","), "", between="\n")
     _, ends, data = lines.buffers()
     size = int(np.frombuffer(ends, dtype="<i8")[len(lines)])
     return b"".join([f"{','.join(header)}\n".encode(), memoryview(data)[:size]])
 
 
-def _is_exact(kind: Any) -> bool:
+def _is_temporal_or_decimal(kind: Any) -> bool:
     """Whether a type is one of times or decimals, which readers would take for text or floats."""
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     return bool(pa.types.is_temporal(kind) or pa.types.is_decimal(kind))
 
 
-def _cells(column: Any, texts: Any) -> Any:
+def _format_cells(column: Any, texts: Any) -> Any:
     """The cells of a column. Values of other types than numbers and times are text, as pandas shows them."""
-    column = decoded(column)
+    column = decode_dictionary(column)
     kind = column.type
     if kind in TEXTS:
-        return _quoted_cells(column)
+        return _quote_cells(column)
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
         return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
-    if _is_exact(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
+    if _is_temporal_or_decimal(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
         return texts
-    return _quoted_cells(pc.if_else(column.is_valid(), texts, None))
+    return _quote_cells(pc.if_else(column.is_valid(), texts, None))
 
 
-def _quoted_cells(texts: Any) -> Any:
+def _quote_cells(texts: Any) -> Any:
     doubled = pc.replace_substring(texts.cast(pa.large_string()), '"', '""')
-    return _joined('"', doubled, '"', between="")
+    return _join_elementwise('"', doubled, '"', between="")
 
 
-def _joined(*parts: Any, between: str) -> Any:
+def _join_elementwise(*parts: Any, between: str) -> Any:
     """Join texts row by row."""
     large = pa.large_string()
     some = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
@@ -435,18 +444,20 @@ def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
     return counts[0], counts[1]
 
 
-def _texts(data: bytes, width: int, positions: Sequence[int], missing: Sequence[str] = ()) -> dict[int, Any]:
+def _read_nullable_strings(
+    data: bytes, width: int, positions: Sequence[int], missing: Sequence[str] = ()
+) -> dict[int, Any]:
     """Some columns as text. Cells without quotes are missing if they are empty, or one of `missing`."""
     if not positions:
         return {}
     absent = ["", *missing, *([_NOTHING] if width == 1 else [])]
-    table = _read(
+    table = _read_columns(
         data, width, positions, null_values=absent, strings_can_be_null=True, quoted_strings_can_be_null=False
     )
     return dict(zip(positions, table.columns, strict=True))
 
 
-def _exact_values(texts: Any, *, surely: bool) -> Any:
+def _parse_decimals_or_times(texts: Any, *, surely: bool) -> Any:
     """A column of decimals or times from its texts; None if they are neither.
 
     Without `surely`, numbers are decimals only if floats would round them.
@@ -456,20 +467,20 @@ def _exact_values(texts: Any, *, surely: bool) -> Any:
         known = [value for value in numbers if value is not None]
         rounded = any(value != Decimal(repr(float(value))) or abs(value) >= _WHOLE_END for value in known)
         return pa.chunked_array([pa.array(numbers)]) if surely or rounded else None
-    if (moments := _moments(texts)) is not None:
+    if (moments := _try_parse_temporal(texts)) is not None:
         return moments
     with contextlib.suppress(ValueError):
         return pa.chunked_array([pa.Array.from_pandas(pd.to_timedelta(texts.to_pandas()))])
     return None
 
 
-def _moments(texts: Any) -> Any:
+def _try_parse_temporal(texts: Any) -> Any:
     """A column of dates or times from its texts; None if they are neither."""
     for kind in _MOMENTS:
         with contextlib.suppress(pa.ArrowInvalid):
             return texts.cast(kind)
     for unit in ("us", "ns"):
         with contextlib.suppress(pa.ArrowInvalid):
-            moments = _joined("1970-01-01", texts, between=" ").cast(pa.timestamp(unit))
+            moments = _join_elementwise("1970-01-01", texts, between=" ").cast(pa.timestamp(unit))
             return moments.cast(pa.time64(unit))
     return None

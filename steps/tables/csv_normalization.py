@@ -28,9 +28,9 @@ from itertools import chain, dropwhile, islice, pairwise
 from typing import Any, Final, Literal, NoReturn, TypeAlias
 
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import pc, shows_no_value
+from comity.steps.tables.arrow import pc, redact_errors
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, pluralize
-from comity.steps.tables.pandas_types import pandas_frame
+from comity.steps.tables.pandas_types import convert_to_pandas
 
 SAMPLE_ROWS: Final = 100
 """Rows from which the separator and the names are recognised. The other rows have to fit them."""
@@ -116,8 +116,8 @@ NumberedRows: TypeAlias = Sequence[tuple[int, Row]]
 """Rows, each with the number of the line in which it begins."""
 
 
-@shows_no_value
-def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
+@redact_errors
+def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
     """The same table in the one form. A file that already has this form is returned as it is.
 
     Raises:
@@ -125,25 +125,25 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
     """
     # Python's limit is shorter than the longest row. It holds for the whole process.
     csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
-    table = _recognised(_CsvFile(data, _encoding_of(data, settings)), settings)
-    written = data if table.is_uniform() else _uniform_bytes(table)
+    table = _detect_layout(_CsvFile(data, _detect_encoding(data, settings)), settings)
+    written = data if table.is_canonical() else _serialize_canonical_csv(table)
     changed: list[str] = []
     # Otherwise the decimal sign is a point, because numbers with a comma would need quotes.
     if table.file.separator != "," or settings.decimal:
-        written, changed = _with_points(table, written, settings.decimal)
+        written, changed = _normalize_decimal_separators(table, written, settings.decimal)
     if written is data or b'"' not in data:
         return written
-    return csv_cells.with_quotes(
-        written, [name for name in _columns_text_by_quotes(table, written) if name not in changed]
+    return csv_cells.quote_text_columns(
+        written, [name for name in _find_quoted_text_columns(table, written) if name not in changed]
     )
 
 
-def with_commas(data: bytes) -> bytes:
+def convert_to_utf8_with_commas(data: bytes) -> bytes:
     """A file that is only checked, in UTF-8 and with commas. A file with several readings is returned as it is."""
     with contextlib.suppress(UnwritableError):
-        table = _recognised(_CsvFile(data, _encoding_of(data, CsvSettings())), CsvSettings())
+        table = _detect_layout(_CsvFile(data, _detect_encoding(data, CsvSettings())), CsvSettings())
         if (table.file.encoding, table.file.separator) != (_UTF8, ","):
-            return _uniform_bytes(table)
+            return _serialize_canonical_csv(table)
     return data
 
 
@@ -160,17 +160,17 @@ class _CsvFile:
     separator: str = ","
     padded: bool = False
 
-    def text(self) -> io.TextIOWrapper:
+    def open_text(self) -> io.TextIOWrapper:
         """The text, with the line ends of the file."""
         return io.TextIOWrapper(io.BytesIO(self.data), self.encoding, errors="replace", newline="")
 
-    def rows(self, above: int) -> Iterator[tuple[int, Row]]:
+    def iter_rows(self, above: int) -> Iterator[tuple[int, Row]]:
         """The rows below so many lines, each with the number of the line in which it begins.
 
         A line without any value, such as a ruled one, is an empty row.
         """
         bars = self.separator == "|"
-        lines = islice(self.text(), above, None)
+        lines = islice(self.open_text(), above, None)
         reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.padded, strict=True)
         line = above + 1
         try:
@@ -190,9 +190,9 @@ class _CsvFile:
                 f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote."
             ) from None
 
-    def sample(self, above: int) -> NumberedRows:
+    def sample_rows(self, above: int) -> NumberedRows:
         """The first rows with a value."""
-        return list(islice((numbered for numbered in self.rows(above) if numbered[1]), SAMPLE_ROWS))
+        return list(islice((numbered for numbered in self.iter_rows(above) if numbered[1]), SAMPLE_ROWS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,21 +214,21 @@ class _CsvLayout:
     units: bool
     notes: bool
 
-    def is_uniform(self) -> bool:
+    def is_canonical(self) -> bool:
         """Whether the file has the one form.
 
         pandas and R write the numbers of rows below a first empty name. Readers call that column `Unnamed: 0`.
         """
-        width, rows = len(self.names), self.file.rows(0)
+        width, rows = len(self.names), self.file.iter_rows(0)
         return (
             not (self.above or self.file.padded or self.units)
             and (self.file.encoding, self.file.separator) == (_UTF8, ",")
             and all(name == name.strip() for name in self.names)
             and len(self.kept) == width
-            and all(len(row) == width and not self._is_note(row) for _, row in rows if row or width > 1)
+            and all(len(row) == width and not self._is_footnote(row) for _, row in rows if row or width > 1)
         )
 
-    def rows(self) -> Iterator[tuple[int, Row]]:
+    def iter_data_rows(self) -> Iterator[tuple[int, Row]]:
         """The rows below the names that hold a value, with the cells of the kept columns.
 
         Raises:
@@ -236,29 +236,29 @@ class _CsvLayout:
         """
         last, is_whole = self.kept[-1], len(self.kept) == len(self.names)
         left_out, is_below_gap = 1 + self.units, False
-        for line, row in self.file.rows(self.above):
+        for line, row in self.file.iter_rows(self.above):
             if not row or (last and row == [""]):
                 is_below_gap = True
                 continue
             if left_out:
                 left_out -= 1
-            elif len(row) <= last or self._is_note(row, is_below_gap=is_below_gap):
-                self._refuse_row(line, row)
+            elif len(row) <= last or self._is_footnote(row, is_below_gap=is_below_gap):
+                self._raise_row_error(line, row)
             elif is_whole and len(row) == len(self.names):
                 yield line, row
             elif any(cell.strip() for place, cell in enumerate(row) if place not in self.kept):
-                self._refuse_row(line, row)
+                self._raise_row_error(line, row)
             else:
                 yield line, [row[place] for place in self.kept]
             is_below_gap = False
 
-    def _is_note(self, row: Row, *, is_below_gap: bool = False) -> bool:
+    def _is_footnote(self, row: Row, *, is_below_gap: bool = False) -> bool:
         """Whether a row is a note, which is alone in the first column."""
         if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
             return False
         return is_below_gap or (not self.notes and _NOTE.match(row[0]) is not None)
 
-    def _refuse_row(self, line: int, row: Row) -> NoReturn:
+    def _raise_row_error(self, line: int, row: Row) -> NoReturn:
         cells = len(row) if len(row) != len(self.names) else len(list(filter(str.strip, row)))
         separated = _SEPARATORS.get(self.file.separator, repr(self.file.separator))
         cure = (
@@ -273,7 +273,7 @@ class _CsvLayout:
         )
 
 
-def _encoding_of(data: bytes, settings: CsvSettings) -> str:
+def _detect_encoding(data: bytes, settings: CsvSettings) -> str:
     beginning = data.removeprefix(codecs.BOM_UTF8)[:_BEGINNING].lstrip().lower()
     for start, (kind, advice) in _OTHER_FORMATS.items():
         if beginning.startswith(start):
@@ -296,7 +296,7 @@ def _encoding_of(data: bytes, settings: CsvSettings) -> str:
         raise FileFormatError("The file contains binary data, not CSV.", _EXPORT)
     if codecs.lookup(encoding).name in ("utf-8", _UTF8):
         return _UTF8
-    if not marked and not data.isascii() and _is_text(data, _UTF8):
+    if not marked and not data.isascii() and _can_decode(data, _UTF8):
         raise FileFormatError(
             f"The CSV file is encoded as UTF-8, not {encoding}.",
             "Remove the `encoding` setting.",
@@ -308,11 +308,11 @@ def _encoding_of(data: bytes, settings: CsvSettings) -> str:
 
 def _is_binary(data: bytes, encoding: str) -> bool:
     """Whether the first line has a zero character, in a file that is not UTF-8."""
-    first_line = _CsvFile(data, encoding).text().readline(_DECODED_BYTES)
-    return "\0" in first_line and not _is_text(data, _UTF8)
+    first_line = _CsvFile(data, encoding).open_text().readline(_DECODED_BYTES)
+    return "\0" in first_line and not _can_decode(data, _UTF8)
 
 
-def _is_text(data: bytes, encoding: str) -> bool:
+def _can_decode(data: bytes, encoding: str) -> bool:
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
         for start in range(0, len(data), _DECODED_BYTES):
@@ -323,24 +323,24 @@ def _is_text(data: bytes, encoding: str) -> bool:
     return True
 
 
-def _recognised(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
-    marked = _ABOVE.match(file.text().read(_BEGINNING))
+def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
+    marked = _ABOVE.match(file.open_text().read(_BEGINNING))
     above = settings.header - 1 if settings.header or not marked else marked[0].count("\n")
-    file = _with_separator(file, above, settings.separator or (marked and marked[1]) or "")
-    if not _is_text(file.data, file.encoding):
-        _refuse_letter(file, settings)
-    rows = file.sample(above)
+    file = _detect_separator(file, above, settings.separator or (marked and marked[1]) or "")
+    if not _can_decode(file.data, file.encoding):
+        _raise_decode_error(file, settings)
+    rows = file.sample_rows(above)
     if not rows:
         raise FileFormatError("The CSV file is empty.", "It must contain at least a header row.")
-    first = 0 if settings.header else _fitting(rows)[1].index(True)
+    first = 0 if settings.header else _measure_row_fit(rows)[1].index(True)
     names = rows[first][1]
     is_barred = file.separator == "|" and not names[0] and not names[-1]
     if is_barred or (names[1:] and all(cell.startswith(" ") for cell in names[1:])):
         has_spaces = any(cell.startswith(" ") for _, row in rows[first + 1 :] for cell in row[1:])
         file = replace(file, padded=is_barred or has_spaces)
-        rows = file.sample(above)
+        rows = file.sample_rows(above)
     line, names = rows[first]
-    problem = _header_problem(rows[first:], header=bool(settings.header), units=settings.units)
+    problem = _find_header_error(rows[first:], header=bool(settings.header), units=settings.units)
     if titles := [(above, len(row)) for above, row in rows[:first] if not row[0].startswith("#")]:
         title, cells = titles[-1]
         if isinstance(problem, _MissingHeaderError):
@@ -363,7 +363,7 @@ def _recognised(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
     return _CsvLayout(file, line - 1, names, kept, units=bool(settings.units), notes=notes)
 
 
-def _fitting(rows: NumberedRows) -> tuple[int, list[bool]]:
+def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
     """The number of cells that most rows have, and for each row whether it has a cell for each column with a value."""
     below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
@@ -374,13 +374,13 @@ def _fitting(rows: NumberedRows) -> tuple[int, list[bool]]:
     return width, [last <= columns <= len(row) for last, (_, row) in zip(filled, rows, strict=True)]
 
 
-def _with_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
+def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
     """The file with the separator that divides most of the first rows alike."""
     parts: dict[str, float] = {}
     for candidate in separator or _SEPARATORS:
         with contextlib.suppress(UnwritableError):
-            rows = replace(file, separator=candidate).sample(above)
-            width, fitting = _fitting(rows) if rows else (0, [])
+            rows = replace(file, separator=candidate).sample_rows(above)
+            width, fitting = _measure_row_fit(rows) if rows else (0, [])
             if width > 1 and 2 * sum(fitting) > len(rows):
                 parts[candidate] = sum(fitting) / len(rows)
     best = [sign for sign, part in parts.items() if part == max(parts.values())]
@@ -392,7 +392,7 @@ def _with_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
             "separator",
         )
     file = replace(file, separator=separator or "".join(best) or ",")
-    lines = [row[0] for _, row in file.sample(above)] if not best and separator != "," else []
+    lines = [row[0] for _, row in file.sample_rows(above)] if not best and separator != "," else []
     if len(lines) <= 1:
         return file
     for mark in _MARK.findall(lines[0]):
@@ -410,11 +410,13 @@ def _with_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
     return file
 
 
-def _refuse_letter(file: _CsvFile, settings: CsvSettings) -> NoReturn:
+def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
     """Refuse the file, naming the first byte that its encoding cannot decode, and the remedy."""
-    line, row = next((numbered for numbered in file.rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST]))
+    line, row = next(
+        (numbered for numbered in file.iter_rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST])
+    )
     column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
-    text = file.text().read()
+    text = file.open_text().read()
     encoding = file.encoding.removesuffix("-sig").upper()
     problem = (
         f"Line {line}, column {column} of the CSV file contains a character that is not valid {encoding}."
@@ -433,56 +435,58 @@ def _refuse_letter(file: _CsvFile, settings: CsvSettings) -> NoReturn:
     )
 
 
-def _uniform_bytes(table: _CsvLayout) -> bytes:
+def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
     needed = csv.writer(text, lineterminator="\n")
     quoted = csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL)
     names = [table.names[place].strip() for place in table.kept]
-    for row in chain([names], (row for _, row in table.rows())):
+    for row in chain([names], (row for _, row in table.iter_data_rows())):
         # Outside of quotes, \r ends a row. Python's writer does not quote it before 3.13.
         (quoted if "\r" in "".join(row) else needed).writerow(row)
     text.flush()
     return sink.getvalue()
 
 
-def _columns_text_by_quotes(table: _CsvLayout, data: bytes) -> list[str]:
+def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
     """The columns whose cells are text only by their quotes in the file. `data` is the table in the one form."""
-    names = csv_cells.column_names(data)
-    texts = csv_cells.cells(data, names, names)
-    places = [place for place, column in enumerate(texts.columns) if csv_cells.seems_typed(column)]
+    names = csv_cells.read_csv_header(data)
+    texts = csv_cells.read_csv_strings(data, names, names)
+    places = [
+        place for place, column in enumerate(texts.columns) if csv_cells.looks_numeric_or_boolean(column)
+    ]
     if not places:
         return []
     # With three quotes for each one, the reader gives each cell as it stands in the file.
-    raw = replace(table.file, data=table.file.text().read().replace('"', '"""').encode(), encoding=_UTF8)
-    lines, missing = {line for line, _ in table.rows()}, frozenset(csv_cells.MISSING)
+    raw = replace(table.file, data=table.file.open_text().read().replace('"', '"""').encode(), encoding=_UTF8)
+    lines, missing = {line for line, _ in table.iter_data_rows()}, frozenset(csv_cells.MISSING)
     quoted, bare = set[int](), set[int]()
-    for row in (row for line, row in raw.rows(table.above) if line in lines):
+    for row in (row for line, row in raw.iter_rows(table.above) if line in lines):
         for place, cell in enumerate(row[kept] for kept in table.kept):
             if cell not in missing:
                 (quoted if cell.startswith('"') else bare).add(place)
     # The quotes of a file that quotes every cell tell nothing.
     wanted = (place for place in places if place in quoted - bare)
-    return [names[place] for place in wanted if bare or csv_cells.would_merge(texts.column(place))]
+    return [names[place] for place in wanted if bare or csv_cells.has_numeric_collisions(texts.column(place))]
 
 
-def _with_points(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
+def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
     """The uniform `data` with decimal points and no signs between thousands, and the columns that have changed.
 
     If `decimal` is empty, the sign is unknown, and a column of numbers that would change is refused.
     """
-    names = csv_cells.column_names(data)
-    before = texts = csv_cells.cells(data, names, names)
+    names = csv_cells.read_csv_header(data)
+    before = texts = csv_cells.read_csv_strings(data, names, names)
     changed: list[str] = []
     for place, column in enumerate(before.columns):
         # The first rows settle most columns of texts.
         head = column.slice(0, SAMPLE_ROWS).to_pylist()
         if not all(_ANY_NUMBER.match(cell) or _NOTHING.match(cell) for cell in head):
             continue
-        if not csv_cells.any_matches(column, f"[.,{BETWEEN}]"):
+        if not csv_cells.has_regex_match(column, f"[.,{BETWEEN}]"):
             continue
         for sign in decimal or NUMBERS:
-            if not _are_numbers(column, sign):
+            if not _is_numeric_column(column, sign):
                 continue
             plain = pc.utf8_trim_whitespace(column)
             number = pc.replace_substring_regex(plain, f"[{BETWEEN}{'.' if sign == ',' else ','}]", "")
@@ -493,7 +497,7 @@ def _with_points(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, l
             if (first := pc.index(changes, value=True).as_py()) < 0:
                 continue
             if not decimal:
-                line, _ = next(islice(table.rows(), first, None))
+                line, _ = next(islice(table.iter_data_rows(), first, None))
                 raise FileFormatError(
                     f"The number on line {line}, column {table.kept[place] + 1} ({names[place]!r}) of the CSV"
                     " file is ambiguous. It could contain either a decimal or a thousands separator.",
@@ -502,16 +506,16 @@ def _with_points(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, l
                 )
             texts = texts.set_column(place, names[place], pc.if_else(changes, number, column))
             changed.append(names[place])
-    return csv_cells.csv_bytes(pandas_frame(texts)) if changed else data, changed
+    return csv_cells.serialize_frame_to_csv(convert_to_pandas(texts)) if changed else data, changed
 
 
-def _are_numbers(column: Any, sign: str) -> bool:
+def _is_numeric_column(column: Any, sign: str) -> bool:
     """Whether all cells with a value are numbers with this decimal sign."""
     numbers, nothing = (pc.match_substring_regex(column, pattern) for pattern in (NUMBERS[sign], NOTHING))
     return bool(pc.all(pc.or_(numbers, nothing), min_count=0).as_py())
 
 
-def _header_problem(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
+def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
     """Return an error if the first row may not be the header, or None if it is.
 
     Names are unlike the cells below them: text above numbers. A row is no names if a cell goes on below, as `4711` does
@@ -524,10 +528,10 @@ def _header_problem(rows: NumberedRows, *, header: bool, units: bool | None) -> 
     lines, cells = [line for line, _ in rows], [row for _, row in rows]
     roles: list[str] = []
     for place, row in enumerate(cells[: 1 if units is not None else 2 if header else TOP_ROWS]):
-        roles.append(_role(row, cells[place + 1 :]))
+        roles.append(_classify_row(row, cells[place + 1 :]))
         if place and roles[place] == "values":
             break
-    fault = _names_fault(cells[0], cells[1:])
+    fault = _explain_invalid_names(cells[0], cells[1:])
     # No row below values has the names.
     other = max((place for place, role in enumerate(roles) if place and role == "names"), default=0)
     has_units = other == 1
@@ -540,7 +544,7 @@ def _header_problem(rows: NumberedRows, *, header: bool, units: bool | None) -> 
         other = 1
     if other:
         is_named = not fault and roles[0] != "values"
-        wrong = _names_fault(cells[other], cells[other + 1 :]) or (
+        wrong = _explain_invalid_names(cells[other], cells[other + 1 :]) or (
             cells[0][0].strip() and not cells[other][0].strip()
         )
         cures = [] if wrong or header else [f"`header = {lines[other]}`"]
@@ -559,11 +563,11 @@ def _header_problem(rows: NumberedRows, *, header: bool, units: bool | None) -> 
             "Put one name for each column on a single line.",
         )
     if roles[0] == "values":
-        return _explain_missing_header(lines, cells)
+        return _build_missing_header_error(lines, cells)
     return FileFormatError(f"Invalid header on line {lines[0]} of the CSV file: {fault}") if fault else None
 
 
-def _explain_missing_header(lines: Sequence[int], cells: Sequence[Row]) -> FileFormatError:
+def _build_missing_header_error(lines: Sequence[int], cells: Sequence[Row]) -> FileFormatError:
     """Return the error for a first row that looks like data. It may also be a header that is repeated below."""
     if cells[0] in cells[1:] and not any(map(_VALUE.fullmatch, cells[0])) and len(cells[0]) > 1:
         return FileFormatError(
@@ -578,7 +582,7 @@ def _explain_missing_header(lines: Sequence[int], cells: Sequence[Row]) -> FileF
     )
 
 
-def _names_fault(names: Row, below: Sequence[Row]) -> str:
+def _explain_invalid_names(names: Row, below: Sequence[Row]) -> str:
     """The fault of the names, and its cure: each column with values needs a name. Only the first may be empty."""
     places: dict[str, int] = {}
     for place, name in enumerate(map(str.strip, names)):
@@ -589,7 +593,7 @@ def _names_fault(names: Row, below: Sequence[Row]) -> str:
     return ""
 
 
-def _role(row: Row, below: Sequence[Row]) -> Literal["names", "values", ""]:
+def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", ""]:
     """Whether a row has names, because a text is above numbers, or values, because a cell is like those below it."""
     # Units can be signs alone, such as `-` and `%`.
     named, alike = not any(map(str.isalnum, "".join(row))), False
@@ -604,20 +608,20 @@ def _role(row: Row, below: Sequence[Row]) -> Literal["names", "values", ""]:
         elif others and all(map(_VALUE.fullmatch, others)):
             named = True
         else:
-            alike = alike or cell in others or _is_alike(cell, others)
+            alike = alike or cell in others or _matches_column_pattern(cell, others)
     # pandas and R leave the name above the names of rows empty.
-    if values and not _are_labels(values, named=named or not row[0].strip()):
+    if values and not _can_be_column_labels(values, named=named or not row[0].strip()):
         return "values"
     return "names" if named else "values" if alike else ""
 
 
-def _are_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
+def _can_be_column_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
     """Whether numbers and dates in a row may be names: years, other labels in a series, or dates above numbers."""
     numbers: list[tuple[int, str]] = []
     for place, cell, others in values:
         if _is_year(cell) and 2 * sum(map(_is_year, others)) <= len(others):
             continue
-        if _is_alike(cell, others):
+        if _matches_column_pattern(cell, others):
             numbers.append((place, cell))
         elif not others or (len(values) == 1 and not all(map(_VALUE.fullmatch, others))):
             return False
@@ -639,14 +643,16 @@ def _is_year(cell: str) -> bool:
     return cell.isdecimal() and int(cell) in _YEARS
 
 
-def _is_alike(cell: str, others: Row) -> bool:
+def _matches_column_pattern(cell: str, others: Row) -> bool:
     """Whether a cell has the pattern of most cells below it, such as two words, or a letter and digits."""
-    pattern = _pattern(cell)
-    return bool(pattern) and 2 * sum(_pattern(other) == pattern for other in others) >= max(1, len(others))
+    pattern = _compute_cell_pattern(cell)
+    return bool(pattern) and 2 * sum(_compute_cell_pattern(other) == pattern for other in others) >= max(
+        1, len(others)
+    )
 
 
 @lru_cache(1_024)
-def _pattern(cell: str) -> str:
+def _compute_cell_pattern(cell: str) -> str:
     """The pattern of a cell: `9` for numbers, `A9.9` for `I21.4`, `Aa Aa` for two names. Empty for a single word."""
     if _ANY_NUMBER.match(cell):
         return "9"

@@ -18,12 +18,17 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from comity.steps.tables.arrow import Table, arrow_table, gives_table, pd, shows_no_value
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.arrow import Table, convert_to_arrow, is_table_source, pd, redact_errors
+from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
-from comity.steps.tables.pandas_types import KIND, pa, schema_metadata, to_original_frame
-from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
-from comity.steps.tables.parquet_types import restore_types, unify_categories
+from comity.steps.tables.pandas_types import KIND, get_schema_metadata, pa, to_original_frame
+from comity.steps.tables.parquet_batches import (
+    ParquetTable,
+    to_batch_reader,
+    to_duckdb_relation,
+    to_lazy_frame,
+)
+from comity.steps.tables.parquet_types import apply_type_hints, unify_categories
 
 PANDAS: Final = "pandas.DataFrame"
 ARROW: Final = "pyarrow.Table"
@@ -37,7 +42,7 @@ types."""
 
 _KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_QUERY, RELATION)
 """Each kind is the name of its class, in a library that a step may have imported."""
-_ON_DEMAND: Final = {POLARS_QUERY: query_of, RELATION: relation_of, READER: reader_of}
+_ON_DEMAND: Final = {POLARS_QUERY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
 """Kinds whose rows are read from the file when they are needed."""
 
 T = TypeVar("T")
@@ -45,32 +50,32 @@ T = TypeVar("T")
 
 def is_lazy(value: object) -> bool:
     """Whether a table may compute its rows only when it is read, as DuckDB's relations do."""
-    return gives_table(value) and not isinstance(value, (pd.DataFrame, pa.Table))
+    return is_table_source(value) and not isinstance(value, (pd.DataFrame, pa.Table))
 
 
-def kind_of(value: object) -> str:
+def get_default_table_kind(value: object) -> str:
     """The kind in which the next step gets a returned table if it asks for none.
 
     A relation of DuckDB ends with its connection, so the next step gets a pandas data frame.
     """
-    kind = kind_of_class(type(value))
+    kind = get_table_kind_for_class(type(value))
     if kind == READER:
         # A reader gives its rows once, and the next step may need them twice.
         return ARROW
     return kind if kind in (ARROW, POLARS, POLARS_QUERY) else PANDAS
 
 
-def with_kind(table: T, kind: str) -> T:
+def with_table_kind(table: T, kind: str) -> T:
     """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
     untyped: Any = table
-    metadata = {key: value for key, value in schema_metadata(untyped.schema).items() if key != KIND}
+    metadata = {key: value for key, value in get_schema_metadata(untyped.schema).items() if key != KIND}
     metadata |= {KIND: kind.encode()} if kind != PANDAS else {}
     return cast("T", untyped.replace_schema_metadata(metadata))
 
 
-def of_pandas(table: Table) -> Table:
+def with_default_pandas_kind(table: Table) -> Table:
     """The table with pandas as its kind, unless it names another one. Files leave out that kind."""
-    return table.replace_schema_metadata({KIND: PANDAS.encode(), **schema_metadata(table.schema)})
+    return table.replace_schema_metadata({KIND: PANDAS.encode(), **get_schema_metadata(table.schema)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,82 +94,85 @@ class RequestedTableType:
     columns: Sequence[str] | None
 
     @classmethod
-    def of(cls, annotation: object, columns: Sequence[str] | None) -> RequestedTableType:
+    def from_annotation(cls, annotation: object, columns: Sequence[str] | None) -> RequestedTableType:
         """The tables that a type asks for."""
-        named = list(_classes_in(annotation))
-        kind = next((kind for part in named if (kind := kind_of_class(part)) is not None), None)
+        named = list(_iter_annotation_classes(annotation))
+        kind = next((kind for part in named if (kind := get_table_kind_for_class(part)) is not None), None)
         by_partition = any(isinstance(part, type) and issubclass(part, Mapping) for part in named)
         return cls(kind, by_partition, columns)
 
     @property
-    def is_one(self) -> bool:
+    def is_single_table(self) -> bool:
         """Whether the type asks for one table, so that several partitions are joined."""
         return self.kind is not None and not self.by_partition
 
-    def table(self, table: object) -> object:
+    def convert_table(self, table: object) -> object:
         """A table of Arrow or pandas as it is wanted.
 
         Raises:
             UnwritableError: the table lacks a wanted column.
         """
         some = table if self.columns is None else _select_columns(table, self.columns)
-        return in_kind(some, self.kind or _kind_in(table))
+        return convert_to_kind(some, self.kind or _read_saved_table_kind(table))
 
-    def joined(self, tables: Sequence[object]) -> object:
+    def combine_partitions(self, tables: Sequence[object]) -> object:
         """The tables of several partitions as one, in this order.
 
         Raises:
             UnwritableError: a column has different types in them, or one lacks a wanted column.
         """
-        whole = (table.whole() if isinstance(table, ParquetTable) else arrow_table(table) for table in tables)
-        return self.table(_joined(list(whole)))
+        whole = (
+            table.read_all() if isinstance(table, ParquetTable) else convert_to_arrow(table)
+            for table in tables
+        )
+        return self.convert_table(_concat_losslessly(list(whole)))
 
 
-def _kind_in(table: Any) -> str:
+def _read_saved_table_kind(table: Any) -> str:
     """The kind of table that a step has returned, if this process can make such a table."""
-    metadata = {} if isinstance(table, pd.DataFrame) else schema_metadata(table.schema)
+    metadata = {} if isinstance(table, pd.DataFrame) else get_schema_metadata(table.schema)
     kind = metadata.get(KIND, b"").decode(errors="replace")
     known = kind == ARROW or (kind in (POLARS, POLARS_QUERY) and importlib.util.find_spec("polars"))
     return kind if known else PANDAS
 
 
-@shows_no_value
-def own_copy(table: object) -> Table:
+@redact_errors
+def snapshot_table(table: object) -> Table:
     """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
-    return copy.deepcopy(arrow_table(table))
+    return copy.deepcopy(convert_to_arrow(table))
 
 
-def in_kind(table: object, kind: str) -> object:
+def convert_to_kind(table: object, kind: str) -> object:
     """Convert a table of Arrow or in a file, or a data frame of pandas, to a kind of table."""
     if kind == AS_STORED:
-        return of_pandas(table) if isinstance(table, pa.Table) else table
+        return with_default_pandas_kind(table) if isinstance(table, pa.Table) else table
     if isinstance(table, ParquetTable):
         lazy = _ON_DEMAND[kind](table) if kind in _ON_DEMAND else None
         if lazy is not None:
             return lazy
-        table = table.whole()
+        table = table.read_all()
     if kind == PANDAS:
-        return table if isinstance(table, pd.DataFrame) else shows_no_value(to_original_frame)(table)
+        return table if isinstance(table, pd.DataFrame) else redact_errors(to_original_frame)(table)
     if isinstance(table, pd.DataFrame):
         table = pa.Table.from_pandas(table, preserve_index=False)
-    table = with_kind(table, PANDAS)
+    table = with_table_kind(table, PANDAS)
     if kind in (ARROW, READER):
         whole: Any = table
-        return restore_types(whole) if kind == ARROW else whole.to_reader()
+        return apply_type_hints(whole) if kind == ARROW else whole.to_reader()
     if kind == RELATION:
         return importlib.import_module("duckdb").connect().from_arrow(table)
-    frame = _polars_frame(table)
+    frame = _convert_to_polars(table)
     return frame.lazy() if kind == POLARS_QUERY else frame
 
 
-def kept_in_memory(value: T) -> T:
+def disable_disk_spill(value: T) -> T:
     """A loaded input with sealed data. DuckDB would otherwise spill the work on its relations to disk."""
-    if kind_of_class(type(value)) == RELATION:
+    if get_table_kind_for_class(type(value)) == RELATION:
         cast("Any", value).query("sealed", "SET temp_directory = ''")
     return value
 
 
-def concatenated(tables: Sequence[Table]) -> Table:
+def concat_partition_tables(tables: Sequence[Table]) -> Table:
     """Several partitions as one table. A text column without rows may stand for any type, so it decides on none.
 
     Raises:
@@ -174,13 +182,13 @@ def concatenated(tables: Sequence[Table]) -> Table:
         field.name for table in tables if len(table) for field in table.schema if field.type != pa.null()
     }
 
-    def yielding(table: Table) -> Table:
+    def cast_empty_string_columns_to_null(table: Table) -> Table:
         for place, field in enumerate(() if len(table) else table.schema):
             if field.name in typed and field.type == pa.string():
                 table = table.set_column(place, field.name, pa.nulls(0))
         return table
 
-    def coarse(table: Table) -> Table:
+    def cast_timestamps_to_microseconds(table: Table) -> Table:
         for place, field in enumerate(table.schema):
             if field.name in in_microseconds and pa.types.is_timestamp(field.type):
                 table = table.set_column(
@@ -189,19 +197,22 @@ def concatenated(tables: Sequence[Table]) -> Table:
         return table
 
     try:
-        return pa.concat_tables(map(yielding, tables), promote_options="permissive")
+        return pa.concat_tables(map(cast_empty_string_columns_to_null, tables), promote_options="permissive")
     except pa.ArrowInvalid:
         # Arrow takes the finer unit, and nanoseconds cannot hold the year 9999. A cast that loses a digit fails.
         fields = (field for table in tables for field in table.schema)
         in_microseconds = {field.name for field in fields if getattr(field.type, "unit", "") == "us"}
-        return pa.concat_tables(map(coarse, map(yielding, tables)), promote_options="permissive")
+        return pa.concat_tables(
+            map(cast_timestamps_to_microseconds, map(cast_empty_string_columns_to_null, tables)),
+            promote_options="permissive",
+        )
 
 
-@shows_no_value
+@redact_errors
 def _select_columns(table: Any, columns: Sequence[str]) -> Any:
     names = list(table.columns if isinstance(table, (pd.DataFrame, ParquetTable)) else table.column_names)
     if missing := [name for name in columns if name not in names]:
-        raise unwritable(
+        raise build_unwritable_error(
             "column_missing",
             f"The input's `columns` setting lists {missing[0]!r}, but the table has no such column.",
             column=str(missing[0]),
@@ -209,18 +220,18 @@ def _select_columns(table: Any, columns: Sequence[str]) -> Any:
     return table[list(columns)] if isinstance(table, pd.DataFrame) else table.select(list(columns))
 
 
-@shows_no_value
-def _joined(tables: Sequence[Table]) -> Table:
+@redact_errors
+def _concat_losslessly(tables: Sequence[Table]) -> Table:
     if not tables:
         return pa.table({})
     try:
-        joined = concatenated(tables).combine_chunks()
+        joined = concat_partition_tables(tables).combine_chunks()
         for table in filter(len, tables):
             for field in table.schema:
-                _require_kept(table.column(field.name), joined.schema.field(field.name).type)
+                _require_lossless_cast(table.column(field.name), joined.schema.field(field.name).type)
         return with_layout(joined, _merge_layouts(tables))
     except pa.ArrowException:
-        raise unwritable(
+        raise build_unwritable_error(
             "partitions_not_mapped",
             "Cannot combine the partitions into one table, because a column's type differs between them."
             " Annotate the input as a dict of tables, and combine them in your function.",
@@ -234,7 +245,7 @@ def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
     return msgspec.structs.replace(layouts[0], labels=labels) if layouts else None
 
 
-def _require_kept(column: Any, kind: Any) -> None:
+def _require_lossless_cast(column: Any, kind: Any) -> None:
     """Raise `ArrowInvalid` if the common type of several tables would turn text into bytes, or round decimals."""
     if pa.types.is_decimal(column.type) and pa.types.is_floating(kind):
         if not column.cast(kind).cast(column.type).equals(column):
@@ -243,7 +254,7 @@ def _require_kept(column: Any, kind: Any) -> None:
         raise pa.ArrowInvalid("merging the column types would convert text to bytes")
 
 
-def _polars_frame(table: Table) -> Any:
+def _convert_to_polars(table: Table) -> Any:
     polars: Any = importlib.import_module("polars")
     frame = polars.from_arrow(table)
     for field in table.schema:
@@ -265,13 +276,13 @@ def _find_enum_type(polars: Any, column: Any) -> Any:
     return None
 
 
-def _classes_in(annotation: object) -> Iterator[object]:
+def _iter_annotation_classes(annotation: object) -> Iterator[object]:
     yield typing.get_origin(annotation) or annotation
     for argument in typing.get_args(annotation):
-        yield from _classes_in(argument)
+        yield from _iter_annotation_classes(argument)
 
 
-def kind_of_class(value: object) -> str | None:
+def get_table_kind_for_class(value: object) -> str | None:
     """The kind of the tables of a class; None for any other class or value."""
     if not isinstance(value, type):
         return None

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from comity.protocol.serialization.encoding import pack
-from comity.steps.tables.arrow import Table, pa, shows_no_value
-from comity.steps.tables.batches import even_batches
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.arrow import Table, pa, redact_errors
+from comity.steps.tables.batches import iter_even_batches
+from comity.steps.tables.formats import build_unwritable_error
 
 # numpy has no types for what is done here: bytes of arrays are looked at as they lie in memory.
 np: Any = importlib.import_module("numpy")
@@ -62,44 +62,44 @@ class TableDigest:
     media_type: str = TABLE_MEDIA_TYPE
 
 
-@shows_no_value
-def plain_table(table: Table) -> Table:
+@redact_errors
+def cast_to_canonical_types(table: Table) -> Table:
     """The table in the types that the form has: without dictionaries, views and zones; times in microseconds.
 
     Raises:
         UnwritableError: a column is of a type that the form does not have, or its values lose something.
     """
     names = [str(name) for name in table.column_names]
-    return pa.Table.from_arrays(list(map(_plain_column, names, table.columns)), names=names)
+    return pa.Table.from_arrays(list(map(_cast_to_canonical_type, names, table.columns)), names=names)
 
 
-@shows_no_value
-def table_digest(table: Table) -> TableDigest:
+@redact_errors
+def compute_table_digest(table: Table) -> TableDigest:
     """The digest of a table. Raises as `plain_table`."""
-    digest, size = _hashed(table, hashlib.sha256())
+    digest, size = _hash_table(table, hashlib.sha256())
     return TableDigest(digest.hex(), size)
 
 
-def table_form(table: Table) -> Iterator[Any]:
+def iter_canonical_bytes(table: Table) -> Iterator[Any]:
     """The bytes of a table's form, in parts."""
-    plain = plain_table(table)
-    header: list[Any] = [FORM, int(plain.num_rows), fields_form(plain.schema)]
+    plain = cast_to_canonical_types(table)
+    header: list[Any] = [FORM, int(plain.num_rows), encode_header_fields(plain.schema)]
     yield pack(header)
     for column in plain.columns:
         # One part of a table after the other, so that no more than a column is in memory twice.
-        yield from _column_form(column)
+        yield from _encode_column(column)
 
 
-def fields_form(schema: Any) -> list[list[str]]:
+def encode_header_fields(schema: Any) -> list[list[str]]:
     """The names and types of the columns of a plain table, as headers have them."""
-    return [[str(field.name), _type_name(field.type)] for field in schema]
+    return [[str(field.name), _get_canonical_type_name(field.type)] for field in schema]
 
 
-def _plain_column(name: str, column: Any) -> Any:
+def _cast_to_canonical_type(name: str, column: Any) -> Any:
     kind = column.type
-    wanted = _plain_type(kind)
+    wanted = _get_canonical_type(kind)
     if wanted is None:
-        raise unwritable(
+        raise build_unwritable_error(
             "column_not_writable",
             f"Column {name!r} has type {kind}, which Comity cannot store in a database table. Cast it to a"
             " primitive type, or flatten each of its fields into its own column.",
@@ -110,18 +110,18 @@ def _plain_column(name: str, column: Any) -> Any:
     try:
         return column.cast(wanted)
     except pa.ArrowException:
-        raise unwritable(
+        raise build_unwritable_error(
             "column_not_writable",
             f"The values in column {name!r} would lose precision if stored as {wanted}. Round them first.",
             column=name,
         ) from None
 
 
-def _plain_type(kind: Any) -> Any:
+def _get_canonical_type(kind: Any) -> Any:
     """The form's type for a type of Arrow; None if the form has none."""
     types = pa.types
     if types.is_dictionary(kind):
-        return _plain_type(kind.value_type)
+        return _get_canonical_type(kind.value_type)
     if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
         return pa.string()
     if types.is_date(kind):
@@ -143,7 +143,7 @@ def _plain_type(kind: Any) -> Any:
     return kind if fixed or types.is_boolean(kind) else None
 
 
-def _type_name(kind: Any) -> str:
+def _get_canonical_type_name(kind: Any) -> str:
     if pa.types.is_boolean(kind):
         return "bool"
     if pa.types.is_string(kind):
@@ -155,28 +155,32 @@ def _type_name(kind: Any) -> str:
     return next(name for known, name, _ in _FIXED if known == kind)
 
 
-def _column_form(column: Any) -> Iterator[Any]:
+def _encode_column(column: Any) -> Iterator[Any]:
     """Yield a bit for each row that says whether it has a value, and then the values."""
-    here = np.concatenate([np.empty(0, dtype=bool), *(_present(chunk) for chunk in column.chunks)])
+    here = np.concatenate(
+        [np.empty(0, dtype=bool), *(_build_validity_mask(chunk) for chunk in column.chunks)]
+    )
     yield np.packbits(here, bitorder="little").tobytes()
     if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
-        yield from _texts_form(column)
+        yield from _encode_variable_width(column)
     elif pa.types.is_boolean(column.type):
         values = [chunk.fill_null(False).to_numpy(zero_copy_only=False) for chunk in column.chunks]
         yield np.packbits(np.concatenate([np.empty(0, dtype=bool), *values]), bitorder="little").tobytes()
     else:
         for chunk in column.chunks:
             if len(chunk):
-                yield _bytes_of(_decimals(chunk) if pa.types.is_decimal(chunk.type) else _numbers(chunk))
+                yield _as_byte_view(
+                    _encode_decimals(chunk) if pa.types.is_decimal(chunk.type) else _encode_fixed_width(chunk)
+                )
 
 
-def _present(chunk: Any) -> Any:
+def _build_validity_mask(chunk: Any) -> Any:
     if not chunk.null_count:
         return np.ones(len(chunk), dtype=bool)
     return chunk.is_valid().to_numpy(zero_copy_only=False)
 
 
-def _numbers(chunk: Any) -> Any:
+def _encode_fixed_width(chunk: Any) -> Any:
     """Values of a fixed size. A missing value is zero, and every NaN has the same bytes."""
     (name,) = (name for known, _, name in _FIXED if known == chunk.type)
     if pa.types.is_temporal(chunk.type):
@@ -189,14 +193,18 @@ def _numbers(chunk: Any) -> Any:
     return values
 
 
-def _decimals(chunk: Any) -> Any:
+def _encode_decimals(chunk: Any) -> Any:
     """Two words for each value, the lower one first."""
     words = np.frombuffer(chunk.buffers()[1], dtype="<u8")
     values = words[chunk.offset * _WORDS : (chunk.offset + len(chunk)) * _WORDS].reshape(-1, _WORDS)
-    return np.where(_present(chunk)[:, None], values, 0).astype("<u8") if chunk.null_count else values
+    return (
+        np.where(_build_validity_mask(chunk)[:, None], values, 0).astype("<u8")
+        if chunk.null_count
+        else values
+    )
 
 
-def _texts_form(column: Any) -> Iterator[Any]:
+def _encode_variable_width(column: Any) -> Iterator[Any]:
     """Yield the end of each text or byte string, counted over the whole column, and then the bytes of all of them."""
     large = pa.large_string() if pa.types.is_string(column.type) else pa.large_binary()
     chunks = [chunk.cast(large) for chunk in column.chunks if len(chunk)]
@@ -208,7 +216,7 @@ def _texts_form(column: Any) -> Iterator[Any]:
         _, offsets, data = chunk.buffers()
         ends = np.frombuffer(offsets, dtype="<i8")[chunk.offset : chunk.offset + len(chunk) + 1]
         first, last = int(ends[0]), int(ends[-1])
-        yield _bytes_of((ends[1:] - first + before).astype("<i8", copy=False))
+        yield _as_byte_view((ends[1:] - first + before).astype("<i8", copy=False))
         before += last - first
         spans.append((data, first, last))
     for data, first, last in spans:
@@ -216,7 +224,7 @@ def _texts_form(column: Any) -> Iterator[Any]:
             yield memoryview(data)[first:last]
 
 
-def _bytes_of(values: Any) -> memoryview:
+def _as_byte_view(values: Any) -> memoryview:
     return memoryview(np.ascontiguousarray(values)).cast("B")
 
 
@@ -224,7 +232,7 @@ class LargeTableHasher:
     """Hashes the rows of a large table that pass through it, within a context."""
 
     def __init__(self, schema: Any) -> None:
-        self._fields = fields_form(plain_table(schema.empty_table()).schema)
+        self._fields = encode_header_fields(cast_to_canonical_types(schema.empty_table()).schema)
         self._threads = ThreadPoolExecutor(_THREADS)
         self._waiting: deque[Future[tuple[bytes, int]]] = deque()
         self._groups: list[bytes] = []
@@ -237,37 +245,37 @@ class LargeTableHasher:
     def __exit__(self, *_: object) -> None:
         self._threads.shutdown(cancel_futures=True)
 
-    def through(self, tables: Iterable[Table]) -> Iterator[Table]:
+    def hash_batches(self, tables: Iterable[Table]) -> Iterator[Table]:
         """The rows in groups, in the types that the form has. Raises as `plain_table`."""
-        for group in even_batches(tables):
-            plain = plain_table(group)
+        for group in iter_even_batches(tables):
+            plain = cast_to_canonical_types(group)
             self.rows += plain.num_rows
             # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
             hashing = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES)
-            self._waiting.append(self._threads.submit(_hashed, plain, hashing))
+            self._waiting.append(self._threads.submit(_hash_table, plain, hashing))
             if len(self._waiting) > _WAITING_MAX:
-                self._take()
+                self._collect_oldest_digest()
             yield plain
 
-    def result(self) -> TableDigest:
+    def compute_digest(self) -> TableDigest:
         """The digest of all rows that have passed."""
         while self._waiting:
-            self._take()
+            self._collect_oldest_digest()
         header: list[Any] = [LARGE_FORM, self.rows, self._fields]
         hashing = hashlib.sha256(pack(header))
         hashing.update(b"".join(self._groups))
         return TableDigest(hashing.hexdigest(), self._size, LARGE_TABLE_MEDIA_TYPE)
 
-    def _take(self) -> None:
+    def _collect_oldest_digest(self) -> None:
         digest, size = self._waiting.popleft().result()
         self._groups.append(digest)
         self._size += size
 
 
-def _hashed(table: Table, hashing: Any) -> tuple[bytes, int]:
+def _hash_table(table: Table, hashing: Any) -> tuple[bytes, int]:
     """The digest of a table's form, and the size of the form."""
     size = 0
-    for part in table_form(table):
+    for part in iter_canonical_bytes(table):
         hashing.update(part)
         size += len(part)
     return hashing.digest(), size

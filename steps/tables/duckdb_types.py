@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias, cast
 
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 _INSTEAD: Final = {
     "UHUGEINT": "HUGEINT or VARCHAR",
@@ -36,83 +36,86 @@ NESTED: Final = frozenset({"list", "array", "struct", "tuple", "map"})
 TypeMarkers: TypeAlias = dict[str, list[str]]
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """A name in SQL."""
     return '"' + name.replace('"', '""') + '"'
 
 
-def literal(text: object) -> str:
+def quote_literal(text: object) -> str:
     """A text in SQL."""
     return "'" + str(text).replace("'", "''") + "'"
 
 
-def is_relation(value: object) -> bool:
+def is_duckdb_relation(value: object) -> bool:
     """Whether a value is a query or table of DuckDB."""
     kind: Any = type(value)
     return kind.__name__ == "DuckDBPyRelation" and kind.__module__.partition(".")[0] in ("duckdb", "_duckdb")
 
 
-def reader_of(relation: Any, rows: int) -> Any:
+def open_relation_reader(relation: Any, rows: int) -> Any:
     """The rows of a relation as a reader of Arrow, in batches of at most so many rows."""
     # Older versions of DuckDB have another name for it.
     read = relation.to_arrow_reader if hasattr(relation, "to_arrow_reader") else relation.fetch_arrow_reader
     return read(rows)
 
 
-def marked_as(table: Any, relation: Any) -> Any:
+def with_relation_type_markers(table: Any, relation: Any) -> Any:
     """Rows of a relation in Arrow, with marks for the types that Arrow does not tell."""
-    return with_marks(table, marks_of(relation.columns, relation.types))
+    return with_type_markers(table, build_type_markers(relation.columns, relation.types))
 
 
-def require_whole_in_arrow(relation: Any) -> None:
+def require_lossless_arrow_types(relation: Any) -> None:
     """Raise `UnwritableError` if the values of a relation's column would change in Arrow."""
     for name, kind in zip(relation.columns, relation.types, strict=True):
-        if lost := _lossy_type(kind):
+        if lost := _find_lossy_type(kind):
             words = (
                 f"Column {name!r} has type {kind}, which cannot be converted to Arrow without losing"
                 " information."
             )
             message = f"{words} Cast it to {_INSTEAD[lost]}."
-            raise unwritable("column_not_writable", message, column=str(name))
+            raise build_unwritable_error("column_not_writable", message, column=str(name))
 
 
-def _lossy_type(kind: Any) -> str:
+def _find_lossy_type(kind: Any) -> str:
     """The name of a type, or of a type nested in it, whose values would change; empty if there is none."""
     if str(kind) in _INSTEAD:
         return str(kind)
     if kind.id not in (*NESTED, "union"):
         return ""
-    inner = (_lossy_type(child) for _, child in children_of(kind))
+    inner = (_find_lossy_type(child) for _, child in get_child_types(kind))
     return next((name for name in inner if name), "")
 
 
-def children_of(kind: Any) -> list[tuple[str, Any]]:
+def get_child_types(kind: Any) -> list[tuple[str, Any]]:
     """The names and types inside of a nested type of DuckDB. DuckDB also lists the size of an array there."""
     return [(name, child) for name, child in kind.children if isinstance(child, type(kind))]
 
 
-def leaves_of(kind: Any) -> Iterator[Any]:
+def iter_leaf_types(kind: Any) -> Iterator[Any]:
     """The types at the ends of a type of DuckDB."""
     if kind.id not in NESTED:
         yield kind
         return
-    for _, child in children_of(kind):
-        yield from leaves_of(child)
+    for _, child in get_child_types(kind):
+        yield from iter_leaf_types(child)
 
 
-def mark_of(leaf: Any) -> str:
+def get_type_marker(leaf: Any) -> str:
     """The mark of a type of DuckDB that is not nested; empty if Arrow tells the type."""
     name = str(leaf).partition("(")[0]
     return name if name in _KNOWN else ""
 
 
-def marks_of(names: Iterable[str], kinds: Iterable[Any]) -> TypeMarkers:
+def build_type_markers(names: Iterable[str], kinds: Iterable[Any]) -> TypeMarkers:
     """The marks of the columns of a relation."""
-    columns = ((name, list(map(mark_of, leaves_of(kind)))) for name, kind in zip(names, kinds, strict=True))
+    columns = (
+        (name, list(map(get_type_marker, iter_leaf_types(kind))))
+        for name, kind in zip(names, kinds, strict=True)
+    )
     return {name: marks for name, marks in columns if any(marks)}
 
 
-def marks_in(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
+def read_type_markers(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
     """The marks in the metadata of a schema. Anybody may have written them, so unknown ones are left out."""
     try:
         stored = cast("dict[str, Any]", json.loads((metadata or {}).get(MARKS, b"{}")))
@@ -121,7 +124,7 @@ def marks_in(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
         return {}
 
 
-def with_marks(table: Any, marks: TypeMarkers) -> Any:
+def with_type_markers(table: Any, marks: TypeMarkers) -> Any:
     """An Arrow table with these marks in its metadata."""
     if not marks:
         return table

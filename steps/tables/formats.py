@@ -91,7 +91,9 @@ class UnhashableError(ComityError):
     """The content of a value cannot be hashed in a way that another process would repeat."""
 
 
-def unwritable(code: str, problem: str, advice: str = "", /, **parameters: int | str) -> UnwritableError:
+def build_unwritable_error(
+    code: str, problem: str, advice: str = "", /, **parameters: int | str
+) -> UnwritableError:
     """Build an error. Pass `advice` separately if a caller may need to replace it."""
     return UnwritableError(CodedReason(code, parameters, message=f"{problem} {advice}".rstrip()), problem)
 
@@ -107,21 +109,21 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def is_spark(kind: type) -> bool:
+def is_spark_class(kind: type) -> bool:
     """Whether a class is Spark's. Comity never collects the rows of its data frames."""
     return any(base.__module__.partition(".")[0] == "pyspark" for base in kind.__mro__)
 
 
-def is_spark_frame(kind: type) -> bool:
+def is_spark_frame_class(kind: type) -> bool:
     """Whether a class is Spark's own data frame. The data frame of pandas on Spark is another class."""
     return any(
         base.__name__ == "DataFrame" and base.__module__.startswith("pyspark.sql") for base in kind.__mro__
     )
 
 
-def is_batch_frame(value: Any) -> bool:
+def is_spark_batch_frame(value: Any) -> bool:
     """Whether a value is a data frame of Spark whose rows end."""
-    return is_spark_frame(value.__class__) and not value.isStreaming
+    return is_spark_frame_class(value.__class__) and not value.isStreaming
 
 
 def is_table(value: object) -> bool:
@@ -130,10 +132,10 @@ def is_table(value: object) -> bool:
         getattr(sys.modules.get("pandas"), "DataFrame", ()),
         getattr(sys.modules.get("pyarrow"), "Table", ()),
     )
-    return isinstance(value, classes) or streams_itself(value)
+    return isinstance(value, classes) or supports_arrow_stream(value)
 
 
-def streams_itself(value: object) -> bool:
+def supports_arrow_stream(value: object) -> bool:
     """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
     kind: Any = type(value)
     return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")

@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import numpy as np
 
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 pd: Any = importlib.import_module("pandas")
 
@@ -55,7 +55,9 @@ class FrameLayout(msgspec.Struct, frozen=True, omit_defaults=True):
             index=[name for name in dict.fromkeys(self.index) if name in present],
             unnamed=[name for name in dict.fromkeys(self.unnamed) if name in present],
             labels={
-                name: parts for name, parts in self.labels.items() if name in present and _spells(parts, name)
+                name: parts
+                for name, parts in self.labels.items()
+                if name in present and _decodes_to_name(parts, name)
             },
         )
 
@@ -67,7 +69,7 @@ def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
         UnwritableError: the index cannot become columns.
     """
     labels = {str(label): parts for label in frame.columns if (parts := _encode_label(label))}
-    index = _name_index_levels(frame)
+    index = _build_index_column_names(frame)
     if not (labels or index):
         return frame, None
     flat = pd.DataFrame(frame).copy(deep=False)
@@ -81,7 +83,7 @@ def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
     return flat, FrameLayout(index, unnamed, labels, axes)
 
 
-def _name_index_levels(frame: Any) -> list[str]:
+def _build_index_column_names(frame: Any) -> list[str]:
     """Return a column name for each level, as `reset_index` would. Row numbers, in any order, are not stored."""
     index = frame.index
     if list(index.names) == [None] and _has_only_row_numbers(index):
@@ -92,9 +94,9 @@ def _name_index_levels(frame: Any) -> list[str]:
         name = generated if original is None else original
         if original is None and pd.api.types.is_integer_dtype(index.get_level_values(level)):
             # Copy detection takes these for row numbers, so IDs in such a level would lose their class.
-            raise index_error("contains unnamed integers that could be IDs")
+            raise build_index_error("contains unnamed integers that could be IDs")
         if not isinstance(name, str) or name in (*names, *map(str, frame.columns)):
-            raise index_error("has a name that is not a string or that duplicates a column name")
+            raise build_index_error("has a name that is not a string or that duplicates a column name")
         names.append(name)
     return names
 
@@ -105,8 +107,8 @@ def _has_only_row_numbers(index: Any) -> bool:
     return bool(pd.api.types.infer_dtype(index) == "integer" and 0 <= index.min() <= index.max() < _ROWS_MAX)
 
 
-def index_error(problem: str) -> UnwritableError:
-    return unwritable(
+def build_index_error(problem: str) -> UnwritableError:
+    return build_unwritable_error(
         "index_named",
         f"The table's index {problem}. Name it with rename_axis(), convert it to columns with reset_index(),"
         " or remove it with reset_index(drop=True).",
@@ -155,14 +157,16 @@ def _encode_label(label: object) -> list[_Label]:
     with contextlib.suppress(*_LABEL_ERRORS):
         name = str(label)
         parts = list(
-            map(_encode_part, cast("tuple[object, ...]", label) if isinstance(label, tuple) else [label])
+            map(
+                _encode_label_part, cast("tuple[object, ...]", label) if isinstance(label, tuple) else [label]
+            )
         )
-        if len(parts) <= _LEVELS_MAX and _spells(parts, name):
+        if len(parts) <= _LEVELS_MAX and _decodes_to_name(parts, name):
             return parts
     return []
 
 
-def _encode_part(part: Any) -> _Label:
+def _encode_label_part(part: Any) -> _Label:
     if isinstance(part, pd.Timestamp):
         return [
             "timestamp",
@@ -179,17 +183,17 @@ def _encode_part(part: Any) -> _Label:
         # JSON has neither NaN nor infinity.
         return ["float", str(part)]
     if isinstance(part, np.generic):
-        return _encode_part(cast("Any", part).item())
+        return _encode_label_part(cast("Any", part).item())
     if isinstance(part, str | int):
         return part
     raise TypeError("unsupported label type in the DataFrame")
 
 
 def _decode_label(parts: list[_Label]) -> object:
-    return _decode_part(parts[0]) if len(parts) == 1 else tuple(map(_decode_part, parts))
+    return _decode_label_part(parts[0]) if len(parts) == 1 else tuple(map(_decode_label_part, parts))
 
 
-def _decode_part(part: _Label) -> object:
+def _decode_label_part(part: _Label) -> object:
     decoded: object = part
     match part:
         case ["timestamp", str(text), str() | None as zone]:
@@ -211,7 +215,7 @@ def _decode_part(part: _Label) -> object:
     return decoded
 
 
-def _spells(parts: list[_Label], name: str) -> bool:
+def _decodes_to_name(parts: list[_Label], name: str) -> bool:
     try:
         return bool(parts) and str(_decode_label(parts)) == name
     except _LABEL_ERRORS:

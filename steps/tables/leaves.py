@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from comity.steps.tables.arrow import inner_fields, pa, pc
+from comity.steps.tables.arrow import get_child_fields, pa, pc
 
 
-def nesting_of(kind: Any) -> str:
+def get_nesting_kind(kind: Any) -> str:
     """DuckDB's word for a nested type of Arrow; empty for a leaf."""
     types = pa.types
     if types.is_struct(kind):
@@ -27,29 +27,29 @@ def nesting_of(kind: Any) -> str:
     return "list" if any(is_one(kind) for is_one in lists) else ""
 
 
-def leaf_types(kind: Any) -> list[Any]:
+def list_leaf_types(kind: Any) -> list[Any]:
     """The types of the leaves, in the order in which `mapped` numbers them."""
-    if not nesting_of(kind):
+    if not get_nesting_kind(kind):
         return [kind]
-    return [leaf for field in inner_fields(kind) for leaf in leaf_types(field.type)]
+    return [leaf for field in get_child_fields(kind) for leaf in list_leaf_types(field.type)]
 
 
-def mapped(column: Any, change: Callable[[Any, int], Any]) -> Any:
+def map_leaves(column: Any, change: Callable[[Any, int], Any]) -> Any:
     """A column of a table with other leaves. `change` gets the values of a leaf and its number, chunk by chunk.
 
     It gets only values that rows have, and none that lie below a missing row or outside of a slice.
     """
     chunks = column.chunks or [pa.nulls(0, column.type)]
-    return pa.chunked_array([_mapped(chunk, change, count()) for chunk in chunks])
+    return pa.chunked_array([_map_array_leaves(chunk, change, count()) for chunk in chunks])
 
 
-def _mapped(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int]) -> Any:
-    kind, nesting = array.type, nesting_of(array.type)
+def _map_array_leaves(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int]) -> Any:
+    kind, nesting = array.type, get_nesting_kind(array.type)
     if not nesting:
         return change(array, next(numbers))
     missing = array.is_null()
     if nesting == "struct":
-        fields = [_mapped(child, change, numbers) for child in array.flatten()]
+        fields = [_map_array_leaves(child, change, numbers) for child in array.flatten()]
         return pa.StructArray.from_arrays(fields, [field.name for field in kind], mask=missing)
     if nesting == "map":
         array = pa.ListArray.from_buffers(
@@ -63,8 +63,8 @@ def _mapped(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int
     # A list is missing if its offset is.
     offsets = pa.array(ends, pa.int32(), mask=np.append(missing.to_numpy(zero_copy_only=False), False))
     if nesting == "map":
-        keys, items = (_mapped(child, change, numbers) for child in array.flatten().flatten())
+        keys, items = (_map_array_leaves(child, change, numbers) for child in array.flatten().flatten())
         return pa.MapArray.from_arrays(offsets, keys, items)
-    lists = pa.ListArray.from_arrays(offsets, _mapped(array.flatten(), change, numbers))
+    lists = pa.ListArray.from_arrays(offsets, _map_array_leaves(array.flatten(), change, numbers))
     is_same = nesting == "array" and lists.type.value_type == kind.value_type
     return array if is_same and lists.values.equals(array.flatten()) else lists

@@ -43,13 +43,13 @@ class OpenFile:
         status = os.fstat(self.handle)
         return (status.st_mtime_ns, status.st_size) == (self.changed_ns, self.size)
 
-    def view(self) -> FileView:
+    def open_view(self) -> FileView:
         """The file from its beginning, for one more reader."""
         return FileView(self)
 
-    def digest(self) -> str:
+    def compute_digest(self) -> str:
         """SHA-256 (hex) of the file. Raises as `FileView.read`."""
-        hashing, view = hashlib.sha256(), self.view()
+        hashing, view = hashlib.sha256(), self.open_view()
         while part := view.read(PART_BYTES):
             hashing.update(part)
         return hashing.hexdigest()
@@ -89,7 +89,7 @@ class FileView(io.RawIOBase):
         return data
 
 
-def files_below(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
+def iter_named_files(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
     """Yield every file of a folder with its name below the folder, in the order of the names; or the file itself."""
     if not path.is_dir():
         yield "", path

@@ -12,10 +12,10 @@ import importlib
 from collections.abc import Iterator
 from typing import Any, Final
 
-from comity.steps.tables.arrow import Table, bare_fields, pa, pc, shows_no_value
+from comity.steps.tables.arrow import Table, normalize_fields, pa, pc, redact_errors
 from comity.steps.tables.batches import BatchedTable
-from comity.steps.tables.digest import plain_table
-from comity.steps.tables.pandas_types import kept_metadata
+from comity.steps.tables.digest import cast_to_canonical_types
+from comity.steps.tables.pandas_types import build_stored_metadata
 
 ipc: Any = importlib.import_module("pyarrow.ipc")
 
@@ -25,12 +25,12 @@ TEXT_MAX: Final = 16 * 1_048_576
 """Longest text that is read."""
 
 
-@shows_no_value
-def types_of(table: Table) -> str:
+@redact_errors
+def serialize_column_types(table: Table) -> str:
     """The types of a table's columns as text, with the kind of table that a step returned."""
-    columns = [_empty(column) for column in table.columns]
+    columns = [_build_empty_column(column) for column in table.columns]
     fields = [pa.field(name, column.type) for name, column in zip(table.column_names, columns, strict=True)]
-    schema = pa.schema(bare_fields(pa.schema(fields)), metadata=kept_metadata(table.schema))
+    schema = pa.schema(normalize_fields(pa.schema(fields)), metadata=build_stored_metadata(table.schema))
     sink = pa.BufferOutputStream()
     with ipc.new_stream(sink, schema) as writer:
         writer.write_batch(pa.record_batch(columns, schema=schema))
@@ -44,52 +44,56 @@ class ColumnTypeCollector:
         self._empty = schema.empty_table()
         self._open = [at for at, field in enumerate(schema) if pa.types.is_dictionary(field.type)]
 
-    @shows_no_value
-    def seen(self, table: Table) -> Table:
+    @redact_errors
+    def collect_categories(self, table: Table) -> Table:
         """Note the categories of some rows, and return these rows."""
         for position in self._open:
             chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
-            column = _empty(pa.chunked_array(chunks, table.column(position).type))
+            column = _build_empty_column(pa.chunked_array(chunks, table.column(position).type))
             self._empty = self._empty.set_column(position, table.column_names[position], column)
         self._open = [at for at in self._open if pa.types.is_dictionary(self._empty.column(at).type)]
         return table
 
-    def text(self) -> str:
+    def serialize(self) -> str:
         """As `types_of`."""
-        return types_of(self._empty)
+        return serialize_column_types(self._empty)
 
 
 class TypesChangedError(Exception):
     """Values of a large table do not fit the text that was kept with it."""
 
 
-def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> BatchedTable:
+def restore_batch_types(schema: Any, tables: Iterator[Table], types: str) -> BatchedTable:
     """As `typed`, for a large table. With a text that is no types, the table keeps the types of the database.
 
     Reading the rows raises `TypesChangedError` if they have other types than the text says.
     """
-    plain = _parsed(types) is None
-    wanted = in_utc(schema.empty_table()) if plain else typed(schema.empty_table(), types)
+    plain = _deserialize_column_types(types) is None
+    wanted = (
+        convert_timestamps_to_utc(schema.empty_table())
+        if plain
+        else restore_original_types(schema.empty_table(), types)
+    )
 
-    def rows() -> Iterator[Table]:
+    def iter_restored_batches() -> Iterator[Table]:
         for table in tables:
-            batch = table if plain else typed(table, types)
+            batch = table if plain else restore_original_types(table, types)
             if not batch.schema.equals(wanted.schema):
                 raise TypesChangedError
             yield batch
 
-    return BatchedTable(wanted.schema, rows())
+    return BatchedTable(wanted.schema, iter_restored_batches())
 
 
-@shows_no_value
-def typed(table: Table, types: str) -> Table:
+@redact_errors
+def restore_original_types(table: Table, types: str) -> Table:
     """A table as it was before a database kept it, by the text of `types_of`; without a text, times are in UTC."""
-    wanted = _parsed(types)
-    table = in_utc(table)
+    wanted = _deserialize_column_types(types)
+    table = convert_timestamps_to_utc(table)
     for position, name in enumerate(table.column_names):
         column = table.column(position)
         if wanted is not None and name in wanted.schema.names:
-            column = _in_type_of(column, wanted.column(name))
+            column = _cast_if_lossless(column, wanted.column(name))
         elif column.type == pa.int32() and column.null_count == len(column):
             # A database keeps a column without a type as int32.
             column = pa.chunked_array([pa.nulls(len(column))])
@@ -97,7 +101,7 @@ def typed(table: Table, types: str) -> Table:
     return table if wanted is None else table.replace_schema_metadata(wanted.schema.metadata)
 
 
-def in_utc(table: Table) -> Table:
+def convert_timestamps_to_utc(table: Table) -> Table:
     """The table with its moments in UTC. DuckDB gives them in the zone of the machine that reads them."""
     for position, field in enumerate(table.schema):
         if pa.types.is_timestamp(field.type) and field.type.tz is not None:
@@ -106,7 +110,7 @@ def in_utc(table: Table) -> Table:
     return table
 
 
-def _empty(column: Any) -> Any:
+def _build_empty_column(column: Any) -> Any:
     kind = column.type
     if not pa.types.is_dictionary(kind):
         return pa.array([], kind)
@@ -117,7 +121,7 @@ def _empty(column: Any) -> Any:
     return pa.DictionaryArray.from_arrays(pa.array([], kind.index_type), categories, ordered=kind.ordered)
 
 
-def _parsed(types: str) -> Any:
+def _deserialize_column_types(types: str) -> Any:
     """The empty table in a text; None if there is none."""
     try:
         data = base64.b64decode(types[:TEXT_MAX], validate=True)
@@ -127,7 +131,7 @@ def _parsed(types: str) -> Any:
         return None
 
 
-def _in_type_of(column: Any, empty: Any) -> Any:
+def _cast_if_lossless(column: Any, empty: Any) -> Any:
     """The column in the type of an empty one, if it has the same values in it."""
     kind = empty.type
     if column.type == kind:
@@ -143,7 +147,9 @@ def _in_type_of(column: Any, empty: Any) -> Any:
             )
         else:
             retyped = column.cast(kind)
-        before, after = (plain_table(pa.table({"": cells})).column(0) for cells in (column, retyped))
+        before, after = (
+            cast_to_canonical_types(pa.table({"": cells})).column(0) for cells in (column, retyped)
+        )
     except pa.ArrowException:
         return column
     return retyped if before.equals(after) else column

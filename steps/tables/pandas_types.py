@@ -17,13 +17,13 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.steps.tables.duckdb_types import ENUM, MARKS, marks_in, with_marks
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.duckdb_types import ENUM, MARKS, read_type_markers, with_type_markers
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.frame_layout import LAYOUT, read_layout, restore_frame
 from comity.steps.tables.parquet_types import (
     TYPE_HINTS,
+    apply_type_hints,
     has_special_categories,
-    restore_types,
     unify_categories,
 )
 
@@ -60,7 +60,7 @@ _KINDS_SHOWN: Final = 8
 """Most types of values that an error names."""
 
 
-def without_row_numbers(table: Any) -> Any:
+def drop_row_number_columns(table: Any) -> Any:
     """The table of a Parquet file without the row numbers that pandas writes after rows were filtered or sorted."""
     metadata: dict[str, Any] = table.schema.pandas_metadata or {}
     index: list[Any] = metadata.get("index_columns", [])
@@ -70,70 +70,78 @@ def without_row_numbers(table: Any) -> Any:
     )
 
 
-def _table_of(frame: Any) -> Any:
+def _convert_frame(frame: Any) -> Any:
     """A data frame as an Arrow table without its index. The metadata list the columns of Arrow's own types."""
-    table = pa.Table.from_pandas(_dense(frame), preserve_index=False)
+    table = pa.Table.from_pandas(_densify_sparse_columns(frame), preserve_index=False)
     arrows = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.ArrowDtype)]
     table = table.replace_schema_metadata({**table.schema.metadata, _ARROWS: json.dumps(arrows)})
-    return with_marks(table, {name: [ENUM] for name, kind in frame.dtypes.items() if _has_own_order(kind)})
+    return with_type_markers(
+        table, {name: [ENUM] for name, kind in frame.dtypes.items() if _has_custom_category_order(kind)}
+    )
 
 
-def _has_own_order(kind: Any) -> bool:
+def _has_custom_category_order(kind: Any) -> bool:
     """Whether pandas sorts texts by their categories and not by the alphabet, although Arrow is told of no order."""
     if not isinstance(kind, pd.CategoricalDtype) or kind.ordered:
         return False
     return bool(kind.categories.inferred_type == "string" and not kind.categories.is_monotonic_increasing)
 
 
-def _dense(frame: Any) -> Any:
+def _densify_sparse_columns(frame: Any) -> Any:
     """The data frame without sparse columns. Arrow has no sparse columns; the values stay the same."""
     sparse = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.SparseDtype)]
     return frame.astype({name: frame[name].dtype.subtype for name in sparse}) if sparse else frame
 
 
-def schema_metadata(schema: Any) -> dict[bytes, bytes]:
+def get_schema_metadata(schema: Any) -> dict[bytes, bytes]:
     metadata: dict[bytes, bytes] | None = schema.metadata
     return metadata or {}
 
 
-def kept_metadata(schema: Any) -> dict[str, str] | None:
+def build_stored_metadata(schema: Any) -> dict[str, str] | None:
     """The metadata of a schema, reduced to the kind of table and to types that Arrow lacks; None if empty."""
-    entries = _entries(schema.pandas_metadata)
+    entries = _index_column_entries(schema.pandas_metadata)
     known = [(field, entries[field.name]) for field in schema if field.name in entries]
-    columns = [_entry(field, entry["numpy_type"]) for field, entry in known if _is_pandas_type(entry, field)]
-    listed = json.loads(schema_metadata(schema).get(_ARROWS, b"[]"))
+    columns = [
+        _build_column_entry(field, entry["numpy_type"])
+        for field, entry in known
+        if _has_nullable_dtype(entry, field)
+    ]
+    listed = json.loads(get_schema_metadata(schema).get(_ARROWS, b"[]"))
     arrows = [name for name in schema.names if name in listed]
-    kind = {KIND.decode(): schema.metadata[KIND].decode()} if KIND in schema_metadata(schema) else {}
-    kept = _metadata({}, columns) if columns else {}
-    if marks := {name: leaves for name, leaves in marks_in(schema.metadata).items() if name in schema.names}:
+    kind = {KIND.decode(): schema.metadata[KIND].decode()} if KIND in get_schema_metadata(schema) else {}
+    kept = _build_pandas_metadata({}, columns) if columns else {}
+    if marks := {
+        name: leaves for name, leaves in read_type_markers(schema.metadata).items() if name in schema.names
+    }:
         kept[MARKS.decode()] = json.dumps(marks, sort_keys=True)
     if (layout := read_layout(schema)) is not None:
         kept[LAYOUT.decode()] = msgspec.json.encode(msgspec.structs.replace(layout, is_stored=True)).decode()
     return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **kept} or None
 
 
-def pandas_frame(table: Any) -> Any:
+def convert_to_pandas(table: Any) -> Any:
     """An Arrow table as a pandas data frame, with the types that its metadata name.
 
     Without such a type, whole numbers get numpy's type. If values are missing, they get pandas' own type, because numpy
     has no missing whole number, and large numbers would be rounded as floats.
     """
     metadata: dict[str, Any] = table.schema.pandas_metadata or {}
-    entries = _entries(metadata)
-    arrows = set(json.loads(schema_metadata(table.schema).get(_ARROWS, b"[]")))
+    entries = _index_column_entries(metadata)
+    arrows = set(json.loads(get_schema_metadata(table.schema).get(_ARROWS, b"[]")))
     kept: dict[int, Any] = {}
     for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
-        entry = entries.get(field.name, _entry(field, ""))
+        entry = entries.get(field.name, _build_column_entry(field, ""))
         is_arrow_dtype = field.name in arrows or str(entry["numpy_type"]).endswith("[pyarrow]")
         array = pd.arrays.ArrowExtensionArray(column) if is_arrow_dtype else _convert_exactly(column)
         if array is not None:
             kept[position] = array
             table = table.set_column(position, field.name, pa.nulls(len(column)))
             entries.pop(field.name, None)
-        elif pa.types.is_integer(field.type) and column.null_count and not _is_pandas_type(entry, field):
+        elif pa.types.is_integer(field.type) and column.null_count and not _has_nullable_dtype(entry, field):
             entries[field.name] = {**entry, "numpy_type": _NULLABLE[str(field.type)]}
     if entries or kept:
-        table = table.replace_schema_metadata(_metadata(metadata, list(entries.values())))
+        table = table.replace_schema_metadata(_build_pandas_metadata(metadata, list(entries.values())))
     # Whole numbers in lists and structures have no column that could get a type.
     frame = table.to_pandas(integer_object_nulls=True)
     for position, column in kept.items():
@@ -143,7 +151,7 @@ def pandas_frame(table: Any) -> Any:
 
 def to_original_frame(table: Any) -> Any:
     """Convert a stored table to pandas, with its original categories, index, and column labels."""
-    return restore_frame(pandas_frame(restore_types(table)), read_layout(table.schema))
+    return restore_frame(convert_to_pandas(apply_type_hints(table)), read_layout(table.schema))
 
 
 def _convert_exactly(column: Any) -> Any:
@@ -153,7 +161,7 @@ def _convert_exactly(column: Any) -> Any:
         return pd.arrays.ArrowExtensionArray(column)
     if has_special_categories(kind):
         array = unify_categories(column)
-        categories = pd.Index(pandas_frame(pa.table({"": array.dictionary}))[""]).rename(None)
+        categories = pd.Index(convert_to_pandas(pa.table({"": array.dictionary}))[""]).rename(None)
         return pd.Categorical.from_codes(
             array.indices.cast(pa.int64()).fill_null(-1).to_numpy(), categories, kind.ordered
         )
@@ -168,17 +176,17 @@ def _has_nanoseconds(column: Any) -> bool:
     return not whole.equals(column)
 
 
-def _is_pandas_type(entry: Mapping[str, Any], field: Any) -> bool:
+def _has_nullable_dtype(entry: Mapping[str, Any], field: Any) -> bool:
     """Whether a column has a type that only pandas has. If the column was cast, its entry may be out of date."""
     return bool(entry["numpy_type"] == _NULLABLE.get(str(field.type)))
 
 
-def _entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
+def _index_column_entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
     """The entry of each column in pandas' metadata, by the column's name in Arrow."""
     return {entry.get("field_name", entry["name"]): entry for entry in (metadata or {}).get("columns", [])}
 
 
-def _entry(field: Any, kind: str) -> dict[str, Any]:
+def _build_column_entry(field: Any, kind: str) -> dict[str, Any]:
     return {
         "name": field.name,
         "field_name": field.name,
@@ -188,15 +196,15 @@ def _entry(field: Any, kind: str) -> dict[str, Any]:
     }
 
 
-def _metadata(metadata: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
+def _build_pandas_metadata(metadata: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
     return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **metadata, "columns": columns})}
 
 
-def without_attributes(table: Any) -> Any:
+def strip_sensitive_metadata(table: Any) -> Any:
     """Remove the metadata that could contain withheld values: `attrs`, type hints, and the names of label levels."""
     layout = read_layout(table.schema)
     removed = (b"PANDAS_ATTRS", TYPE_HINTS, LAYOUT)
-    metadata = {key: value for key, value in schema_metadata(table.schema).items() if key not in removed}
+    metadata = {key: value for key, value in get_schema_metadata(table.schema).items() if key not in removed}
     if layout is not None:
         metadata[LAYOUT] = msgspec.json.encode(msgspec.structs.replace(layout, axes=[]))
     if (described := table.schema.pandas_metadata) is not None:
@@ -204,7 +212,7 @@ def without_attributes(table: Any) -> Any:
     return table.replace_schema_metadata(metadata or None)
 
 
-def decoded(column: Any) -> Any:
+def decode_dictionary(column: Any) -> Any:
     """A column with its values in the place of a dictionary."""
     if isinstance(column, pa.ChunkedArray) and has_special_categories(column.type):
         return pa.chunked_array(
@@ -213,7 +221,7 @@ def decoded(column: Any) -> Any:
     return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
 
 
-def whole_table_of(frame: Any) -> Any:
+def convert_frame_losslessly(frame: Any) -> Any:
     """A data frame as an Arrow table without its index. Each value arrives as it is.
 
     In a column of Python objects, Arrow takes the type of the first values, and fits the others into it. If the first
@@ -223,37 +231,39 @@ def whole_table_of(frame: Any) -> Any:
         UnwritableError: a column holds values that Arrow cannot write, or would change.
     """
     try:
-        table = _table_of(frame)
+        table = _convert_frame(frame)
     except ARROW_ERRORS:
-        table = _with_maps(_dense(frame))
+        table = _convert_frame_with_maps(_densify_sparse_columns(frame))
     for name, column in zip(table.column_names, table.columns, strict=True):
         if frame[name].dtype != object or pa.types.is_map(column.type):
             continue
         may_change = any(word in str(column.type) for word in _FITTED)
-        if may_change and not all(map(_is_kept, frame[name], column.to_pylist())):
-            raise _mixed_types_error(name, frame[name])
+        if may_change and not all(map(_is_value_preserved, frame[name], column.to_pylist())):
+            raise _build_mixed_types_error(name, frame[name])
     return table
 
 
-def _with_maps(frame: Any) -> Any:
+def _convert_frame_with_maps(frame: Any) -> Any:
     """Convert a data frame whose lists of pairs were maps. Any other column that Arrow rejects is refused."""
     maps: dict[str, Any] = {}
     for name in frame.columns:
-        if (problem := _conversion_error(name, frame[name])) is not None:
+        if (problem := _find_conversion_error(name, frame[name])) is not None:
             try:
-                maps[name] = _maps(name, frame[name].tolist())
+                maps[name] = _build_map_array(name, frame[name].tolist())
             except ARROW_ERRORS:
                 raise problem from None
     try:
-        table = _table_of(frame.assign(**dict.fromkeys(maps)))
+        table = _convert_frame(frame.assign(**dict.fromkeys(maps)))
     except ARROW_ERRORS:
-        raise unwritable("column_not_writable", "One of the columns cannot be converted to Arrow.") from None
+        raise build_unwritable_error(
+            "column_not_writable", "One of the columns cannot be converted to Arrow."
+        ) from None
     for name, column in maps.items():
         table = table.set_column(table.column_names.index(name), name, column)
     return table
 
 
-def _maps(name: str, cells: list[Any]) -> Any:
+def _build_map_array(name: str, cells: list[Any]) -> Any:
     """Lists of pairs as maps.
 
     Raises:
@@ -266,14 +276,16 @@ def _maps(name: str, cells: list[Any]) -> Any:
     pairs = [pair for row in rows if row for pair in row]
     try:
         keys, items = (
-            whole_table_of(pd.DataFrame({name: pd.Series(side, dtype=object)})).column(0).combine_chunks()
+            convert_frame_losslessly(pd.DataFrame({name: pd.Series(side, dtype=object)}))
+            .column(0)
+            .combine_chunks()
             for side in zip(*pairs, strict=True)
         )
     except UnwritableError:
         keys = items = None
     repeats = (len(row) > len({repr(key) for key, _ in row}) for row in rows if row)
     if keys is None or keys.null_count or any(repeats):
-        raise _unwritable(
+        raise _build_column_error(
             name,
             f"Cannot write column {name!r}, which contains lists of key-value pairs (the way pandas"
             " represents a map). The keys must share one type and be unique within each list, and the"
@@ -289,39 +301,40 @@ def _is_pair(value: Any) -> bool:
     return type(value) is tuple and len(cast("tuple[object, ...]", value)) == len(("key", "value"))
 
 
-def _is_kept(original: object, kept: object) -> bool:
+def _is_value_preserved(original: object, kept: object) -> bool:
     """Whether Arrow has kept a value. A missing value is kept as None."""
     if isinstance(kept, dict):
         fields = cast("Mapping[object, object]", original)
         return all(
-            _is_kept(fields.get(name), inner) for name, inner in cast("dict[object, object]", kept).items()
+            _is_value_preserved(fields.get(name), inner)
+            for name, inner in cast("dict[object, object]", kept).items()
         )
     if isinstance(kept, list):
-        return all(map(_is_kept, cast("Iterable[object]", original), cast("list[object]", kept)))
+        return all(map(_is_value_preserved, cast("Iterable[object]", original), cast("list[object]", kept)))
     # A time at midnight is a date.
     return kept is None or bool(
         original == kept or (type(kept) is date and original == datetime.combine(kept, time()))
     )
 
 
-def _conversion_error(name: str, column: Any) -> UnwritableError | None:
+def _find_conversion_error(name: str, column: Any) -> UnwritableError | None:
     try:
         pa.Array.from_pandas(column)
     except UnicodeError:
-        return _unwritable(
+        return _build_column_error(
             name,
             f"Cannot write column {name!r}, because a string contains a character that cannot be encoded as"
             " UTF-8, such as half of a truncated emoji. Replace such characters with"
             f" df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8').",
         )
     except ARROW_ERRORS:
-        return _mixed_types_error(name, column)
+        return _build_mixed_types_error(name, column)
     return None
 
 
-def _mixed_types_error(name: str, column: Any) -> UnwritableError:
+def _build_mixed_types_error(name: str, column: Any) -> UnwritableError:
     """The error for a column whose values have no type in common. It shows none of them."""
-    kinds = sorted(set(map(_kind, column)) - {"NoneType", "NaTType"})
+    kinds = sorted(set(map(_describe_value_type, column)) - {"NoneType", "NaTType"})
     if any(kind.endswith("zone") for kind in kinds):
         cure = "Make the values either all time zone-aware or all naive."
     elif {kind.partition(" ")[0] for kind in kinds} <= _DAYS:
@@ -337,19 +350,19 @@ def _mixed_types_error(name: str, column: Any) -> UnwritableError:
     else:
         cure = f"Convert the column to a single type, for example to strings with df[{name!r}].astype(str)."
     held = ", ".join(kinds[:_KINDS_SHOWN])
-    return _unwritable(
+    return _build_column_error(
         name,
         f"Cannot write column {name!r}, because no Arrow type can represent all of its values (found:"
         f" {held}). {cure}",
     )
 
 
-def _kind(value: object) -> str:
+def _describe_value_type(value: object) -> str:
     """The type of a value, with the parts that Arrow could lose."""
     zone = " with a time zone" if getattr(value, "tzinfo", None) is not None else ""
     return type(value).__name__ + (zone or (" with nanoseconds" if getattr(value, "nanosecond", 0) else ""))
 
 
-def _unwritable(name: str, message: str) -> UnwritableError:
+def _build_column_error(name: str, message: str) -> UnwritableError:
     parameters: dict[str, Any] = {"column": name} if name else {}
-    return unwritable("column_not_writable", message, **parameters)
+    return build_unwritable_error("column_not_writable", message, **parameters)

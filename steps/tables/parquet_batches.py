@@ -19,15 +19,22 @@ from comity.steps.tables.arrow import (
     ROW_GROUP_ROWS,
     Table,
     build_file_schema,
-    format_error,
-    in_schema,
+    build_write_error,
+    cast_to_schema,
     pa,
-    parsing,
     pq,
-    shows_no_value,
-    table_bytes,
+    redact_errors,
+    serialize_table,
+    translate_parse_errors,
 )
-from comity.steps.tables.batches import BATCH_ROWS, BatchedTable, groups, in_batches, next_batch, whole
+from comity.steps.tables.batches import (
+    BATCH_ROWS,
+    BatchedTable,
+    collect_table,
+    iter_row_groups,
+    read_next_batch,
+    to_batches_if_large,
+)
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
 
@@ -38,16 +45,16 @@ COPY_BYTES: Final = 32 * 1_048_576
 """The same for a copy that only this process reads."""
 
 
-def write_parquet(table: BatchedTable, file: BinaryIO) -> None:
+def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
     """Write a large table into a file.
 
     Raises:
         UnwritableError: the format cannot hold a column.
         OSError: the disk refuses.
     """
-    plain = shows_no_value(in_schema)
+    plain = redact_errors(cast_to_schema)
     try:
-        first = next(parts := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), None)
+        first = next(parts := iter_row_groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), None)
         if first is None:
             # A table without rows has one group, too.
             first = pa.Table.from_batches([], table.schema)
@@ -56,22 +63,22 @@ def write_parquet(table: BatchedTable, file: BinaryIO) -> None:
             for group in chain([first], parts):
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
-        raise format_error(pa.Table.from_batches([], table.schema), "parquet") from None
+        raise build_write_error(pa.Table.from_batches([], table.schema), "parquet") from None
 
 
-def write_table(table: Table | BatchedTable, file: BinaryIO) -> None:
+def write_parquet_table(table: Table | BatchedTable, file: BinaryIO) -> None:
     """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_parquet`."""
-    large = in_batches(table)
+    large = to_batches_if_large(table)
     if large is None:
-        file.write(table_bytes(whole(table), "parquet"))
+        file.write(serialize_table(collect_table(table), "parquet"))
     else:
-        write_parquet(large, file)
+        write_large_parquet(large, file)
 
 
-def write_copy(table: BatchedTable, file: BinaryIO) -> None:
+def write_scratch_parquet(table: BatchedTable, file: BinaryIO) -> None:
     """Write a large table as quickly as possible, for readers of this process. Raises: OSError."""
     with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
-        for group in groups(table.tables, COPY_ROWS, COPY_BYTES):
+        for group in iter_row_groups(table.tables, COPY_ROWS, COPY_BYTES):
             writer.write_table(group)
 
 
@@ -87,7 +94,7 @@ class ParquetTable:
 
     @property
     def schema(self) -> Any:
-        schema = self.reader().schema
+        schema = self.open_reader().schema
         if self.chosen is None:
             return schema
         return pa.schema([schema.field(name) for name in self.chosen], metadata=schema.metadata)
@@ -97,60 +104,60 @@ class ParquetTable:
         return [str(name) for name in self.schema.names]
 
     def __len__(self) -> int:
-        return self.reader().rows
+        return self.open_reader().rows
 
     def select(self, names: Sequence[str]) -> ParquetTable:
         return ParquetTable(self.file, tuple(names), self.times)
 
-    def view(self) -> Any:
+    def open_view(self) -> Any:
         """The file from its beginning, for one more reader."""
-        return pa.BufferReader(self.file) if isinstance(self.file, bytes) else self.file.view()
+        return pa.BufferReader(self.file) if isinstance(self.file, bytes) else self.file.open_view()
 
-    def rows_of(self, names: Sequence[str]) -> Iterator[Table]:
+    def iter_column_batches(self, names: Sequence[str]) -> Iterator[Table]:
         """The rows of some columns, in batches."""
-        return self.select(names).tables()
+        return self.select(names).iter_batches()
 
-    def tables(self) -> Iterator[Table]:
+    def iter_batches(self) -> Iterator[Table]:
         """The rows in batches.
 
         Raises:
             UnwritableError: the file is no Parquet table, or was changed.
         """
-        batches = self.reader().batches(BATCH_ROWS, self.chosen)
-        while (batch := next_batch(batches)) is not None:
-            yield self._ordered(pa.Table.from_batches([batch]))
+        batches = self.open_reader().iter_batches(BATCH_ROWS, self.chosen)
+        while (batch := read_next_batch(batches)) is not None:
+            yield self._reorder_columns(pa.Table.from_batches([batch]))
 
-    @shows_no_value
-    def whole(self) -> Table:
+    @redact_errors
+    def read_all(self) -> Table:
         """All rows, in memory."""
-        return self._ordered(self.reader().read(self.chosen))
+        return self._reorder_columns(self.open_reader().read(self.chosen))
 
-    def _ordered(self, table: Table) -> Table:
+    def _reorder_columns(self, table: Table) -> Table:
         """The columns as they were chosen. Arrow reads them in the order of the file."""
         return table if self.chosen is None else table.select(list(self.chosen))
 
-    def reader(self) -> ParquetReader:
+    def open_reader(self) -> ParquetReader:
         """One more reader of the whole file."""
-        with parsing("parquet"):
-            reader = ParquetReader(self.view(), next(iter(self.times), None))
-            self.times[:] = [reader.times]
+        with translate_parse_errors("parquet"):
+            reader = ParquetReader(self.open_view(), next(iter(self.times), None))
+            self.times[:] = [reader.int96_scan]
             return reader
 
 
-def reader_of(table: ParquetTable) -> Any:
+def to_batch_reader(table: ParquetTable) -> Any:
     """The table as a `RecordBatchReader` of Arrow."""
     return pa.RecordBatchReader.from_batches(
-        table.schema, (batch for part in table.tables() for batch in part.to_batches())
+        table.schema, (batch for part in table.iter_batches() for batch in part.to_batches())
     )
 
 
-def relation_of(table: ParquetTable) -> Any:
+def to_duckdb_relation(table: ParquetTable) -> Any:
     """The table as a relation of DuckDB, which reads the columns and rows that a query needs."""
-    source = table.reader().dataset(table.schema)
+    source = table.open_reader().to_arrow_dataset(table.schema)
     return importlib.import_module("duckdb").connect().from_arrow(source)
 
 
-def query_of(table: ParquetTable) -> Any:
+def to_lazy_frame(table: ParquetTable) -> Any:
     """The table as a `LazyFrame` of polars, which reads the columns that a query needs. None if polars cannot do so."""
     polars: Any = importlib.import_module("polars")
     kinds = list(table.schema.types)
@@ -159,10 +166,12 @@ def query_of(table: ParquetTable) -> Any:
         return None
     names = table.columns
 
-    def read(columns: Sequence[str] | None, where: Any, rows: int | None, _: int | None) -> Iterator[Any]:
+    def read_frames(
+        columns: Sequence[str] | None, where: Any, rows: int | None, _: int | None
+    ) -> Iterator[Any]:
         # polars asks for no column if it counts rows, and a frame without columns has none.
         chosen = names if columns is None else list(columns)
-        for part in table.select(chosen or names[:1]).tables():
+        for part in table.select(chosen or names[:1]).iter_batches():
             frame = polars.from_arrow(part)
             if rows is not None:
                 frame = frame.head(rows)
@@ -173,4 +182,4 @@ def query_of(table: ParquetTable) -> Any:
 
     plugins: Any = importlib.import_module("polars.io.plugins")
     schema = polars.from_arrow(table.schema.empty_table()).schema
-    return plugins.register_io_source(read, schema=schema)
+    return plugins.register_io_source(read_frames, schema=schema)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
-from comity.steps.tables.pandas_types import pa, pc, schema_metadata
+from comity.steps.tables.pandas_types import get_schema_metadata, pa, pc
 
 _SCAN_ROWS: Final = 65_536
 """Rows whose times are compared at once."""
@@ -44,16 +44,16 @@ class ParquetReader:
 
     def __init__(self, source: Any, times: Int96ScanResult | None = None) -> None:
         self._source, self._times = source, times
-        self._file = self._opened("ns")
+        self._file = self._open_file("ns")
         self.rows = int(self._file.metadata.num_rows)
 
-    def _opened(self, unit: str) -> Any:
+    def _open_file(self, unit: str) -> Any:
         parquet: Any = importlib.import_module("pyarrow.parquet")
         return parquet.ParquetFile(self._source, pre_buffer=False, coerce_int96_timestamp_unit=unit)
 
     @cached_property
-    def _coarse(self) -> Any:
-        return self._opened("us")
+    def _microsecond_file(self) -> Any:
+        return self._open_file("us")
 
     @property
     def names(self) -> list[str]:
@@ -67,28 +67,30 @@ class ParquetReader:
     @property
     def schema(self) -> Any:
         schema = self._file.schema_arrow
-        for name in self.times.far:
-            schema = schema.set(schema.get_field_index(name), self._coarse.schema_arrow.field(name))
+        for name in self.int96_scan.far:
+            schema = schema.set(schema.get_field_index(name), self._microsecond_file.schema_arrow.field(name))
         return schema
 
     @property
-    def times(self) -> Int96ScanResult:
+    def int96_scan(self) -> Int96ScanResult:
         if self._times is None:
-            self._times = self._scanned()
+            self._times = self._scan_int96_columns()
         return self._times
 
-    def _scanned(self) -> Int96ScanResult:
+    def _scan_int96_columns(self) -> Int96ScanResult:
         if all(column.physical_type != "INT96" for column in self._file.schema):
             return Int96ScanResult(frozenset(), has_nanoseconds=False)
-        fields = zip(self._file.schema_arrow, self._coarse.schema_arrow, strict=True)
+        fields = zip(self._file.schema_arrow, self._microsecond_file.schema_arrow, strict=True)
         names = [fine.name for fine, coarse in fields if fine.type != coarse.type]
         far, has_nanoseconds = set[str](), False
-        for batches in self._both_readings(_SCAN_ROWS, names, names):
+        for batches in self._iter_batches_in_both_units(_SCAN_ROWS, names, names):
             for name in names:
-                for fine, coarse in zip(*(_times_in(batch[name]) for batch in batches), strict=True):
+                for fine, coarse in zip(
+                    *(_iter_timestamp_arrays(batch[name]) for batch in batches), strict=True
+                ):
                     if fine.type == coarse.type:
                         continue
-                    rest = _rest(fine, coarse)
+                    rest = _compute_nanosecond_remainder(fine, coarse)
                     has_nanoseconds |= bool(pc.any(pc.not_equal(rest, 0)).as_py())
                     whole = pc.divide(pc.subtract(fine.cast(pa.int64()), rest), 1_000)
                     is_other = pc.not_equal(whole, coarse.cast(pa.int64()))
@@ -96,12 +98,12 @@ class ParquetReader:
                         far.add(name)
         return Int96ScanResult(frozenset(far), has_nanoseconds)
 
-    def _both_readings(
+    def _iter_batches_in_both_units(
         self, rows: int, columns: Sequence[str] | None, coarse_columns: Sequence[str]
     ) -> Iterator[tuple[Any, Any]]:
         """The same rows in nanoseconds and in microseconds. Arrow's batches of other columns may end elsewhere."""
-        coarse = self._coarse.iter_batches(batch_size=rows, columns=coarse_columns)
-        waiting = pa.Table.from_batches([], self._coarse.schema_arrow).select(coarse_columns)
+        coarse = self._microsecond_file.iter_batches(batch_size=rows, columns=coarse_columns)
+        waiting = pa.Table.from_batches([], self._microsecond_file.schema_arrow).select(coarse_columns)
         for batch in self._file.iter_batches(batch_size=rows, columns=columns):
             while len(waiting) < len(batch):
                 waiting = pa.concat_tables(
@@ -110,41 +112,45 @@ class ParquetReader:
             yield pa.Table.from_batches([batch]), waiting.slice(0, len(batch))
             waiting = waiting.slice(len(batch))
 
-    def _far_among(self, columns: Sequence[str] | None) -> list[str]:
-        return sorted(name for name in self.times.far if columns is None or name in columns)
+    def _find_out_of_range_columns(self, columns: Sequence[str] | None) -> list[str]:
+        return sorted(name for name in self.int96_scan.far if columns is None or name in columns)
 
     def read(self, columns: Sequence[str] | None = None) -> Any:
         """All rows as an Arrow table, of all columns or of some."""
-        table, far = self._file.read(columns=columns), self._far_among(columns)
-        return _with_far_times(table, self._coarse.read(columns=far).select(far)) if far else table
+        table, far = self._file.read(columns=columns), self._find_out_of_range_columns(columns)
+        return (
+            _replace_out_of_range_columns(table, self._microsecond_file.read(columns=far).select(far))
+            if far
+            else table
+        )
 
-    def batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[Any]:
+    def iter_batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[Any]:
         """The rows as record batches of at most so many rows."""
-        if far := self._far_among(columns):
-            for fine, coarse in self._both_readings(rows, columns, far):
-                yield from _with_far_times(fine, coarse).to_batches()
+        if far := self._find_out_of_range_columns(columns):
+            for fine, coarse in self._iter_batches_in_both_units(rows, columns, far):
+                yield from _replace_out_of_range_columns(fine, coarse).to_batches()
         else:
             yield from self._file.iter_batches(batch_size=rows, columns=columns)
 
-    def dataset(self, schema: Any) -> Any:
+    def to_arrow_dataset(self, schema: Any) -> Any:
         """Some columns as a dataset of Arrow. It reads on demand, unless the file needs both units of time."""
         datasets: Any = importlib.import_module("pyarrow.dataset")
-        if self.times.far and self.times.has_nanoseconds:
+        if self.int96_scan.far and self.int96_scan.has_nanoseconds:
             return datasets.dataset(self.read(schema.names).select(schema.names))
-        form = datasets.ParquetFileFormat(coerce_int96_timestamp_unit="us" if self.times.far else "ns")
+        form = datasets.ParquetFileFormat(coerce_int96_timestamp_unit="us" if self.int96_scan.far else "ns")
         return datasets.FileSystemDataset([form.make_fragment(self._source)], schema, form)
 
 
-def microsecond_options() -> Any:
+def build_microsecond_read_options() -> Any:
     """The options for a library that reads files itself, and whose times all have microseconds."""
     return importlib.import_module("pyarrow.dataset").ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
 
-def with_spark_zone(table: Any, schema: Any) -> Any:
+def restore_spark_time_zones(table: Any, schema: Any) -> Any:
     """A table whose instants have the zone UTC. INT96 has no zone, but Spark's notes in a file's `schema` tell them."""
     instants: list[str] = []
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        fields = json.loads(schema_metadata(schema)[_SPARK_SCHEMA])["fields"]
+        fields = json.loads(get_schema_metadata(schema)[_SPARK_SCHEMA])["fields"]
         instants = [field["name"] for field in fields if field["type"] == "timestamp"]
     for place, field in enumerate(table.schema):
         if field.name in instants and pa.types.is_timestamp(field.type):
@@ -154,30 +160,30 @@ def with_spark_zone(table: Any, schema: Any) -> Any:
     return table
 
 
-def _times_in(column: Any) -> Iterator[Any]:
+def _iter_timestamp_arrays(column: Any) -> Iterator[Any]:
     """The times of a column, also those inside of its lists, structures and maps."""
     kind = column.type
     if pa.types.is_timestamp(kind):
         yield column
     elif pa.types.is_struct(kind):
         for child in column.flatten():
-            yield from _times_in(child)
+            yield from _iter_timestamp_arrays(child)
     elif pa.types.is_map(kind):
-        yield from _times_in(column.cast(pa.list_(kind.field(0))))
+        yield from _iter_timestamp_arrays(column.cast(pa.list_(kind.field(0))))
     elif kind.num_fields:
-        yield from _times_in(pc.list_flatten(column))
+        yield from _iter_timestamp_arrays(pc.list_flatten(column))
 
 
-def _rest(fine: Any, coarse: Any) -> Any:
+def _compute_nanosecond_remainder(fine: Any, coarse: Any) -> Any:
     """The nanoseconds beyond the microseconds. Both sides overflow alike, so the result holds for every year."""
     return pc.subtract(fine.cast(pa.int64()), pc.multiply(coarse.cast(pa.int64()), 1_000))
 
 
-def _with_far_times(table: Any, coarse: Any) -> Any:
+def _replace_out_of_range_columns(table: Any, coarse: Any) -> Any:
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
         times, fine = column, table[field.name]
         if pa.types.is_timestamp(field.type):
-            is_negative = pc.equal(_rest(fine, column), _NEGATIVE_REST)
+            is_negative = pc.equal(_compute_nanosecond_remainder(fine, column), _NEGATIVE_REST)
             times = pc.if_else(is_negative, fine.cast(field.type, safe=False), column)
         table = table.set_column(table.schema.get_field_index(field.name), field, times)
     return table

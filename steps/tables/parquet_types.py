@@ -32,7 +32,7 @@ def is_interval(kind: Any) -> bool:
     return getattr(kind, "extension_name", "") == "pandas.interval"
 
 
-def is_plain_extension(kind: Any) -> bool:
+def is_plain_extension_type(kind: Any) -> bool:
     """Check for a UUID, period, or interval. Unlike other extension types, these contain nothing but their values."""
     name = getattr(kind, "extension_name", "")
     if name in ("pandas.period", "pandas.interval"):
@@ -56,7 +56,7 @@ def has_special_categories(kind: Any) -> bool:
     """Check for a dictionary whose extension type or time zone Arrow would lose in Parquet or pandas."""
     if not pa.types.is_dictionary(kind):
         return False
-    return is_plain_extension(kind.value_type) or bool(getattr(kind.value_type, "tz", None))
+    return is_plain_extension_type(kind.value_type) or bool(getattr(kind.value_type, "tz", None))
 
 
 def to_stored_field(field: Any) -> Any:
@@ -70,54 +70,54 @@ def to_stored_field(field: Any) -> Any:
 def to_stored_values(array: Any) -> Any:
     """Decode special categories. Intervals get float ends, because pandas misreads a missing integer interval."""
     categories = array.dictionary
-    if _has_integer_ends(categories.type):
-        categories = _cast_ends(categories, pa.float64())
+    if _has_integer_bounds(categories.type):
+        categories = _cast_interval_bounds(categories, pa.float64())
     return categories.take(array.indices)
 
 
-def _has_integer_ends(kind: Any) -> bool:
+def _has_integer_bounds(kind: Any) -> bool:
     return is_interval(kind) and bool(pa.types.is_integer(kind.subtype))
 
 
-def _cast_ends(intervals: Any, subtype: Any) -> Any:
+def _cast_interval_bounds(intervals: Any, subtype: Any) -> Any:
     kind = intervals.type.__class__(subtype, intervals.type.closed)
     return kind.wrap_array(intervals.storage.cast(kind.storage_type))
 
 
-def describe_types(table: Any) -> dict[str, str]:
+def build_type_hint_metadata(table: Any) -> dict[str, str]:
     """Return the metadata that `restore_types` needs for a table. Most tables need none."""
     hints = {
-        name: hint for name in table.column_names if (hint := _describe_column(table[name])) != _TypeHint()
+        name: hint for name in table.column_names if (hint := _build_type_hint(table[name])) != _TypeHint()
     }
     return {TYPE_HINTS.decode(): msgspec.json.encode(hints).decode()} if hints else {}
 
 
-def _describe_column(column: Any) -> _TypeHint:
+def _build_type_hint(column: Any) -> _TypeHint:
     is_dictionary = pa.types.is_dictionary(column.type)
     kind = column.type.value_type if is_dictionary else column.type
     in_seconds = (pa.types.is_timestamp(kind) or pa.types.is_time32(kind)) and kind.unit == "s"
-    if is_dictionary and _can_list(kind):
+    if is_dictionary and _can_store_categories(kind):
         with contextlib.suppress(pa.ArrowException):
             if len(categories := unify_categories(column).dictionary) <= _CATEGORIES_MAX:
-                lists = [part.cast(pa.string()).to_pylist() for part in split_values(categories)]
-                return _TypeHint(in_seconds, lists, column.type.ordered, _has_integer_ends(kind))
+                lists = [part.cast(pa.string()).to_pylist() for part in split_into_primitives(categories)]
+                return _TypeHint(in_seconds, lists, column.type.ordered, _has_integer_bounds(kind))
     return _TypeHint(in_seconds)
 
 
-def _can_list(kind: Any) -> bool:
-    return bool(pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or is_plain_extension(kind))
+def _can_store_categories(kind: Any) -> bool:
+    return bool(pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or is_plain_extension_type(kind))
 
 
-def split_values(array: Any) -> list[Any]:
+def split_into_primitives(array: Any) -> list[Any]:
     """Return arrays that Arrow can hash and print exactly: both ends of intervals, and times as integers."""
     if is_interval(array.type):
-        return [part for end in array.storage.flatten() for part in split_values(end)]
+        return [part for end in array.storage.flatten() for part in split_into_primitives(end)]
     if isinstance(array.type, pa.BaseExtensionType):
         return [array.storage]
     return [array.view(f"int{array.type.bit_width}") if pa.types.is_temporal(array.type) else array]
 
 
-def _join_values(parts: list[Any], kind: Any) -> Any:
+def _join_primitives(parts: list[Any], kind: Any) -> Any:
     """Reverse `split_values`."""
     if is_interval(kind):
         ends = [part.view(kind.subtype) for part in parts]
@@ -125,7 +125,7 @@ def _join_values(parts: list[Any], kind: Any) -> Any:
     return kind.wrap_array(parts[0]) if isinstance(kind, pa.BaseExtensionType) else parts[0].view(kind)
 
 
-def restore_types(table: Any) -> Any:
+def apply_type_hints(table: Any) -> Any:
     """Apply and remove a table's type hints. Hints that are malformed or don't fit the values are ignored."""
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
     if TYPE_HINTS not in metadata:
@@ -134,7 +134,7 @@ def restore_types(table: Any) -> Any:
     with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
         hints = msgspec.json.decode(metadata.pop(TYPE_HINTS), type=dict[str, _TypeHint])
     for position, field in enumerate(table.schema):
-        if field.name in hints and _can_list(field.type):
+        if field.name in hints and _can_store_categories(field.type):
             with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
                 column = _restore_column(table.column(position), hints[field.name])
                 table = table.set_column(position, field.with_type(column.type), column)
@@ -148,22 +148,22 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
         column = column.cast(pa.time32("s"))
     if not hint.categories:
         return column
-    parts = split_values(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
+    parts = split_into_primitives(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
     listed = [
         pa.array(texts, pa.string()).cast(part.type)
         for texts, part in zip(hint.categories, parts, strict=True)
     ]
-    indices = pc.index_in(_number_values(parts, listed), _number_values(listed, listed))
-    categories = _join_values(listed, column.type)
+    indices = pc.index_in(_encode_as_integers(parts, listed), _encode_as_integers(listed, listed))
+    categories = _join_primitives(listed, column.type)
     if hint.has_integer_ends and is_interval(column.type):
-        categories = _cast_ends(categories, pa.int64())
+        categories = _cast_interval_bounds(categories, pa.int64())
     in_pandas = pa.table({"": categories}).to_pandas()[""]
     if indices.null_count != column.null_count or in_pandas.hasnans or not in_pandas.is_unique:
         return column
     return pa.DictionaryArray.from_arrays(indices, categories, ordered=hint.is_ordered)
 
 
-def _number_values(parts: list[Any], listed: list[Any]) -> Any:
+def _encode_as_integers(parts: list[Any], listed: list[Any]) -> Any:
     """Return one number per value, from the positions of its parts in `listed`, or null if a part is not listed."""
     numbers = pa.scalar(0, pa.int64())
     for part, known in zip(parts, listed, strict=True):

@@ -34,17 +34,17 @@ _NAMES_SHARE: Final = 0.75
 """A list of labels mostly has several of one word."""
 
 
-def resemblance(labels: Sequence[str]) -> str:
+def guess_pii_kind(labels: Sequence[str]) -> str:
     """What the different values of a column look like; empty if they look like labels."""
     if any(_TELEPHONE.search(_DATE.sub("", label)) for label in labels):
         return "telephone numbers"
     if any(map(_ADDRESS.search, labels)):
         return "postal addresses"
-    names = sum(map(_is_name, labels))
+    names = sum(map(_looks_like_person_name, labels))
     return PERSONS if names >= max(_NAMES_MIN, _NAMES_SHARE * len(labels)) else ""
 
 
-def _is_name(label: str) -> bool:
+def _looks_like_person_name(label: str) -> bool:
     words = [word for word in label.split() if word not in _PARTICLES]
     return len(words) in _NAME_WORDS and all(
         word[0].isupper() and _NAME_WORD.fullmatch(word) for word in words

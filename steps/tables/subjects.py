@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from comity.node.data_subjects.subject_index import SUBJECTS_MAX, SubjectSet, subject_text
-from comity.steps.tables.arrow import Table, shows_no_value
-from comity.steps.tables.formats import unwritable
+from comity.node.data_subjects.subject_index import SUBJECTS_MAX, SubjectSet, canonicalize_subject
+from comity.steps.tables.arrow import Table, redact_errors
+from comity.steps.tables.formats import build_unwritable_error
 
 NOT_INDEXED: Final = "subjects_not_indexed"
 
 
-@shows_no_value
-def subjects_in(
+@redact_errors
+def collect_subjects(
     column: str, names: Sequence[str], rows_of: Callable[[Sequence[str]], Iterable[Table]]
 ) -> SubjectSet:
     """The distinct subjects of a table with the columns `names`. Rows without a subject are left out.
@@ -26,23 +26,27 @@ def subjects_in(
     """
     prefix = f"The subject column {column!r} (comity/subject)"
     if column not in names:
-        raise unwritable(NOT_INDEXED, f"{prefix} is missing from the table or is withheld by the permit.")
+        raise build_unwritable_error(
+            NOT_INDEXED, f"{prefix} is missing from the table or is withheld by the permit."
+        )
     texts, rows = set[str](), 0
     for table in rows_of([column]):
         rows += table.num_rows
         for value in table.column(column).to_pylist():
-            if (text := subject_text(value)) is None:
-                raise unwritable(
+            if (text := canonicalize_subject(value)) is None:
+                raise build_unwritable_error(
                     NOT_INDEXED, f"{prefix} contains a value that is not a string, integer, or UUID."
                 )
             texts.add(text)
         texts.discard("")
         if len(texts) > SUBJECTS_MAX:
-            raise unwritable(
+            raise build_unwritable_error(
                 NOT_INDEXED,
                 f"{prefix} contains more than {SUBJECTS_MAX} distinct subjects (person IDs). Partition the"
                 " asset.",
             )
     if rows and not texts:
-        raise unwritable(NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit.")
+        raise build_unwritable_error(
+            NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit."
+        )
     return SubjectSet(column, texts)

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from comity.steps.tables import csv_cells
-from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd
-from comity.steps.tables.formats import is_batch_frame, is_spark, is_table
-from comity.steps.tables.open_file import AnyPath, files_below
+from comity.steps.tables.arrow import Table, get_column_names, is_batch_reader, is_lazy_frame, pa, pd
+from comity.steps.tables.formats import is_spark_batch_frame, is_spark_class, is_table
+from comity.steps.tables.open_file import AnyPath, iter_named_files
 from comity.steps.tables.parquet_reader import ParquetReader
 
 _PARQUET: Final = b"PAR1"
@@ -42,27 +42,27 @@ class InspectedTable:
     schemas: Callable[[], Iterable[Any]] | None = None
 
 
-def columns_in(value: Any) -> list[str] | None:
+def find_column_names(value: Any) -> list[str] | None:
     """The names of the columns of a table, of rows with named fields, or of several tables; None for other values.
 
     A named index counts as columns. Nothing is computed.
     """
     if isinstance(value, pd.DataFrame):
-        return [*(str(name) for name in value.index.names if name is not None), *column_names(value)]
-    if is_query(value) or is_reader(value):
-        return list(value.collect_schema().names() if is_query(value) else value.schema.names)
-    if is_table(value) or (is_spark(value.__class__) and hasattr(value.__class__, "columns")):
-        return column_names(value)
-    if is_columnar(value):
+        return [*(str(name) for name in value.index.names if name is not None), *get_column_names(value)]
+    if is_lazy_frame(value) or is_batch_reader(value):
+        return list(value.collect_schema().names() if is_lazy_frame(value) else value.schema.names)
+    if is_table(value) or (is_spark_class(value.__class__) and hasattr(value.__class__, "columns")):
+        return get_column_names(value)
+    if is_columnar_dict(value):
         return list(value)
     if isinstance(value, Mapping):
-        return _all_names(map(columns_in, cast("Mapping[object, object]", value).values()))
+        return _merge_column_names(map(find_column_names, cast("Mapping[object, object]", value).values()))
     if type(value) in (list, tuple):
-        return _all_names(map(_fields_of, value))
+        return _merge_column_names(map(_get_row_field_names, value))
     return None
 
 
-def is_columnar(value: Any) -> bool:
+def is_columnar_dict(value: Any) -> bool:
     """Whether a value is a dict with a list of cells for each column."""
     if type(value) is not dict or not value:
         return False
@@ -73,7 +73,7 @@ def is_columnar(value: Any) -> bool:
     )
 
 
-def _fields_of(row: Any) -> Sequence[str] | None:
+def _get_row_field_names(row: Any) -> Sequence[str] | None:
     kind: Any = row.__class__
     if isinstance(row, Mapping):
         return list(map(str, cast("Mapping[object, object]", row)))
@@ -81,10 +81,10 @@ def _fields_of(row: Any) -> Sequence[str] | None:
         return [*(field.name for field in dataclasses.fields(kind)), *getattr(row, "__dict__", ())]
     if hasattr(kind, "model_fields"):
         return [name for name, _ in row]
-    return columns_in(row) if is_table(row) else getattr(kind, "_fields", None)
+    return find_column_names(row) if is_table(row) else getattr(kind, "_fields", None)
 
 
-def _all_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
+def _merge_column_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
     union: dict[str, None] = {}
     for names in several:
         if names is None:
@@ -93,60 +93,66 @@ def _all_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
     return list(union)
 
 
-def seen_in(value: Any) -> InspectedTable | None:
+def inspect_table_value(value: Any) -> InspectedTable | None:
     """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
     if isinstance(value, os.PathLike):
-        return seen_at(Path(cast("os.PathLike[str]", value)))
+        return inspect_table_path(Path(cast("os.PathLike[str]", value)))
     is_dataset = hasattr(value.__class__, "to_batches") and hasattr(value.__class__, "to_table")
-    names = list(value.schema.names) if is_dataset else columns_in(value)
+    names = list(value.schema.names) if is_dataset else find_column_names(value)
     if names is None:
         return None
 
     @cache
-    def whole() -> Any:
-        if is_spark(value.__class__):
+    def load_table() -> Any:
+        if is_spark_class(value.__class__):
             raise TypeError("cannot load the whole table into memory, because Spark rows are never collected")
         if isinstance(value, pd.DataFrame):
             levels = [name for name in value.index.names if name is not None and name not in value.columns]
             return (value.reset_index(levels) if levels else value).rename(columns=str)
-        return pa.table(value) if is_table(value) or is_reader(value) else pd.DataFrame(value)
+        return pa.table(value) if is_table(value) or is_batch_reader(value) else pd.DataFrame(value)
 
-    def parts(some: Sequence[str]) -> list[Table]:
-        if is_dataset or is_query(value):
+    def read_columns(some: Sequence[str]) -> list[Table]:
+        if is_dataset or is_lazy_frame(value):
             return [value.to_table(list(some)) if is_dataset else pa.table(value.select(some).collect())]
-        table = whole()
+        table = load_table()
         if isinstance(table, pd.DataFrame):
-            return [pa.table({name: array_of(table[name]) for name in some})]
+            return [pa.table({name: convert_series_to_arrow(table[name]) for name in some})]
         return [table.select(some)]
 
-    def rows() -> int:
-        return sum(map(len, parts(names[:1]))) if is_dataset or is_query(value) else len(whole())
+    def count_rows() -> int:
+        return (
+            sum(map(len, read_columns(names[:1])))
+            if is_dataset or is_lazy_frame(value)
+            else len(load_table())
+        )
 
-    def schemas() -> list[Any]:
+    def get_schemas() -> list[Any]:
         return [value.schema if is_dataset else pa.table(value.head(0).collect()).schema]
 
-    if is_batch_frame(value):
-        return InspectedTable(names, cache(value.count), parts, value)
-    return InspectedTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
+    if is_spark_batch_frame(value):
+        return InspectedTable(names, cache(value.count), read_columns, value)
+    return InspectedTable(
+        names, count_rows, read_columns, schemas=get_schemas if is_dataset or is_lazy_frame(value) else None
+    )
 
 
-def with_count(value: Any) -> tuple[Any, Callable[[], int] | None]:
+def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
     """A lazy value for a writer, and a function that counts its rows afterwards; None if the value has no table."""
-    if not is_reader(value):
-        seen = seen_in(value)
+    if not is_batch_reader(value):
+        seen = inspect_table_value(value)
         return value, None if seen is None else seen.rows
     sizes = list[int]()
 
-    def noted(batch: Any) -> Any:
+    def count_batch(batch: Any) -> Any:
         sizes.append(len(batch))
         return batch
 
     # A reader gives its rows once, and the writer may leave some of them.
-    reader = pa.RecordBatchReader.from_batches(value.schema, map(noted, value))
+    reader = pa.RecordBatchReader.from_batches(value.schema, map(count_batch, value))
     return reader, cache(lambda: sum(sizes) + sum(map(len, value)))
 
 
-def array_of(column: Any) -> Any:
+def convert_series_to_arrow(column: Any) -> Any:
     """A column of pandas in Arrow; as texts if its cells have no common type."""
     try:
         return pa.array(column, from_pandas=True)
@@ -155,12 +161,12 @@ def array_of(column: Any) -> Any:
         return pa.array(column.astype(str), pa.string(), mask=column.isna().to_numpy())
 
 
-def seen_at(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
+def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
     """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
     with contextlib.suppress(OSError, pa.ArrowException, ValueError):
-        for below, file in files_below(path):
+        for below, file in iter_named_files(path):
             if below.startswith(_LOGS):
                 return None
             with file.open("rb") as opened:
@@ -170,7 +176,7 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
                 schemas.append(described.footer_schema)
                 columns, count = schemas[-1].names, described.rows
             elif csv and file.suffix.lower() == ".csv":
-                table = _csv_cells(file, None)
+                table = _read_csv_columns(file, None)
                 columns, count = table.column_names, table.num_rows
             elif below and file.name.startswith(("_", ".")):
                 # Marks and checksums of the writer, such as `_SUCCESS`.
@@ -179,30 +185,36 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
                 return None
             # A folder such as `country=NO` holds the value of a column.
             keys = dict(part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
-            files.append((partial(_parquet_cells if is_parquet else _csv_cells, file), columns, keys))
+            files.append(
+                (partial(_read_parquet_columns if is_parquet else _read_csv_columns, file), columns, keys)
+            )
             rows += count
 
-        def parts(wanted: Sequence[str]) -> Iterator[Table]:
+        def read_columns(wanted: Sequence[str]) -> Iterator[Table]:
             for read, in_file, keys in files:
                 table = read([name for name in wanted if name in in_file])
                 for name in (name for name in wanted if name in keys and name not in in_file):
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
-        names = _all_names([*columns, *keys] for _, columns, keys in files)
-        return InspectedTable(names or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+        names = _merge_column_names([*columns, *keys] for _, columns, keys in files)
+        return (
+            InspectedTable(names or (), lambda: rows, read_columns, schemas=lambda: schemas)
+            if files
+            else None
+        )
     return None
 
 
-def _parquet_cells(file: AnyPath, names: Sequence[str]) -> Table:
+def _read_parquet_columns(file: AnyPath, names: Sequence[str]) -> Table:
     with file.open("rb") as opened:
         return ParquetReader(opened).read(list(names))
 
 
-def _csv_cells(file: AnyPath, names: Sequence[str] | None) -> Table:
-    from comity.steps.tables.csv_normalization import with_commas
+def _read_csv_columns(file: AnyPath, names: Sequence[str] | None) -> Table:
+    from comity.steps.tables.csv_normalization import convert_to_utf8_with_commas
 
     with file.open("rb") as opened:
-        frame = csv_cells.text_frame(with_commas(opened.read()))
-    table = pa.table({name: array_of(frame[name]) for name in frame.columns})
+        frame = csv_cells.read_string_frame(convert_to_utf8_with_commas(opened.read()))
+    table = pa.table({name: convert_series_to_arrow(frame[name]) for name in frame.columns})
     return table if names is None else table.select(names)

@@ -34,15 +34,15 @@ class TextBytes:
     def __init__(self, rows: Any) -> None:
         lines = pa.LargeListArray.from_arrays([0, len(rows)], rows)
         joined = pc.binary_join(lines, pa.scalar(_SEPARATOR, pa.large_binary()))[0].as_py()
-        original = b"".join((_SEPARATOR * _MARGIN, _unescaped(joined), _SEPARATOR * _MARGIN))
-        self.data = _normalize(original)
+        original = b"".join((_SEPARATOR * _MARGIN, _decode_escapes(joined), _SEPARATOR * _MARGIN))
+        self.data = _normalize_utf8_typography(original)
         self.signs: Any = np.frombuffer(self.data, "uint8")
-        self.digit = _among(self.signs, "0", "9")
-        self.letter = _among(self.signs | _SPACE, "a", "z")
+        self.digit = _is_in_range(self.signs, "0", "9")
+        self.letter = _is_in_range(self.signs | _SPACE, "a", "z")
         self.in_word = self.digit | self.letter
-        self.unicode_hyphen = _mark_unicode_hyphens(original, self.signs)
+        self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.signs)
 
-    def places(self, *masks: tuple[int, Any]) -> Any:
+    def find_positions(self, *masks: tuple[int, Any]) -> Any:
         """The places at which all masks hold, each at its distance from the place."""
         end = len(self.signs) - _MARGIN
         holds = np.ones(end - _MARGIN, bool)
@@ -50,28 +50,28 @@ class TextBytes:
             holds &= mask[_MARGIN + distance : end + distance]
         return np.flatnonzero(holds) + _MARGIN
 
-    def around_at_signs(self) -> Any:
+    def extract_email_candidates(self) -> Any:
         """The words with an `@`."""
         places: Any = np.flatnonzero(self.signs == ord("@")) if b"@" in self.data else []
-        return self._pieces(places, with_groups=False)
+        return self._extract_words(places, with_groups=False)
 
-    def around_plus_signs(self) -> Any:
+    def extract_phone_candidates(self) -> Any:
         """The words with a `+` before a number, with the groups that follow."""
         if b"+" not in self.data:
-            return self._pieces([], with_groups=True)
-        first = _among(self.signs, "1", "9") | (self.signs == ord("("))
+            return self._extract_words([], with_groups=True)
+        first = _is_in_range(self.signs, "1", "9") | (self.signs == ord("("))
         plus = np.flatnonzero(self.signs == ord("+"))
         spaced = plus[(self.signs[plus + 1] == _SPACE) & first[plus + 2]]
         places = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
         # The preceding word shows whether a free-standing plus sign is part of a sum.
-        return self._pieces(places, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1]))
+        return self._extract_words(places, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1]))
 
-    def around_country_codes(self) -> Any:
+    def extract_iban_candidates(self) -> Any:
         """Return the words that start with a country code and check digits, with the groups that follow."""
         letter, digit = self.letter, self.digit
         may_precede = ~self.in_word
         may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
-        places = self.places((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
+        places = self.find_positions((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
         preceding = np.lib.stride_tricks.sliding_window_view(self.signs, 4)[places - 4] | _SPACE
         places = places[~letter[places - 1] | np.isin(preceding.ravel().view("uint32"), _LABEL_ENDINGS)]
         is_in_path = (self.signs[places - 1] == ord("/")) & (self.signs[places + 4] == ord("/"))
@@ -81,10 +81,14 @@ class TextBytes:
         places = places[digit[places + 2] | (digit[places + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):
             signs = self.signs[places + distance]
-            places = places[self.in_word[places + distance] | _is_whitespace(signs) | _among(signs, "-", "/")]
-        return self._pieces(places, with_groups=True, joined=places + len("DE"), multiline=True)
+            places = places[
+                self.in_word[places + distance] | _is_whitespace(signs) | _is_in_range(signs, "-", "/")
+            ]
+        return self._extract_words(places, with_groups=True, joined=places + len("DE"), multiline=True)
 
-    def _pieces(self, places: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False) -> Any:
+    def _extract_words(
+        self, places: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False
+    ) -> Any:
         """Return the words at some positions, as an Arrow array.
 
         A space ends a word, unless its position is in `joined` or, `with_groups`, at most 11 bytes after a digit.
@@ -109,15 +113,15 @@ class TextBytes:
         return with_gaps.take(np.arange(0, len(bounds), 2))
 
 
-def _among(signs: Any, first: str, last: str) -> Any:
+def _is_in_range(signs: Any, first: str, last: str) -> Any:
     return signs - np.uint8(ord(first)) <= ord(last) - ord(first)
 
 
 def _is_whitespace(signs: Any) -> Any:
-    return (signs == _SPACE) | _among(signs, "\t", "\r")
+    return (signs == _SPACE) | _is_in_range(signs, "\t", "\r")
 
 
-def _mark_unicode_hyphens(original: bytes, normalized: Any) -> Any:
+def _build_unicode_hyphen_mask(original: bytes, normalized: Any) -> Any:
     """Return a mask of the normalized bytes that were Unicode hyphens."""
     spaced = original
     if len(original) != len(normalized):
@@ -125,10 +129,10 @@ def _mark_unicode_hyphens(original: bytes, normalized: Any) -> Any:
             spaced = spaced.replace(hyphen.encode(), b" ")
     if len(spaced) == len(original):
         return np.zeros(len(normalized), bool)
-    return np.frombuffer(_normalize(spaced), "uint8") != normalized
+    return np.frombuffer(_normalize_utf8_typography(spaced), "uint8") != normalized
 
 
-def _unescaped(data: bytes) -> bytes:
+def _decode_escapes(data: bytes) -> bytes:
     """Decode JSON escapes and the `%40` of URLs. Most text has neither."""
     if b"\\" in data:
         # JSON within JSON has doubled its backslashes, once or twice.
@@ -143,7 +147,7 @@ def _unescaped(data: bytes) -> bytes:
     return data
 
 
-def _normalize(data: bytes) -> bytes:
+def _normalize_utf8_typography(data: bytes) -> bytes:
     if any(byte in data for byte in _TYPOGRAPHIC_LEAD_BYTES):
         data = normalize_typography(data.decode(errors="replace")).encode()
     return data

@@ -183,7 +183,7 @@ async def test_data_of_before_enter_lineage_and_are_read(
             "plain/nowhere": (1, "not bound"),
             "plain/source": (1, "bound"),
         }
-        shown = await house.ask(lambda client: client.lineage("plain/file"), "reader")
+        shown = await house.ask(lambda client: client.get_lineage("plain/file"), "reader")
         assert shown["actuations"][0]["adopted"]
         left_out = {each["asset"]: each["why"] for each in report["left_out"]}
         assert list(left_out) == ["plain/all", "plain/never", "forbidden/x", "pooled", "released"]

@@ -11,7 +11,7 @@ import dagster as dg
 import pytest
 import trio
 
-from comity.node.client.audit_mode_file import read_observed
+from comity.node.client.audit_mode_file import read_audit_mode_patterns
 from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS
@@ -76,4 +76,4 @@ def test_a_node_can_begin_in_audit_mode(place: Path) -> None:
     comity(
         "node", "init", "--member", "clinic.example", "--listen", "127.0.0.1:0", "--observe", place / "node"
     )
-    assert read_observed(place / "node").patterns == ("*/**",)
+    assert read_audit_mode_patterns(place / "node").patterns == ("*/**",)

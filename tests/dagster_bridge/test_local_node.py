@@ -20,14 +20,18 @@ from dagster._generate import generate_project
 
 from comity import step
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
-from comity.dagster_bridge.projects.table_discovery import tables_of
-from comity.node.client.local_node import LocalNode, is_development, local_node_for
-from comity.node.coalition.initial_policy import ProjectAsset, proposed_files, write_missing
-from comity.node.dev.lifeline import lifeline_command
-from comity.node.dev.processes import end_processes, start_process
+from comity.dagster_bridge.projects.table_discovery import discover_tables
+from comity.node.client.local_node import LocalNode, find_local_node_for_code, is_development
+from comity.node.coalition.initial_policy import (
+    ProjectAsset,
+    generate_policy_files,
+    write_missing_policy_files,
+)
+from comity.node.dev.lifeline import build_lifeline_command
+from comity.node.dev.processes import start_process, stop_processes
 from comity.node.launching.dagster_webserver import Launch
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
-from comity.steps.node_access.node_location import chosen_place
+from comity.steps.node_access.node_location import resolve_project_node
 from command_line import comity
 from dagster_service import Service
 from houses import short_folder
@@ -275,16 +279,16 @@ def test_an_io_manager_of_one_asset_does_not_stop_the_project_from_loading(proje
 
 def test_rules_that_are_not_in_force_may_govern_any_asset(project: Path) -> None:
     write_rules(project)
-    node = local_node_for(project)
+    node = find_local_node_for_code(project)
     node.home.mkdir(parents=True)
     (node.home / GOVERNED_FILE).write_text('{"member": "local.test", "patterns": ["local.test/released"]}')
-    node.keep_digest(node.rules_digest())
+    node.save_active_digest(node.compute_rules_digest())
     before = read_governed_assets(node)
     write_rules(project, RULES + "forbid(")
     after = read_governed_assets(node)
     assert before is not None
     assert after is not None
-    assert (before.name(["other"]), after.name(["other"])) == (False, True)
+    assert (before.is_any_enforced(["other"]), after.is_any_enforced(["other"])) == (False, True)
 
 
 @pytest.mark.slow
@@ -295,19 +299,19 @@ def test_many_processes_start_one_node(project: Path) -> None:
     started = [subprocess.Popen([sys.executable, "-P", "-c", program]) for _ in range(3)]
     assert [each.wait(60) for each in started] == [0, 0, 0]
     assert len(processes(project.parent)) == 1
-    assert local_node_for(project).log.read_text().count("node_ready") == 1
+    assert find_local_node_for_code(project).log_path.read_text().count("node_ready") == 1
 
 
 @pytest.mark.slow
 def test_a_missing_node_is_no_sign_of_development(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert isinstance(chosen_place(None, project, notebook=False), LocalNode)
+    assert isinstance(resolve_project_node(None, project, notebook=False), LocalNode)
     # A variable that its job could not fill.
     monkeypatch.setenv("COMITY_HOME", "")
-    assert chosen_place(None, project, notebook=False) is None
+    assert resolve_project_node(None, project, notebook=False) is None
     monkeypatch.delenv("COMITY_HOME")
     monkeypatch.delenv("COMITY_LOCAL")
-    assert chosen_place(None, project, notebook=False) is None
-    assert isinstance(chosen_place(None, project, notebook=True), LocalNode)
+    assert resolve_project_node(None, project, notebook=False) is None
+    assert isinstance(resolve_project_node(None, project, notebook=True), LocalNode)
     assert "For local development, set COMITY_LOCAL=1" in errors(run(project))
     assert not (project.parent / "state").exists()
 
@@ -325,9 +329,9 @@ def test_the_rules_are_beside_the_code_or_above_it_in_the_repository(project: Pa
     write_rules(project)
     code = project / "src" / "pipelines"
     code.mkdir(parents=True)
-    assert not local_node_for(code).ruled
+    assert not find_local_node_for_code(code).ruled
     (project / ".git").mkdir()
-    assert local_node_for(code) == LocalNode(project, ruled=True)
+    assert find_local_node_for_code(code) == LocalNode(project, ruled=True)
 
 
 @pytest.mark.slow
@@ -346,17 +350,17 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
     with Path("shop/definitions.py").open("a") as file:
         file.write("\nfrom comity.dagster_bridge import govern\n\ndefs = govern(defs)\n")
     (port,) = free_ports(1)
-    words = lifeline_command(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
+    words = build_lifeline_command(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
     child = start_process("dagster dev", words, project / "daemon.log", os.environ)
     try:
         dagster = Service(project, Path(), port, 0, {"daemon": child.process})
         job = dagster.until(lambda: dagster.web.find("__ASSET_JOB"), "the project to load")
         assert not (project.parent / "state").exists(), "definitions start no node"
         run = dagster.web.launch(Launch(job, ("released",)))
-        assert dagster.run_until(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.tail()
+        assert dagster.run_until(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.format_log_tail()
         assert "names_stay, from the rule names" in comity("why", "released").output
     finally:
-        end_processes([child])
+        stop_processes([child])
 
 
 @pytest.mark.slow
@@ -380,8 +384,8 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
 
     seen: list[tuple[list[str], list[str]]] = []
     definitions = dg.Definitions([people, cleaned, partner_export, received])
-    tables = msgspec.json.decode(msgspec.json.encode(tables_of(definitions)), type=list[ProjectAsset])
-    write_missing(project / "comity", proposed_files(tables, ())[0])
+    tables = msgspec.json.decode(msgspec.json.encode(discover_tables(definitions)), type=list[ProjectAsset])
+    write_missing_policy_files(project / "comity", generate_policy_files(tables, ())[0])
     job = govern(definitions, code_root=project).resolve_implicit_global_asset_job_def()
     for header, kept in (
         (["Email", "contact_email", "Date of Birth", "days"], ["days"]),

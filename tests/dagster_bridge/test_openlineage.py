@@ -15,10 +15,10 @@ from openlineage.client.naming import dataset as official
 
 from api_calls import equip
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate.dbt_models import content_of
+from comity.dagster_bridge.gate.dbt_models import get_model_content
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.dbt.plan import ModelResult
-from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.dataset_names import build_file_dataset_name
 from dagster_runs import run_beside
 from exec_runs import Bench
 from houses import RunningHouse, found, inhabited
@@ -115,18 +115,20 @@ async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
     ],
 )
 def test_files_are_named_as_the_official_client_names_them(path: str, naming: Any) -> None:
-    assert file_dataset(path) == DatasetLocation(naming.get_namespace(), naming.get_name())
+    assert build_file_dataset_name(path) == DatasetLocation(naming.get_namespace(), naming.get_name())
 
 
 @pytest.mark.parametrize("path", ["sftp://user:password@host/a.csv", "/data/\udcff.csv"])
 def test_other_places_are_unknown(path: str) -> None:
-    assert file_dataset(path) is None
+    assert build_file_dataset_name(path) is None
 
 
 @pytest.mark.parametrize("partition", ["", "2026-01-02"])
 def test_the_place_of_a_model_reaches_its_content(partition: str) -> None:
     table = DatasetLocation("postgres://db:5432", "shop.main.a")
     assert (
-        content_of(ModelResult("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition).dataset
+        get_model_content(
+            ModelResult("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition
+        ).dataset
         == table
     )

@@ -10,15 +10,21 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from comity.attestation.policy.engine import CodeFacts, ColumnFacts, ContextFacts, PolicyRequest, evaluate
-from comity.attestation.policy.lint import PolicyNames, lint
-from comity.attestation.policy.rules import compile_rules, schema_text
+from comity.attestation.policy.engine import (
+    CodeFacts,
+    ColumnFacts,
+    ContextFacts,
+    PolicyRequest,
+    evaluate_rules,
+)
+from comity.attestation.policy.lint import PolicyNames, lint_rules
+from comity.attestation.policy.rules import compile_rules, read_cedar_schema
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.protocol.bodies.outcome import Outcome, OutcomeKind, indices_of
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.steps.enforcement.restriction import restricted
+from comity.protocol.bodies.outcome import Outcome, OutcomeKind, convert_ranges_to_indices
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.steps.enforcement.restriction import restrict_table
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "rules.md").read_text()
@@ -48,7 +54,9 @@ def names(tmp_path_factory: pytest.TempPathFactory) -> PolicyNames:
     (folder / "policy.cedar").write_text(block("cedar"))
     (folder / "policy.toml").write_text(block("toml"))
     (folder / "taxonomy.toml").write_text(TAXONOMY_TEMPLATE)
-    return PolicyNames.of(read_policy(folder / "policy.toml").policy, read_taxonomy(folder / "taxonomy.toml"))
+    return PolicyNames.from_policy(
+        read_policy(folder / "policy.toml").policy, read_taxonomy(folder / "taxonomy.toml")
+    )
 
 
 def plain(text: str) -> Any:
@@ -59,7 +67,7 @@ def plain(text: str) -> Any:
 def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts: dict[str, str]) -> Outcome:
     """The outcome for one asset of the page. `facts` are attributes as rules name them, with their values."""
     entry = next(
-        each for each in names.assets or () if pattern_matches(each.pattern, f"clinic.example/{path}")
+        each for each in names.assets or () if matches_pattern(each.pattern, f"clinic.example/{path}")
     )
     classes = {each.name: each.column_class for each in entry.columns}
     context: dict[str, Any] = {
@@ -91,7 +99,7 @@ def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts:
         rows_by=entry.rows_by,
         context=ContextFacts(**context, code=CodeFacts(**code)),
     )
-    said = evaluate(compile_rules(rules), request)
+    said = evaluate_rules(compile_rules(rules), request)
     assert isinstance(said, Outcome), said
     return said
 
@@ -115,10 +123,10 @@ def table_after(
     frame = pd.DataFrame([list(map(plain, row)) for row in values], columns=header)
     said = judged(rules, names, path, header, facts)
     assert said.mode in (OutcomeKind.EXECUTE, OutcomeKind.RESTRICT)
-    allowed = [header[index] for index in sorted(indices_of(said.extent.columns))]
+    allowed = [header[index] for index in sorted(convert_ranges_to_indices(said.extent.columns))]
     obliged = [CodedReason(each.code, dict(each.parameters)) for each in said.obligations]
     permitted = PermittedOutput(path, "", "restrict", allowed, allowed == header, obliged)
-    left: Any = restricted(frame, permitted).table.to_pandas()
+    left: Any = restrict_table(frame, permitted).table.to_pandas()
     return [list(left.columns), *([str(cell) for cell in row] for row in left.itertuples(index=False))]
 
 
@@ -174,14 +182,14 @@ def test_the_rules_are_numbered_in_order() -> None:
     ("title", "rule", "example"), [each[1:] for each in RULES], ids=[r[1] for r in RULES]
 )
 def test_a_rule_does_what_its_example_shows(title: str, rule: str, example: str, names: PolicyNames) -> None:
-    assert [problem.message for problem in lint(block("cedar") + rule, names)] == []
+    assert [problem.message for problem in lint_rules(block("cedar") + rule, names)] == []
     assert example.splitlines() == shown(rule, names, example), title
 
 
 def test_all_attributes_are_listed() -> None:
     cells = re.findall(r"^\| (`.*?) \|", (DOCS / "reference/rule-attributes.md").read_text(), re.MULTILINE)
     listed = {name for cell in cells for name in re.findall(r"`([a-z_.]+)`", cell)}
-    schema = re.sub(r"//.*", "", schema_text())
+    schema = re.sub(r"//.*", "", read_cedar_schema())
     sections = {
         "principal": re.search(r"entity Subject .*?\{(.*?)\}", schema, re.DOTALL),
         "context": re.search(r"type Facts = \{(.*?)\}", schema, re.DOTALL),
@@ -197,4 +205,4 @@ def test_the_policy_of_the_page_on_policies_fits_the_first_rule(tmp_path: Path) 
     (policy,) = re.findall(r"```toml\n(.*?)```", (DOCS / "policies.md").read_text(), re.DOTALL)
     (tmp_path / "policy.toml").write_text(policy)
     (tmp_path / "policy.cedar").write_text(block("cedar") + RULES[0][2])
-    assert read_policy(tmp_path / "policy.toml").problems() == ()
+    assert read_policy(tmp_path / "policy.toml").lint_rules() == ()

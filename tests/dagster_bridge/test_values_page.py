@@ -12,8 +12,8 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate_rules
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import FilterListValues, PermitValues
@@ -21,9 +21,9 @@ from comity.node.coalition.governance_files import read_policy
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.decision_inputs.extracts import EXTRACTS
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.enforcement.checking import require_within, result_in
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
 from comity.steps.tables.formats import UnwritableError
 from world import policy_body
 
@@ -65,20 +65,20 @@ def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> P
     )
     terms = [
         CodedReason(each.code, dict(each.parameters))
-        for each in evaluate(compile_rules(rules(obliges)), request).obligations
+        for each in evaluate_rules(compile_rules(rules(obliges)), request).obligations
     ]
     return PermittedOutput("t", "", "restrict", columns, all_columns=True, obligations=terms, values=VALUES)
 
 
 def changed(obliges: str, **columns) -> dict:
-    return restricted(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
+    return restrict_table(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
 
 
 def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
     entry = AssetRule(
         "*/t", "outgoing", tuple(ColumnClass(name, CLASSES.get(name, "plain")) for name in columns)
     )
-    found = lint(rules(obliges), PolicyNames.of(policy_body(assets=(entry,))))
+    found = lint_rules(rules(obliges), PolicyNames.from_policy(policy_body(assets=(entry,))))
     return [(each.severity, each.code, each.hint) for each in found]
 
 
@@ -101,10 +101,10 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
     assert rows == [row for row in after if row]
     assert problems(obliges, *names) == []
     table = pa.table(made)
-    require_within(result_in(table), permit(obliges, names))
+    require_within_permit(wrap_arrow_table(table), permit(obliges, names))
     if obliges.startswith(("pseudonym", "coarser", "fixed")):
         with pytest.raises(UnwritableError, match="have not been replaced as the permit"):
-            require_within(result_in(pa.table(columns)), permit(obliges, names))
+            require_within_permit(wrap_arrow_table(pa.table(columns)), permit(obliges, names))
 
 
 @pytest.mark.parametrize("line", OBLIGATIONS)
@@ -168,9 +168,9 @@ def test_a_class_becomes_columns_or_nothing_is_written() -> None:
         permit("without_flagged(class=opt_out)", ["id"]),
     ):
         with pytest.raises(UnwritableError, match="the columns with that class are unknown"):
-            restricted(table, unmet)
+            restrict_table(table, unmet)
     with pytest.raises(UnwritableError, match="no such column"):
-        restricted(table, permit("pseudonym(columns=patient_id)", []))
+        restrict_table(table, permit("pseudonym(columns=patient_id)", []))
 
 
 @pytest.mark.parametrize(
@@ -211,14 +211,14 @@ def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
     permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
     permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
     for column in ([hidden, None], [None]):
-        assert not restricted(pa.table({"x": column}), permitted).table.num_rows
+        assert not restrict_table(pa.table({"x": column}), permitted).table.num_rows
     with pytest.raises(UnwritableError, match="the list contains pseudonyms"):
-        restricted(pa.table({"x": [4712]}), permitted)
+        restrict_table(pa.table({"x": [4712]}), permitted)
 
 
 def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
     frame = pd.DataFrame({"x": [4711]})
     frame.attrs["ids"] = [4711]
-    table = restricted(frame, permit("pseudonym(columns=x)", ["x"])).table
-    assert in_kind(table, kind_of(frame)).attrs == {}
+    table = restrict_table(frame, permit("pseudonym(columns=x)", ["x"])).table
+    assert convert_to_kind(table, get_default_table_kind(frame)).attrs == {}
     assert "4711" not in str(table.schema.metadata)

@@ -97,23 +97,23 @@ def test_a_fourth_organization_joins_as_the_page_says(served: ServedDemo, place:
 
 def decided_by_four(newcomer: Terminal, demo: Path) -> None:
     """All four nodes are connected and in the new epoch, and each has voted on the intent of the newcomer."""
-    east = NodeClient.of_home(newcomer.folder / "node", "reader")
+    east = NodeClient.from_directory(newcomer.folder / "node", "reader")
     members = [
-        NodeClient.of_home(demo / name / "node", "reader").within("survival study")
+        NodeClient.from_directory(demo / name / "node", "reader").with_coalition("survival study")
         for name in (DRAFTER, *MEMBERS)
     ]
     for client in (east, *members):
-        until(lambda reader=client: reader.status()["reachable"] == 4, 60, "all four to be connected")
-        said = client.status()
+        until(lambda reader=client: reader.get_status()["reachable"] == 4, 60, "all four to be connected")
+        said = client.get_status()
         assert (said["epoch"], said["quorum"]) == (4, 3)
-    (decision,) = [row for row in east.decisions() if row["member"] == REGISTRY]
-    shown = east.decision(decision["decision"])
+    (decision,) = [row for row in east.list_decisions() if row["member"] == REGISTRY]
+    shown = east.get_decision(decision["decision"])
     assert (shown["outcome"], shown["assets"]) == ("execute", [ENROLMENT])
     assert len({vote["member"] for vote in shown["votes"]}) >= 3
     for client in members:
-        (intent,) = [row for row in client.intents() if row["member"] == REGISTRY]
+        (intent,) = [row for row in client.list_intents() if row["member"] == REGISTRY]
         assert (intent["intent"], intent["own_vote"]) == (shown["intent"], "execute")
-    lineage = east.lineage(ENROLMENT)
+    lineage = east.get_lineage(ENROLMENT)
     assert {each["asset"] for each in lineage["actuations"]} == {
         ENROLMENT,
         *(f"clinic-{name}.example/released" for name in ("north", "south")),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.dev.lifeline import END_S, lifeline_command, signal_group
+from comity.node.dev.lifeline import END_S, build_lifeline_command, signal_process_group
 from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 from demo_main.accounts import Account, choose_accounts, may_read
 from demo_main.processes import DemoError, Supervisor
@@ -58,7 +58,7 @@ def wait_for_end(pid: int, within_s: float = 3 * END_S) -> None:
 @LINUX_ONLY
 def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)
-    child = int(running.line(10))
+    child = int(running.read_line(10))
     supervisor.end_all()
     wait_for_end(child)
     assert running.process.poll() == -signal.SIGKILL
@@ -67,7 +67,7 @@ def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) 
 @LINUX_ONLY
 def test_a_killed_one_takes_its_family_along(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)
-    child = int(running.line(10))
+    child = int(running.read_line(10))
     supervisor.kill(running)
     wait_for_end(child)
 
@@ -75,7 +75,7 @@ def test_a_killed_one_takes_its_family_along(supervisor: Supervisor, tmp_path: P
 @pytest.mark.slow
 @LINUX_ONLY
 def test_processes_end_with_a_demo_that_is_killed(tmp_path: Path) -> None:
-    words = lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
+    words = build_lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
     program = f"""
 import pathlib, sys
 from demo_main.accounts import Account
@@ -126,22 +126,22 @@ in_child(run)
             wait_for_end(pid)
         finally:
             worker.kill()
-            signal_group(worker.pid, signal.SIGKILL)
+            signal_process_group(worker.pid, signal.SIGKILL)
 
 
 def test_a_process_that_ends_early_is_named_with_its_log(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
-    assert running.line(10) == b"one"
+    assert running.read_line(10) == b"one"
     with pytest.raises(
         ChildProcessFailedError, match=r"a shell exited unexpectedly\. Last lines of .*/log:\n  no such thing"
     ):
-        running.line(10)
+        running.read_line(10)
 
 
 def test_silence_has_a_deadline(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "exec sleep 600")
     with pytest.raises(ChildProcessFailedError, match="produced no output within"):
-        running.line(0.05)
+        running.read_line(0.05)
 
 
 def test_a_program_that_does_not_end_is_ended(supervisor: Supervisor, tmp_path: Path) -> None:

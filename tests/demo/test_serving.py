@@ -99,7 +99,7 @@ async def test_without_a_browser_the_officer_approves_by_the_command(
 
         said = await trio.to_thread.run_sync(approve)
         assert "approves with `comity approve`" in said
-        decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
+        decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
         assert (decided.outcome, decided.intent) == ("execute", asked.intent)
 
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.policy.nesting_guard import on_deep_stack
+from comity.attestation.policy.nesting_guard import run_on_deep_stack
 from comity.attestation.state_machines.requester import RevoteRequested
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
-from comity.protocol.bodies.outcome import indices_of
+from comity.protocol.bodies.outcome import convert_ranges_to_indices
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.envelope import SignedRecord
 from demo_main.phases_governing import changed_policy
@@ -110,20 +110,20 @@ def approved(world: World, intent: SignedRecord, who: str) -> Any:
     world.tell(world[SOUTH].approve(who, intent))
     requester, now = world[INSTITUTE].requester, START + 2
     world.carry(requester, requester.handle(now, RevoteRequested(intent.id)), now, frozenset())
-    return requester.tracked(intent.id)
+    return requester.get_tracked_intent(intent.id)
 
 
 def test_the_rules_have_no_problems() -> None:
     source = read_policy(SITE / "policy.toml")
     taxonomy = read_taxonomy(SITE / "taxonomy.toml")
-    assert on_deep_stack(lambda: source.problems(taxonomy)) == ()
+    assert run_on_deep_stack(lambda: source.lint_rules(taxonomy)) == ()
 
 
 def test_released_is_restricted(world: World) -> None:
     _, tracked = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
     (claim,) = tracked.permit.body.claims
     columns = columns_of(world, "*/released")
-    assert tuple(columns[i] for i in sorted(indices_of(claim.extent.columns))) == RELEASED
+    assert tuple(columns[i] for i in sorted(convert_ranges_to_indices(claim.extent.columns))) == RELEASED
     (obligation,) = claim.obligations
     assert (obligation.code, obligation.parameters) == ("min_group_rows", {"column": "inst", "rows": 5})
 

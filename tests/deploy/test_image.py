@@ -25,7 +25,7 @@ import pytest
 import yaml
 from packaging.utils import canonicalize_name
 
-from comity.node.node_dir.config import CONFIG_BYTES_MAX, config_in
+from comity.node.node_dir.config import CONFIG_BYTES_MAX, parse_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.toml_document import parse_toml
 from command_line import problem_of
@@ -281,7 +281,7 @@ def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
     assert not problem_of(init)
     settings = "\n".join([f'member = "{NORTH}"', f'node = "spiffe://{NORTH}/node/n1"', *EXAMPLES[-3:]])
-    config = config_in(parse_toml(settings, CONFIG_BYTES_MAX, "node.toml"))
+    config = parse_config(parse_toml(settings, CONFIG_BYTES_MAX, "node.toml"))
     words = shlex.split(init)
     listens = {"partners": words[words.index("--listen") + 1], "workers": config.workers_listen}
     assert listens == {each["name"]: f"0.0.0.0:{each['containerPort']}" for each in NODE["ports"]}

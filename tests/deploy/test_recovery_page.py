@@ -35,7 +35,11 @@ def test_the_page_is_reached_from_the_page_on_operating() -> None:
 def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
     with short_folder() as place:
         old, new = found(place, (NORTH,))[NORTH], NodeDirectory(place / "new")
-        words = {"/backups/comity.backup": place / "backup", "DIR": new.path, "FILE": old.key("organization")}
+        words = {
+            "/backups/comity.backup": place / "backup",
+            "DIR": new.path,
+            "FILE": old.get_key_path("organization"),
+        }
 
         def run(line: str, *more: object) -> str:
             return comity(*(words.get(word, word) for word in shlex.split(line)[1:]), *more).output
@@ -46,6 +50,6 @@ def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
         assert "comity node restore --confirm" in run(doctor)
         run(confirm)
         assert "comity node restore --confirm" not in run(doctor)
-        new.key("node").unlink()
+        new.get_key_path("node").unlink()
         run(commands_in(section("Lost key"))[-1], "--home", new.path)
         assert "ERROR" not in run(doctor)

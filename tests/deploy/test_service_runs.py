@@ -92,7 +92,7 @@ class Machine:
     def metrics(self) -> set[str]:
         """The series that the node serves, as their catalogue names them."""
         home = NodeDirectory(Path(f"/proc/{self.first}/root{HOME}"))
-        token = home.token("reader").read_text().strip()
+        token = home.get_token_path("reader").read_text().strip()
         lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
         status, text = http_get(str(home.socket), "\r\n".join([*lines, "", ""]))
         assert status == HTTPStatus.OK

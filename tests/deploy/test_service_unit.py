@@ -17,7 +17,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from comity.node.cli.operating.node_detach_and_stop import logout_warnings
+from comity.node.cli.operating.node_detach_and_stop import get_logout_warnings
 from comity.node.clock import SystemClock
 from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.maintenance.doctor_machine import check_service_unit
@@ -208,11 +208,11 @@ def test_a_node_says_that_it_serves_lives_and_ends(place: Path, ear: socket.sock
 def test_a_detached_node_warns_if_a_logout_ends_it(
     tmp_path: Path, main: str, drop_in: str, *, warns: bool
 ) -> None:
-    assert logout_warnings(tmp_path) == []
+    assert get_logout_warnings(tmp_path) == []
     (folder := tmp_path / "etc/systemd/logind.conf.d").mkdir(parents=True)
     folder.with_name("logind.conf").write_text(f"[Login]\nKillExcludeUsers=\n{main}\n")
     (folder / "site.conf").write_text(f"[Login]\n{drop_in}\n")
-    assert bool(logout_warnings(tmp_path)) == warns
+    assert bool(get_logout_warnings(tmp_path)) == warns
 
 
 def test_an_abstract_name_is_told_too() -> None:
@@ -220,18 +220,18 @@ def test_an_abstract_name_is_told_too() -> None:
         heard.bind("")  # The system gives it an abstract name.
         heard.settimeout(10)
         name = heard.getsockname()[1:].decode()
-        SystemdNotifier.of_environment({"NOTIFY_SOCKET": f"@{name}"}).ready("well")
+        SystemdNotifier.from_environment({"NOTIFY_SOCKET": f"@{name}"}).notify_ready("well")
         assert said(heard) == "READY=1\nSTATUS=well"
 
 
 async def test_signs_of_life_come_twice_in_the_managers_patience(
     ear: socket.socket, place: Path, autojump_clock: MockClock
 ) -> None:
-    readiness = SystemdNotifier.of_environment(
+    readiness = SystemdNotifier.from_environment(
         {"NOTIFY_SOCKET": str(place / "notify"), "WATCHDOG_USEC": "60000000"}
     )
     with trio.move_on_after(95):
-        await readiness.watch()
+        await readiness.send_watchdog_pings()
     ear.setblocking(False)
     assert [said(ear) for _ in range(4)] == ["WATCHDOG=1"] * 4
     with pytest.raises(BlockingIOError):
@@ -239,21 +239,21 @@ async def test_signs_of_life_come_twice_in_the_managers_patience(
 
 
 async def test_without_a_manager_nobody_is_told() -> None:
-    readiness = SystemdNotifier.of_environment({"WATCHDOG_USEC": "60000000"})
-    readiness.ready("well")
-    readiness.stopping()
+    readiness = SystemdNotifier.from_environment({"WATCHDOG_USEC": "60000000"})
+    readiness.notify_ready("well")
+    readiness.notify_stopping()
     with trio.fail_after(1):
-        await readiness.watch()
+        await readiness.send_watchdog_pings()
 
 
 @pytest.mark.slow
 def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> None:
-    SystemdNotifier.of_environment({"NOTIFY_SOCKET": str(place / "gone")}).ready("well")
+    SystemdNotifier.from_environment({"NOTIFY_SOCKET": str(place / "gone")}).notify_ready("well")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deaf:
         deaf.bind(str(place / "deaf"))
-        readiness = SystemdNotifier.of_environment({"NOTIFY_SOCKET": str(place / "deaf")})
+        readiness = SystemdNotifier.from_environment({"NOTIFY_SOCKET": str(place / "deaf")})
         for _ in range(2_000):
-            readiness.stopping()
+            readiness.notify_stopping()
 
 
 @pytest.mark.parametrize(
@@ -270,4 +270,4 @@ def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> N
 )
 def test_variables_of_no_manager_are_refused(variables: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
-        SystemdNotifier.of_environment(variables)
+        SystemdNotifier.from_environment(variables)

@@ -16,9 +16,9 @@ from comity.gossip.handshake_rates import (
     TRIES_MAX,
     HandshakeRateLimiter,
 )
-from comity.gossip.invitees import guest_key
+from comity.gossip.invitees import derive_invitee_key
 from comity.gossip.libp2p_host import ACCEPT_PAUSE_S, ACCEPTS_MAX, HANDSHAKE_BYTES_MAX, READ_COST_BYTES
-from comity.gossip.libp2p_invitees import visit
+from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.gossip.transport import Peer
 from floods import AT_ONCE, MANY, ONE, Flood, connect_from
 from roads import DEADLINE_S, Road, seed_of
@@ -31,22 +31,24 @@ async def echo(*words: Any) -> bytes:
 def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
     now = 0.0
     gate = HandshakeRateLimiter(lambda: now)
-    gate.note_member("127.0.0.1")
+    gate.record_member_address("127.0.0.1")
     admitted = 0
     for now in range(10):  # noqa: B007  the gate reads it
-        admitted += sum(gate.admits(source) for source in MANY * TRIES_MAX)
-        assert gate.admits("127.0.0.1")
+        admitted += sum(gate.try_admit_connection(source) for source in MANY * TRIES_MAX)
+        assert gate.try_admit_connection("127.0.0.1")
     assert admitted <= 2 * (HANDSHAKES_BURST + 9 * HANDSHAKES_PER_S)
-    assert gate.admits("127.0.0.2")
-    assert not gate.admits(MANY[0])
+    assert gate.try_admit_connection("127.0.0.2")
+    assert not gate.try_admit_connection(MANY[0])
 
 
 def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_is_one() -> None:
     gate = HandshakeRateLimiter(lambda: 0.0)
-    assert sum(gate.admits(f"2001:db8::{n:x}") for n in range(100)) == TRIES_MAX + HANDSHAKES_BURST
+    assert (
+        sum(gate.try_admit_connection(f"2001:db8::{n:x}") for n in range(100)) == TRIES_MAX + HANDSHAKES_BURST
+    )
     for number in range(SOURCES_MAX + 1):
-        gate.admits(f"2001:db8:{number:x}::1")
-        gate.note_member(f"2001:db9:{number:x}::1")
+        gate.try_admit_connection(f"2001:db8:{number:x}::1")
+        gate.record_member_address(f"2001:db9:{number:x}::1")
     assert len(gate._tries) <= SOURCES_MAX
     assert len(gate._members) == handshake_rates.PEERS_MAX
 
@@ -57,7 +59,7 @@ async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery:
     north, south = await road.start("north", echo), await road.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
     inviter: Any = north.transport
-    await nursery.start(inviter.receive, guest_key(seed), echo)
+    await nursery.start(inviter.receive, derive_invitee_key(seed), echo)
     flood = Flood("handshakes", ONE, parse_address(north.peer.addresses[0])[2], north.key)
     began = trio.current_time()
     async with trio.open_nursery() as flooding:
@@ -66,7 +68,7 @@ async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery:
             while flood.tried < 5 * AT_ONCE:
                 await trio.lowlevel.checkpoint()
         south.transport.set_peers([north.peer])
-        async with visit(seed, north.key, north.peer.addresses) as ask:
+        async with connect_to_inviter(seed, north.key, north.peer.addresses) as ask:
             assert await ask(b"here", timeout_s=DEADLINE_S) == b"here"
         await south.sees(north)
         flooding.cancel_scope.cancel()

@@ -9,7 +9,14 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.gossip.gossip import BURST, HEARD_MAX, GossipInbox, RateLimiter, interval_s, pace_taken
+from comity.gossip.gossip import (
+    BURST,
+    HEARD_MAX,
+    GossipInbox,
+    RateLimiter,
+    compute_accepted_message_rate,
+    compute_publish_interval_s,
+)
 from comity.gossip.transport import Peer
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -45,7 +52,7 @@ async def in_line(road: Road, *names: str) -> list[Site]:
 async def test_everyone_hears_over_others(gossiping: Road, nursery: trio.Nursery) -> None:
     sites = await in_line(gossiping, "north", "south", "board", "institute")
     ears = [Ear(site, nursery) for site in sites]
-    assert sites[3].name not in sites[0].transport.connected()
+    assert sites[3].name not in sites[0].transport.get_connected_peers()
     said = await until_heard(sites[0], ears[3], b"from the end")
     for ear in ears[1:]:
         assert (await ear.hears(said)).author == sites[0].name
@@ -82,10 +89,10 @@ async def test_an_earlier_listener_finds_its_channel_at_its_end(gossiping: Road)
 
 def test_who_does_not_listen_loses_the_newest() -> None:
     listener = GossipInbox()
-    listener.tell("a", b"before anybody listens")
-    channel = listener.heard()
+    listener.deliver_message("a", b"before anybody listens")
+    channel = listener.subscribe_to_messages()
     for number in range(HEARD_MAX + 3):
-        listener.tell("a", b"%d" % number)
+        listener.deliver_message("a", b"%d" % number)
     assert listener.dropped == 3
     assert [channel.receive_nowait().payload for _ in range(HEARD_MAX)] == [
         b"%d" % n for n in range(HEARD_MAX)
@@ -102,16 +109,16 @@ def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> Non
     taken = 0
     for pause in pauses:
         now[0] += pause
-        taken += allowance.take("a", pace_taken(nodes))
-    assert taken <= BURST + now[0] * pace_taken(nodes) + 1e-6
+        taken += allowance.try_acquire("a", compute_accepted_message_rate(nodes))
+    assert taken <= BURST + now[0] * compute_accepted_message_rate(nodes) + 1e-6
 
 
 def test_one_authors_flood_costs_no_other_its_word() -> None:
     allowance = RateLimiter(lambda: 0.0)
-    assert [allowance.take("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
-    assert allowance.take("quiet", 1.0)
+    assert [allowance.try_acquire("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
+    assert allowance.try_acquire("quiet", 1.0)
 
 
 def test_all_together_keep_the_pace() -> None:
     for nodes in (1, 2, 7, 13, 100):
-        assert nodes / interval_s(nodes) <= NOTICES_PER_S + 1e-9
+        assert nodes / compute_publish_interval_s(nodes) <= NOTICES_PER_S + 1e-9

@@ -12,12 +12,12 @@ from libp2p.pubsub.pb import rpc_pb2
 
 from comity.gossip import libp2p_gossip
 from comity.gossip.libp2p_gossip import IDS_MAX, NAMED_MAX, PARTS_MAX
-from comity.gossip.libp2p_host import peer_id_of
+from comity.gossip.libp2p_host import derive_peer_id
 from ears import TOPIC, echo, port
 from roads import DEADLINE_S, Road, key_of
 
-LIAR = peer_id_of(key_of("liar"))
-AUTHOR = peer_id_of(key_of("north"))
+LIAR = derive_peer_id(key_of("liar"))
+AUTHOR = derive_peer_id(key_of("north"))
 
 
 class Router:

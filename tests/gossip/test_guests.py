@@ -10,9 +10,15 @@ import trio
 import trio.testing
 
 from comity.gossip import libp2p_invitees
-from comity.gossip.invitees import InviteeRequestError, InviteeRequestSender, guest_key
-from comity.gossip.libp2p_host import HANDSHAKE_BYTES_MAX, READ_COST_BYTES, new_host, peer_id_of, running
-from comity.gossip.libp2p_invitees import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, visit
+from comity.gossip.invitees import InviteeRequestError, InviteeRequestSender, derive_invitee_key
+from comity.gossip.libp2p_host import (
+    HANDSHAKE_BYTES_MAX,
+    READ_COST_BYTES,
+    build_host,
+    derive_peer_id,
+    run_host,
+)
+from comity.gossip.libp2p_invitees import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, connect_to_inviter
 from comity.gossip.transport import ConnectionFault
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -40,7 +46,9 @@ class Invitation:
             transport: Any = self.north.transport
             via = self.south.name if self.is_relayed else None
             with trio.CancelScope() as self.scope:
-                await transport.receive(guest_key(seed), backwards, via, task_status=task_status)
+                await transport.serve_invitee(
+                    derive_invitee_key(seed), backwards, via, task_status=task_status
+                )
 
         return await self.nursery.start(receive)
 
@@ -48,8 +56,8 @@ class Invitation:
         self, seed: bytes = SEED, host: str = "north"
     ) -> AbstractAsyncContextManager[InviteeRequestSender]:
         if self.is_relayed:
-            return visit(seed, key_of(host), self.south.peer.addresses, self.south.key)
-        return visit(seed, key_of(host), self.north.peer.addresses)
+            return connect_to_inviter(seed, key_of(host), self.south.peer.addresses, self.south.key)
+        return connect_to_inviter(seed, key_of(host), self.north.peer.addresses)
 
     async def fault(self, seed: bytes = SEED, host: str = "north") -> ConnectionFault | None:
         try:
@@ -104,12 +112,12 @@ async def test_a_wrong_secret_a_wrong_key_and_a_stopped_node_are_told_apart(invi
 @only_direct
 async def test_a_guest_gets_no_connection_of_a_member(invitation: Invitation) -> None:
     door = invitation.north
-    host = new_host(SEED, "noise")
+    host = build_host(SEED, "noise")
     swarm: Any = host.get_network()
-    swarm.members = frozenset({peer_id_of(door.key)})
-    async with running(host, swarm, ()):
+    swarm.members = frozenset({derive_peer_id(door.key)})
+    async with run_host(host, swarm, ()):
         with pytest.raises(TransportError, match="mux"):
-            await swarm.dial(door.peer.addresses[0], peer_id_of(door.key))
+            await swarm.dial(door.peer.addresses[0], derive_peer_id(door.key))
 
 
 @pytest.mark.slow
@@ -123,11 +131,11 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
         )
         for _ in range(GUEST_CONNECTIONS_MAX + 1)
     ]
-    oldest, *_, newest = [await guest.open() for guest in guests]
+    oldest, *_, newest = [await guest.open_connection() for guest in guests]
     began = trio.current_time()
     async with trio.open_nursery() as nursery:
         for guest in guests[1:] * 3:
-            nursery.start_soon(lambda guest=guest: guest.ask(b"a", timeout_s=DEADLINE_S))
+            nursery.start_soon(lambda guest=guest: guest.send_request(b"a", timeout_s=DEADLINE_S))
     # Load can only make this longer.
     assert trio.current_time() - began >= 2 * 3 * GUEST_CONNECTIONS_MAX / libp2p_invitees.GUEST_TURNS_PER_S
     await newest.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
@@ -160,7 +168,7 @@ async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
     monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
     south, answers = invitation.south, b""
     guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
-    pipe = await guest.open()
+    pipe = await guest.open_connection()
     await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
     with suppress(TransportError):
         while True:

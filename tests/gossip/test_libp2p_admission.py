@@ -9,12 +9,12 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.peer.id import ID
 from libp2p.pubsub.pb import rpc_pb2
 
-from comity.gossip.gossip import BURST, interval_s, topic_of
+from comity.gossip.gossip import BURST, build_coalition_topic, compute_publish_interval_s
 from comity.gossip.libp2p_admission import ENVELOPE_BYTES_MAX, FORWARDED_BURST, MessageAdmission
 from comity.protocol.limits import NOTICE_BYTES_MAX
 from roads import seed_of
 
-TOPIC = topic_of(bytes(32))
+TOPIC = build_coalition_topic(bytes(32))
 KEYS = {name: create_new_key_pair(seed_of(name)) for name in ("north", "south", "liar")}
 IDS = {name: ID.from_pubkey(keys.public_key) for name, keys in KEYS.items()}
 
@@ -22,10 +22,10 @@ IDS = {name: ID.from_pubkey(keys.public_key) for name, keys in KEYS.items()}
 class Coalition:
     """Three nodes that know each other."""
 
-    def name_of(self, peer_id: ID) -> str | None:
+    def get_peer_name(self, peer_id: ID) -> str | None:
         return next((name for name, each in IDS.items() if each == peer_id), None)
 
-    def nodes(self) -> int:
+    def count_nodes(self) -> int:
         return len(IDS)
 
 
@@ -47,7 +47,7 @@ def admission(clock: list[float]) -> MessageAdmission:
 
 
 def test_a_message_of_the_longest_sort_is_well_formed() -> None:
-    assert admission([0.0]).well_formed(said())
+    assert admission([0.0]).is_well_formed(said())
 
 
 @pytest.mark.parametrize(
@@ -63,14 +63,14 @@ def test_a_message_of_the_longest_sort_is_well_formed() -> None:
     ],
 )
 def test_what_breaks_a_bound_is_not_well_formed(fields: dict[str, object]) -> None:
-    assert not admission([0.0]).well_formed(said("north", **fields))
+    assert not admission([0.0]).is_well_formed(said("north", **fields))
 
 
 def test_a_field_that_nobody_knows_lengthens_no_message() -> None:
     # Field 15, of bytes.
     longer = rpc_pb2.Message.FromString(said(data=b"x").SerializeToString() + b"\x7a\x80\x08" + bytes(1_024))
     assert len(longer.data) == 1
-    assert not admission([0.0]).well_formed(longer)
+    assert not admission([0.0]).is_well_formed(longer)
 
 
 @pytest.mark.slow
@@ -79,14 +79,16 @@ def test_at_its_pace_an_author_is_heard_whatever_others_forward(between: list[tu
     clock = [0.0]
     ours = admission(clock)
     for forged, late in between:
-        verified = sum(ours.worth_verifying(IDS["liar"]) for _ in range(forged))
+        verified = sum(ours.try_acquire_forwarder_quota(IDS["liar"]) for _ in range(forged))
         assert verified <= FORWARDED_BURST
-        clock[0] += interval_s(len(IDS)) * (1 + late)
-        assert ours.worth_verifying(IDS["north"])
-        assert ours.at_pace(said())
+        clock[0] += compute_publish_interval_s(len(IDS)) * (1 + late)
+        assert ours.try_acquire_forwarder_quota(IDS["north"])
+        assert ours.try_acquire_author_quota(said())
 
 
 def test_an_author_is_taken_at_its_pace() -> None:
     ours = admission([0.0])
-    assert [ours.at_pace(said()) for _ in range(2 * BURST)] == [True] * BURST + [False] * BURST
-    assert ours.at_pace(said("south"))
+    assert [ours.try_acquire_author_quota(said()) for _ in range(2 * BURST)] == [True] * BURST + [
+        False
+    ] * BURST
+    assert ours.try_acquire_author_quota(said("south"))

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from comity.gossip.gossip import topic_of
+from comity.gossip.gossip import build_coalition_topic
 from comity.gossip.libp2p_gossip import PROTOCOLS, GossipSettings
-from comity.gossip.libp2p_host import peer_id_of
+from comity.gossip.libp2p_host import derive_peer_id
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer, RequestError, RequestHandler
 from comity.protocol.errors import TransportError
@@ -39,14 +39,14 @@ async def started(nursery: trio.Nursery, name: str, coalition: bytes | None, **m
 
 async def asked(transport: Libp2pTransport) -> bytes:
     with trio.fail_after(DEADLINE_S), transport.subscribe() as events:
-        while not transport.connected():
+        while not transport.get_connected_peers():
             await events.receive()
     return await transport.request(name_of("hub"), b"", timeout_s=DEADLINE_S)
 
 
 async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> None:
     hub = await started(nursery, "hub", FIRST)
-    second = hub.for_coalition(SECOND, answering(b"second"))
+    second = hub.with_coalition(SECOND, answering(b"second"))
     await nursery.start(second.run)
     hub.set_peers([Peer(name_of("north"), key_of("north"), ())])
     second.set_peers([Peer(name_of(name), key_of(name), ()) for name in ("south", "earlier")])
@@ -54,20 +54,20 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
     north = await started(nursery, "north", FIRST)
     south = await started(nursery, "south", SECOND)
     earlier = await started(nursery, "earlier", None)
-    others = [north.for_coalition(each, answering(b"")) for each in (SECOND, UNKNOWN)]
+    others = [north.with_coalition(each, answering(b"")) for each in (SECOND, UNKNOWN)]
     for transport in others:
         await nursery.start(transport.run)
     for transport in (*others, north, south, earlier):
         transport.set_peers(dialled)
 
     assert [await asked(each) for each in (north, south, earlier)] == [b"first", b"second", b"second"]
-    await trio.to_thread.run_sync(eventually, lambda: all(each.faults() for each in others))
+    await trio.to_thread.run_sync(eventually, lambda: all(each.get_peer_faults() for each in others))
     # A stranger cannot tell a coalition of the node from one that does not exist.
-    real, unknown = (each.faults()[name_of("hub")] for each in others)
+    real, unknown = (each.get_peer_faults()[name_of("hub")] for each in others)
     assert real == unknown
     with pytest.raises(RequestError):
         await others[0].request(name_of("hub"), b"", timeout_s=0.2)
-    assert name_of("north") not in second.connected()
+    assert name_of("north") not in second.get_connected_peers()
 
 
 async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: trio.Nursery) -> None:
@@ -75,10 +75,10 @@ async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: tri
     joined = {"hub": (FIRST, SECOND), "both": (SECOND, FIRST), "south": (SECOND,), "earlier": (FIRST,)}
     nodes = {}
     for name, (first, *others) in joined.items():
-        gossip = GossipSettings(topic_of(first), 10**18)
+        gossip = GossipSettings(build_coalition_topic(first), 10**18)
         nodes[name, first] = await started(nursery, name, None if name == "earlier" else first, gossip=gossip)
         for coalition_id in others:
-            nodes[name, coalition_id] = nodes[name, first].for_coalition(coalition_id, answering(b""))
+            nodes[name, coalition_id] = nodes[name, first].with_coalition(coalition_id, answering(b""))
             await nursery.start(nodes[name, coalition_id].run)
     for (name, coalition), transport in nodes.items():
         peers = [n for n, c in nodes if c == coalition and n != name]
@@ -90,10 +90,12 @@ async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: tri
         await until_heard(sites["both", coalition], ears[other, coalition], coalition)
         await until_heard(sites[other, coalition], ears["both", coalition], coalition + b"back")
     assert all(each.payload.startswith(key[1]) for key, ear in ears.items() for each in ear.heard)
-    assert all(set(each.gossip.running.peer_topics) == {topic_of(key[1])} for key, each in nodes.items())
+    assert all(
+        set(each.gossip.running.peer_topics) == {build_coalition_topic(key[1])} for key, each in nodes.items()
+    )
     await until_heard(sites["both", FIRST], ears["hub", FIRST], FIRST + b"named")
 
     # A member of one coalition that asks for the gossip of the other is turned away.
-    stranger = nodes["south", SECOND].for_coalition(FIRST, answering(b""))
+    stranger = nodes["south", SECOND].with_coalition(FIRST, answering(b""))
     with pytest.raises(TransportError, match="does not recognize this node"):
-        await stranger.gossip.host.new_stream(peer_id_of(key_of("hub")), PROTOCOLS)
+        await stranger.gossip.host.new_stream(derive_peer_id(key_of("hub")), PROTOCOLS)

@@ -52,9 +52,9 @@ from comity.gossip.libp2p_host import (
     MembersSwarm,
     MuxedByteStream,
     PeerId,
-    new_host,
-    peer_id_of,
-    running,
+    build_host,
+    derive_peer_id,
+    run_host,
 )
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.streams import RequestStream
@@ -186,7 +186,7 @@ async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutt
 
 @pytest.mark.slow
 async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutter) -> None:
-    victim = peer_id_of(key_of("south"))
+    victim = derive_peer_id(key_of("south"))
     default = new_default_host(key_pair=create_new_key_pair(seed_of("west")), transports=[TrackedTcp()])
     attacker = impostor_of(key_of("south"))
     assert isinstance(default, BasicHost)
@@ -197,7 +197,7 @@ async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutte
 
     north = await noise.start("north", echo)
     north.transport.set_peers([Peer(name_of("south"), key_of("south"))])
-    ours = PeerInfo(peer_id_of(north.key), [Multiaddr(address) for address in north.peer.addresses])
+    ours = PeerInfo(derive_peer_id(north.key), [Multiaddr(address) for address in north.peer.addresses])
     with trio.fail_after(DEADLINE_S), pytest.raises(SwarmException):
         await attacker.connect(ours)
     assert isinstance(north.transport, Libp2pTransport)
@@ -305,11 +305,11 @@ async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) ->
         await swarm.auto_connector.maybe_connect()
     assert swarm.get_connections(b.get_id()), mended("the dials below no watermark")
 
-    host = new_host(seed_of("north"), "noise")
+    host = build_host(seed_of("north"), "noise")
     ours = host.get_network()
     assert isinstance(ours, MembersSwarm)
     ours.members = frozenset({b.get_id()})
-    async with running(host, ours, []):
+    async with run_host(host, ours, []):
         # Let its own round at the start pass: it knows nobody yet.
         await trio.testing.wait_all_tasks_blocked()
         host.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
@@ -365,12 +365,12 @@ async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(noise: Road,
     north, south = await noise.pair(echo, echo)
     visitor = Peer(name_of("visitor"), key_of("visitor"))
     north.transport.set_peers([south.peer, visitor])
-    ours = peer_id_of(north.key)
+    ours = derive_peer_id(north.key)
     stream = await speak_no_utf8(dialling, Multiaddr(north.peer.addresses[0]), ours)
     with trio.fail_after(DEADLINE_S), contextlib.suppress(StreamError):
         while await stream.read(100):
             pass
-    assert await north.ask(south, b"still") == b"still"
+    assert await north.request_cosignature(south, b"still") == b"still"
     with pytest.raises(StreamFailure):
         await attacker.new_stream(ours, [TProtocol("/none")])
 
@@ -424,7 +424,7 @@ class Tape(ISecureConn):
 
 def taped() -> tuple[Tape, YamuxStream]:
     tape = Tape()
-    conn = Yamux(tape, peer_id_of(key_of("south")))
+    conn = Yamux(tape, derive_peer_id(key_of("south")))
     stream = YamuxStream(1, conn, is_initiator=True)
     stream.send_window = 1 << 20
     conn.streams[1] = stream
@@ -448,7 +448,7 @@ async def test_nearly_every_read_sends_a_window_update(monkeypatch: pytest.Monke
 
     tape, stream = taped()
     ours = MuxedByteStream(NetStream(stream, None, None))
-    await ours.widen()
+    await ours.widen_receive_window()
     for _ in range(1_100):
         arrive()
         assert await ours.read() == bytes(1_000)

@@ -13,7 +13,7 @@ import trio
 
 from comity.gossip import libp2p_files, libp2p_transport
 from comity.gossip.libp2p_files import FILES, WINDOW_BYTES_MIN
-from comity.gossip.libp2p_host import peer_id_of
+from comity.gossip.libp2p_host import derive_peer_id
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
@@ -61,7 +61,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def started(nursery: trio.Nursery, name: str, **more) -> Site:
     transport = Libp2pTransport(seed_of(name), ["/ip4/127.0.0.1/tcp/0"], echo, Random(name), **more)
-    transport.serve_files(part)
+    transport.set_file_handler(part)
     site = Site(name, transport, lambda: transport.addresses)
     await nursery.start(site.run)
     return site
@@ -112,7 +112,7 @@ class Link:
             return near
 
         north, south = await started(nursery, "north", proxy=connect), await started(nursery, "south")
-        south.transport.serve_files(handler)
+        south.transport.set_file_handler(handler)
         introduce([north], south)
         await north.sees(south)
         return north, south
@@ -144,9 +144,9 @@ class Link:
 async def test_files_have_a_handler_of_their_own(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await fails(RequestFailureReason.FAILED, fetch(north, south))
-    south.transport.serve_files(part)
+    south.transport.set_file_handler(part)
     assert await fetch(north, south, b"first") == b"first" + PART
-    assert await north.ask(south, b"vote") == b"vote"
+    assert await north.request_cosignature(south, b"vote") == b"vote"
     await fails(
         RequestFailureReason.NOT_A_MEMBER, north.transport.request_files(name_of("other"), b"", timeout_s=1)
     )
@@ -154,12 +154,12 @@ async def test_files_have_a_handler_of_their_own(road: Road) -> None:
 
 async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
     north, south = await road.pair(echo, echo)
-    south.transport.serve_files(held := Held())
+    south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         for _ in range(40):
             nursery.start_soon(fetch, north, south)
         await until(lambda: len(held.arrived) >= FILE_REQUESTS_MAX)
-        assert await north.ask(south, b"vote") == b"vote"
+        assert await north.request_cosignature(south, b"vote") == b"vote"
         assert len(held.arrived) == FILE_REQUESTS_MAX
         held.released.set()
     assert len(held.arrived) == 40
@@ -167,7 +167,7 @@ async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
 
 async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    south.transport.serve_files(held := Held())
+    south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         for _ in range(FILE_REQUESTS_MAX):
             nursery.start_soon(fetch, north, south)
@@ -176,18 +176,18 @@ async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(n
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fetch, north, south, b"later")
         for _ in range(5):
-            await north.ask(south, b"vote")
+            await north.request_cosignature(south, b"vote")
         assert b"later" not in held.arrived
         held.released.set()
 
 
 async def test_timeouts_end_the_stream_and_keep_the_connection(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    south.transport.serve_files(Held())
+    south.transport.set_file_handler(Held())
     events = north.transport.subscribe()
     for _ in range(FILE_REQUESTS_MAX):
         await fails(RequestFailureReason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
-    south.transport.serve_files(part)
+    south.transport.set_file_handler(part)
     assert await fetch(north, south) == PART
     assert [event.up for event in drain(events)] == [True]
 
@@ -209,7 +209,7 @@ async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.
         transfer.start_soon(fetch, north, south)
         await until(lambda: link.passed > 4 * WINDOW_BYTES_MIN)
         assert link.most_queued < 2.5 * WINDOW_BYTES_MIN
-        assert await north.ask(south, b"vote") == b"vote"
+        assert await north.request_cosignature(south, b"vote") == b"vote"
         transfer.cancel_scope.cancel()
 
 
@@ -219,7 +219,7 @@ async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
 ) -> None:
     sites = await (behind_hub(nursery, agrees=True) if is_relayed else noise.pair(echo, echo))
     north, south = sites[:2]
-    south.transport.serve_files(part)
+    south.transport.set_file_handler(part)
     events, rng = north.transport.subscribe(), Random(1)
     for _ in range(25):
         async with trio.open_nursery() as transfer:
@@ -228,7 +228,7 @@ async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
             for _ in range(rng.randrange(200)):
                 await trio.lowlevel.checkpoint()
             south.transport._contacts[north.name].sending_files[is_relayed].cancel()
-        assert await north.ask(south, b"vote") == b"vote"
+        assert await north.request_cosignature(south, b"vote") == b"vote"
     assert all(event.up for event in drain(events))
 
 
@@ -239,7 +239,7 @@ async def _fetch_for_ever(asker: Site, other: Site) -> bytes:
 
 async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    south.transport.serve_files(held := Held())
+    south.transport.set_file_handler(held := Held())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fails, RequestFailureReason.CLOSED, fetch(north, south))
         await until(lambda: held.arrived)
@@ -247,7 +247,7 @@ async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(nois
     await north.sees(south, up=False)
     await fails(RequestFailureReason.UNREACHABLE, fetch(north, south))
     south = await noise.start("south", echo, again=south)
-    south.transport.serve_files(part)
+    south.transport.set_file_handler(part)
     south.transport.set_peers([north.peer])
     await north.sees(south)
     assert await fetch(north, south) == PART
@@ -259,21 +259,21 @@ async def test_an_earlier_release_is_unsupported(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
     south.transport._host.remove_stream_handler(FILES)
     await fails(RequestFailureReason.UNSUPPORTED, fetch(north, south))
-    assert await north.ask(south, b"vote") == b"vote"
+    assert await north.request_cosignature(south, b"vote") == b"vote"
 
 
 async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: trio.Nursery) -> None:
     first, second = bytes([1]) * 32, bytes([2]) * 32
     north, south = [await started(nursery, name, coalition=first) for name in ("north", "south")]
     introduce([north], south)
-    asker, server = (site.transport.for_coalition(second, echo) for site in (north, south))
-    server.serve_files(held := Held())
+    asker, server = (site.transport.with_coalition(second, echo) for site in (north, south))
+    server.set_file_handler(held := Held())
     held.released.set()
     asker.set_peers([south.peer])
     server.set_peers([north.peer])
     for transport in (asker, server):
         await nursery.start(transport.run)
-    await until(lambda: asker.connected() and north.transport.connected())
+    await until(lambda: asker.connected() and north.transport.get_connected_peers())
     assert await asker.request_files(south.name, b"second", timeout_s=DEADLINE_S) == b"second"
     assert await fetch(north, south) == PART
     server.set_peers([])
@@ -289,15 +289,15 @@ async def test_the_asker_sends_nothing_through_a_relay_that_has_not_agreed(
     north, south, hub = await behind_hub(nursery, agrees=False)
     monkeypatch.setattr(libp2p_files, "open_stream", None)
     assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
-    assert north.transport.unwilling_relays() == {south.name: hub.name}
-    assert await north.ask(south, b"vote") == b"vote"
+    assert north.transport.get_peers_without_file_relay() == {south.name: hub.name}
+    assert await north.request_cosignature(south, b"vote") == b"vote"
 
 
 async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nursery: trio.Nursery) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
-    south.transport.serve_files(held := Held())
+    south.transport.set_file_handler(held := Held())
     consents = north.transport._shared.consents
-    await consents.agrees(peer_id_of(hub.key))
+    await consents.query_consent(derive_peer_id(hub.key))
     consents._answers.update(dict.fromkeys(consents._answers, True))
     assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
     assert held.arrived == []
@@ -305,16 +305,16 @@ async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nurs
 
 async def test_files_take_the_relay_that_agrees_while_votes_take_another(nursery: trio.Nursery) -> None:
     north, south, hub = await behind_hub(nursery, agrees=False)
-    await until(north.transport.unwilling_relays)
+    await until(north.transport.get_peers_without_file_relay)
     willing = await started(nursery, "willing", relays_files=True)
     introduce([north, south], hub, willing)
     for end in (north, south):
         await willing.sees(end)
         await end.sees(willing)
-    assert north.transport.unwilling_relays() == {}
+    assert north.transport.get_peers_without_file_relay() == {}
     assert await fetch(north, south) == PART
     assert await fetch(south, north) == PART
-    assert north.transport.relayed() == {south.name: hub.name}
+    assert north.transport.get_relayed_peers() == {south.name: hub.name}
     await willing.stop()
-    await until(north.transport.unwilling_relays)
+    await until(north.transport.get_peers_without_file_relay)
     assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name

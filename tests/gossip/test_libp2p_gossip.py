@@ -17,10 +17,10 @@ from libp2p.pubsub.validators import signature_validator
 from libp2p.utils import encode_varint_prefixed
 
 from comity.gossip import libp2p_admission, libp2p_gossip
-from comity.gossip.gossip import BURST, pace_taken
+from comity.gossip.gossip import BURST, compute_accepted_message_rate
 from comity.gossip.libp2p_admission import FORWARDED_BURST, SEEN_NS
 from comity.gossip.libp2p_gossip import RPC_BYTES_MAX, OneTopicRouter
-from comity.gossip.libp2p_host import foreign_errors
+from comity.gossip.libp2p_host import translate_libp2p_errors
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.protocol.errors import TransportError
 from ears import TOPIC, Ear, echo, port, until_heard
@@ -46,7 +46,7 @@ async def offers(site: Site, other: Site, *protocols: str) -> str | None:
     """What a node agrees to speak of these."""
     host = transport(site)._host
     try:
-        with foreign_errors("a stream"):
+        with translate_libp2p_errors("a stream"):
             stream = await host.new_stream(
                 transport(other)._host.get_id(),
                 [TProtocol(protocol) for protocol in protocols],
@@ -161,7 +161,7 @@ async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery
     stream = await meshsub(liar, south)
     for rpc in LIES[lie](transport(liar)._host.get_id().to_bytes()):
         await say(stream, rpc)
-    assert await liar.ask(south, b"still") == b"still"
+    assert await liar.request_cosignature(south, b"still") == b"still"
     await until_heard(north, ear, b"after")
     assert {m.author for m in ear.heard} == {north.name}
     assert port(south).failures == 0
@@ -191,17 +191,17 @@ async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_
     began = trio.current_time()
     for number in range(400):
         await say(stream, signed_by("liar", number))
-    assert await liar.ask(south, b"still") == b"still"
+    assert await liar.request_cosignature(south, b"still") == b"still"
     await until_heard(north, ear, b"after")
     taken = [m.payload for m in ear.heard if m.author == liar.name]
-    assert 0 < len(taken) <= BURST + (trio.current_time() - began) * pace_taken(3)
+    assert 0 < len(taken) <= BURST + (trio.current_time() - began) * compute_accepted_message_rate(3)
     assert len(taken) < 400
 
 
 @pytest.fixture
 def no_more_than_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     """No allowance grows again, so that what is left of it can be counted."""
-    monkeypatch.setattr(libp2p_admission, "pace_taken", lambda _nodes: 0.0)
+    monkeypatch.setattr(libp2p_admission, "compute_accepted_message_rate", lambda _nodes: 0.0)
     monkeypatch.setattr(libp2p_admission, "FORWARDED_PER_S", 0)
 
 
@@ -327,7 +327,7 @@ async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nurs
 async def test_a_message_that_is_too_long_ends_its_stream_only(noise: Road, nursery: trio.Nursery) -> None:
     south, liar, _, stream = await beside_a_liar(noise, nursery)
     await stream.write(encode_varint_prefixed(b"\0" * (RPC_BYTES_MAX + 1))[: RPC_BYTES_MAX // 2])
-    assert await liar.ask(south, b"still") == b"still"
+    assert await liar.request_cosignature(south, b"still") == b"still"
     assert port(south).failures == 0
 
 
@@ -372,7 +372,7 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
         while not port(south).failures:
             await trio.testing.wait_all_tasks_blocked(0.01)
     assert failed == ["failed"]
-    assert await north.ask(south, b"still") == b"still"
+    assert await north.request_cosignature(south, b"still") == b"still"
     await until_heard(north, ear, b"after")
 
 

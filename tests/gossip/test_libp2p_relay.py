@@ -18,8 +18,8 @@ from libp2p.custom_types import TProtocol
 from libp2p.network.connection.exceptions import RawConnError
 
 from comity.gossip import libp2p_host, libp2p_relay, libp2p_transport
-from comity.gossip.libp2p_host import BufferedSocket, MuxedByteStream, peer_id_of
-from comity.gossip.libp2p_relay import RELAY, RELAYED, Circuit, direct, open_stream
+from comity.gossip.libp2p_host import BufferedSocket, MuxedByteStream, derive_peer_id
+from comity.gossip.libp2p_relay import RELAY, RELAYED, Circuit, get_direct_connection, open_stream
 from comity.gossip.libp2p_transport import RIVALRIES_MIN, Libp2pTransport
 from comity.gossip.transport import Peer, RequestError
 from comity.protocol.errors import TransportError
@@ -77,7 +77,9 @@ def introduce(ends: list[Site], *relays: Site) -> None:
 
 
 async def through(relay: str, *ends: Site) -> None:
-    await until(lambda: all(a.transport.relayed().get(b.name) == relay for a, b in permutations(ends, 2)))
+    await until(
+        lambda: all(a.transport.get_relayed_peers().get(b.name) == relay for a, b in permutations(ends, 2))
+    )
 
 
 async def never_read(_stream: object) -> None:
@@ -95,8 +97,8 @@ def meddle(monkeypatch: pytest.MonkeyPatch, change: Callable[[bytes], bytes]) ->
     """Let the relay `hub` change the bytes that it passes on."""
 
     async def copy_to(self: Circuit, other: Circuit) -> None:
-        is_hub = self._pipe._muxed.conn.secured_conn.get_local_peer() == peer_id_of(key_of("hub"))
-        await self._pipe.widen()
+        is_hub = self._pipe._muxed.conn.secured_conn.get_local_peer() == derive_peer_id(key_of("hub"))
+        await self._pipe.widen_receive_window()
         with suppress(RawConnError):
             while True:
                 data = await self.read()
@@ -109,11 +111,11 @@ async def asks(
     asker: Site, other: Site, named: Site, *, protocol: TProtocol = RELAY
 ) -> MuxedByteStream | None:
     """Name a peer on a new stream. Returns the stream if a handshake begins on it."""
-    swarm, other_id = inside(asker)._swarm, peer_id_of(other.key)
-    conn = direct(swarm, other_id) or swarm.get_connections(other_id)[-1]
+    swarm, other_id = inside(asker)._swarm, derive_peer_id(other.key)
+    conn = get_direct_connection(swarm, other_id) or swarm.get_connections(other_id)[-1]
     with suppress(TransportError):
         pipe = MuxedByteStream(await open_stream(conn, [protocol]))
-        await pipe.write(peer_id_of(named.key).to_bytes())
+        await pipe.write(derive_peer_id(named.key).to_bytes())
         if b"/multistream" in await pipe.read():
             return pipe
     return None
@@ -128,9 +130,9 @@ async def test_members_meet_through_the_one_that_can_be_reached(
     introduce(ends, hub)
     await through(hub.name, *ends)
     for end in ends:
-        assert (end.transport.dialled(), end.transport.faults()) == ({hub.name}, {})
-        assert await end.ask(ends[ends.index(end) - 1], b"hello", PATIENCE_S) == b"hello"
-    assert (hub.transport.relayed(), hub.transport.dialled()) == ({}, frozenset())
+        assert (end.transport.get_dialed_peers(), end.transport.get_peer_faults()) == ({hub.name}, {})
+        assert await end.request_cosignature(ends[ends.index(end) - 1], b"hello", PATIENCE_S) == b"hello"
+    assert (hub.transport.get_relayed_peers(), hub.transport.get_dialed_peers()) == ({}, frozenset())
 
 
 async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
@@ -144,11 +146,11 @@ async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     introduce([north, south], hub)
     await through(hub.name, north, south)
     longest = (b"a secret" * FRAME_BYTES_MAX)[:FRAME_BYTES_MAX]
-    assert await north.ask(south, longest, PATIENCE_S) == longest
+    assert await north.request_cosignature(south, longest, PATIENCE_S) == longest
     speaker, listener = inside(north).gossip, inside(south).gossip
     assert speaker is not None
     assert listener is not None
-    heard = listener.heard()
+    heard = listener.subscribe_to_messages()
     await until(lambda: speaker.publish(b"a secret notice") or heard.statistics().current_buffer_used)
     assert len(seen) > 2 * FRAME_BYTES_MAX
     assert not any(word in seen for word in (b"a secret", b"/comity/", b"/meshsub"))
@@ -170,11 +172,11 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
     for _ in range(RIVALRIES_MIN + 1):
         await through(hub.name, north, south)
         with pytest.raises(RequestError, match="closed"):
-            await north.ask(south, bytes(3_000), PATIENCE_S)
+            await north.request_cosignature(south, bytes(3_000), PATIENCE_S)
     await through(hub.name, north, south)
     assert received == []
     for end in (north, south):
-        assert (end.transport.faults(), end.transport.has_twin()) == ({}, False)
+        assert (end.transport.get_peer_faults(), end.transport.has_duplicate_key()) == ({}, False)
 
 
 @pytest.mark.quick
@@ -194,7 +196,7 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
     circuits = tuple(inside(south)._shared.circuits._held.values())
     with pytest.raises(RequestError, match="closed"):
         # The last twelve bytes, as many as a header has, travel in a second Noise message.
-        await north.ask(south, bytes(65_508), PATIENCE_S)
+        await north.request_cosignature(south, bytes(65_508), PATIENCE_S)
     await until(lambda: any(each.ended for each in circuits))
 
 
@@ -202,10 +204,10 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
 async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
     north, south, hub = await three(noise)
     swarm = inside(hub)._swarm
-    stream = await open_stream(direct(swarm, peer_id_of(north.key)), [RELAYED])
-    async with Circuit(stream).used() as circuit:
-        await circuit.write(peer_id_of(south.key).to_bytes())
-        await circuit.secure(swarm, peer_id_of(north.key), initiator=True)
+    stream = await open_stream(get_direct_connection(swarm, derive_peer_id(north.key)), [RELAYED])
+    async with Circuit(stream).run_until_terminated() as circuit:
+        await circuit.write(derive_peer_id(south.key).to_bytes())
+        await circuit.perform_handshake(swarm, derive_peer_id(north.key), initiator=True)
     assert circuit.conn is None
     await through(hub.name, north, south)
 
@@ -222,12 +224,14 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     north, south, hub = await three(noise)
     second = await noise.start("second", echo)
     introduce([north, south], hub, second)
-    await until(lambda: len(second.transport.connected()) == 3)
+    await until(lambda: len(second.transport.get_connected_peers()) == 3)
     drops.set()
     await through(second.name, north, south)
     await hub.stop()
     await second.stop()
-    await until(lambda: not north.transport.connected() and not south.transport.connected())
+    await until(
+        lambda: not north.transport.get_connected_peers() and not south.transport.get_connected_peers()
+    )
     late = await noise.start("late", echo)
     introduce([north, south], late)
     await through(late.name, north, south)
@@ -278,9 +282,14 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
         await through(hub.name, north, south)
         events = north.transport.subscribe()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(north.ask, south, b"open during the change", PATIENCE_S)
+            nursery.start_soon(north.request_cosignature, south, b"open during the change", PATIENCE_S)
             south.transport.set_peers([north.peer, hub.peer])
-            await until(lambda: not north.transport.relayed() and north.name in south.transport.dialled())
+            await until(
+                lambda: (
+                    not north.transport.get_relayed_peers()
+                    and north.name in south.transport.get_dialed_peers()
+                )
+            )
             may_answer.set()
     monkeypatch.setattr(libp2p_relay, "LINGER_BEATS", 1)
     await until(lambda: not inside(hub)._shared.circuits._held)
@@ -291,22 +300,22 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
 async def test_a_relay_serves_only_two_members_of_one_coalition(noise: Road, nursery: trio.Nursery) -> None:
     north, south, hub = await three(noise)
     elsewhere = await noise.start("elsewhere", echo)
-    other = inside(hub).for_coalition(bytes(32), echo)
+    other = inside(hub).with_coalition(bytes(32), echo)
     await nursery.start(other.run)
     other.set_peers([hidden(elsewhere)])
     # This node would accept a circuit, so only the relay refuses.
     elsewhere.transport.set_peers([hub.peer, hidden(north)])
-    await until(other.connected)
+    await until(other.get_connected_peers)
     assert await asks(north, hub, elsewhere) is None
     assert await asks(north, hub, north) is None
     # A stream on a circuit is neither relayed nor taken for a relay's.
     assert await asks(north, south, hub) is None
     assert await asks(north, south, hub, protocol=RELAYED) is None
     hub.transport.set_peers([hidden(north), replace(hidden(south), in_force=False)])
-    await until(lambda: not north.transport.relayed() and not south.transport.relayed())
+    await until(lambda: not north.transport.get_relayed_peers() and not south.transport.get_relayed_peers())
     assert await asks(north, hub, south) is None
     assert await asks(south, hub, north) is None
-    assert await south.ask(hub, b"still a peer") == b"still a peer"
+    assert await south.request_cosignature(hub, b"still a peer") == b"still a peer"
 
 
 async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) -> None:
@@ -315,13 +324,13 @@ async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) ->
     async def second(_peer: str, _payload: bytes) -> bytes:
         return b"second"
 
-    left, right = (inside(end).for_coalition(bytes(32), second) for end in (north, south))
+    left, right = (inside(end).with_coalition(bytes(32), second) for end in (north, south))
     for transport, other in ((left, south), (right, north)):
         await nursery.start(transport.run)
         transport.set_peers([hidden(other)])
-    await until(lambda: left.relayed() == {south.name: hub.name})
+    await until(lambda: left.get_relayed_peers() == {south.name: hub.name})
     assert await left.request(south.name, b"", timeout_s=PATIENCE_S) == b"second"
-    assert await north.ask(south, b"first") == b"first"
+    assert await north.request_cosignature(south, b"first") == b"first"
 
 
 @pytest.mark.parametrize("bound", ["CIRCUITS_PER_PEER_MAX", "CIRCUITS_MAX"])
@@ -330,7 +339,7 @@ async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(libp2p_transport, "RELAYS_TRIED_MAX", 0)
     north, south, west, hub = [await noise.start(name, echo) for name in ("north", "south", "west", "hub")]
     introduce([north, south, west], hub)
-    await until(lambda: len(hub.transport.connected()) == 3)
+    await until(lambda: len(hub.transport.get_connected_peers()) == 3)
     # The newest circuit to a target takes the place of the one before.
     assert await asks(north, hub, south)
     assert await asks(north, hub, south)
@@ -345,8 +354,10 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
     # West accepts circuits, and reads nothing.
     inside(west)._host.set_stream_handler(RELAYED, never_read)
     monkeypatch.setattr(libp2p_transport, "RELAYS_TRIED_MAX", 0)
-    pipe = MuxedByteStream(await open_stream(direct(inside(north)._swarm, peer_id_of(hub.key)), [RELAY]))
-    await pipe.write(peer_id_of(west.key).to_bytes())
+    pipe = MuxedByteStream(
+        await open_stream(get_direct_connection(inside(north)._swarm, derive_peer_id(hub.key)), [RELAY])
+    )
+    await pipe.write(derive_peer_id(west.key).to_bytes())
     written = trio.Event()
 
     async def write() -> None:
@@ -358,7 +369,7 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
         nursery.start_soon(write)
         await until(lambda: pipe._muxed.send_window == 0)
         for asker, other in ((north, south), (south, west)):
-            assert await asker.ask(other, bytes(500_000), PATIENCE_S) == bytes(500_000)
+            assert await asker.request_cosignature(other, bytes(500_000), PATIENCE_S) == bytes(500_000)
         assert not written.is_set()
         nursery.cancel_scope.cancel()
 
@@ -366,7 +377,7 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
 async def test_a_peer_that_ignores_a_window_is_disconnected(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
     inside(south)._host.set_stream_handler(RELAY, never_read)
-    conn = direct(inside(north)._swarm, peer_id_of(south.key))
+    conn = get_direct_connection(inside(north)._swarm, derive_peer_id(south.key))
     assert conn is not None
     pipe = MuxedByteStream(await open_stream(conn, [RELAY]))
     pipe._muxed.send_window = FRAME_BYTES_MAX

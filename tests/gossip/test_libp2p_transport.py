@@ -26,10 +26,10 @@ from comity.gossip.libp2p_host import (
     CONNECTIONS_PER_PEER_MAX,
     STREAMS_PER_PEER_MAX,
     MembersSwarm,
-    foreign_errors,
-    new_host,
-    peer_id_of,
-    running,
+    build_host,
+    derive_peer_id,
+    run_host,
+    translate_libp2p_errors,
 )
 from comity.gossip.libp2p_transport import PAUSE_S_MAX, PAUSE_S_MIN, PROTOCOL, Libp2pTransport
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
@@ -68,16 +68,16 @@ class Bare:
     """A host of the adapter without its transport: a member that keeps no manners."""
 
     def __init__(self, name: str, members: Iterable[str]) -> None:
-        self.host = new_host(seed_of(name), "noise")
+        self.host = build_host(seed_of(name), "noise")
         swarm = self.host.get_network()
         assert isinstance(swarm, MembersSwarm)
         self.swarm = swarm
-        self.swarm.members = frozenset(peer_id_of(key_of(member)) for member in members)
+        self.swarm.members = frozenset(derive_peer_id(key_of(member)) for member in members)
         self.scope = trio.CancelScope()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         with self.scope:
-            async with running(self.host, self.swarm, [HERE]):
+            async with run_host(self.host, self.swarm, [HERE]):
                 task_status.started()
                 await trio.sleep_forever()
 
@@ -87,11 +87,11 @@ class Bare:
 
     async def connect(self, site: Site) -> None:
         with trio.fail_after(DEADLINE_S):
-            await self.swarm.dial(site.peer.addresses[0], peer_id_of(site.key))
+            await self.swarm.dial(site.peer.addresses[0], derive_peer_id(site.key))
 
     async def stream(self, site: Site, protocol: TProtocol = PROTOCOL) -> INetStream:
         with trio.fail_after(DEADLINE_S):
-            return await self.host.new_stream(peer_id_of(site.key), [protocol])
+            return await self.host.new_stream(derive_peer_id(site.key), [protocol])
 
 
 class Relay:
@@ -162,7 +162,7 @@ async def wait_while(condition: Callable[[], object]) -> None:
 async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, security: str) -> None:
     north, south = await Road(security, nursery).pair(echo, echo)
     swarm = swarm_of(north)
-    connections = swarm.get_connections(peer_id_of(south.key))
+    connections = swarm.get_connections(derive_peer_id(south.key))
     # Two for a moment, where both have dialled.
     assert connections
     for conn in connections:
@@ -180,7 +180,7 @@ async def test_a_node_that_prefers_tls_meets_one_that_knows_noise_only(nursery: 
         dialler.transport.set_peers([dialled.peer])
         dialled.transport.set_peers([dialler.peer])
         await dialler.sees(dialled)
-        assert await dialler.ask(dialled, b"x") == b"x"
+        assert await dialler.request_cosignature(dialled, b"x") == b"x"
         await dialler.stop()
         await dialled.stop()
 
@@ -205,7 +205,7 @@ async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Road) 
     impostor.transport.set_peers([north.peer])
     absent = Peer(name_of(second), key_of(second), impostor.peer.addresses)
     with trio.fail_after(DEADLINE_S), pytest.raises(TransportError, match="failed to upgrade security"):
-        await swarm_of(north).dial(absent.addresses[0], peer_id_of(absent.transport_key))
+        await swarm_of(north).dial(absent.addresses[0], derive_peer_id(absent.transport_key))
     north.transport.set_peers([absent])
     with pytest.raises(RequestError) as caught:
         await north.transport.request(absent.name, b"", timeout_s=1)
@@ -217,11 +217,11 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> No
     north = await noise.start("north", echo)
     south = await noise.start("south", echo)
     for one, other in ((north, south), (south, north)):
-        swarm_of(one).members = frozenset({peer_id_of(other.key)})
+        swarm_of(one).members = frozenset({derive_peer_id(other.key)})
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as dialling:
             for one, other in ((north, south), (south, north)):
-                address, peer_id = other.peer.addresses[0], peer_id_of(other.key)
+                address, peer_id = other.peer.addresses[0], derive_peer_id(other.key)
                 dialling.start_soon(swarm_of(one).dial, address, peer_id)
         while len(swarm_of(north).get_connections()) < 2:
             await trio.testing.wait_all_tasks_blocked(0.005)
@@ -230,8 +230,8 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> No
     south.transport.set_peers([north.peer])
     await north.sees(south)
     await south.sees(north)
-    assert await north.ask(south, b"1") == b"1"
-    assert await south.ask(north, b"2") == b"2"
+    assert await north.request_cosignature(south, b"1") == b"1"
+    assert await south.request_cosignature(north, b"2") == b"2"
 
 
 @pytest.mark.slow
@@ -245,7 +245,7 @@ async def test_a_node_that_only_dials_out_can_be_asked(noise: Road, nursery: tri
         outer.transport.set_peers([inner.peer])
         inner.transport.set_peers([outer.peer])
         await outer.sees(inner)
-        assert await outer.ask(inner, b"x") == b"x"
+        assert await outer.request_cosignature(inner, b"x") == b"x"
         await inner.stop()
         await outer.stop()
 
@@ -294,7 +294,7 @@ async def test_a_new_address_ends_the_pause(noise: Road, monkeypatch: pytest.Mon
 async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
     def pauses(seed: int) -> list[float]:
         transport = Libp2pTransport(seed_of("north"), [], echo, Random(seed))
-        return [transport._pause(failures) for failures in range(20)]
+        return [transport._compute_backoff_s(failures) for failures in range(20)]
 
     assert pauses(1) == pauses(1) != pauses(2)
     for failures, pause in enumerate(pauses(1)):
@@ -305,13 +305,13 @@ async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
 @pytest.mark.slow
 async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, north: Site) -> None:
     swarm = swarm_of(north)
-    visitor = peer_id_of(key_of("visitor"))
+    visitor = derive_peer_id(key_of("visitor"))
 
     async def visit() -> None:
         await bare.connect(north)
         stream = await bare.stream(north)
         await stream.write(b"\x00\x00\x00")
-        bare.swarm.sever(peer_id_of(north.key))
+        bare.swarm.force_disconnect_peer(derive_peer_id(north.key))
         await wait_while(lambda: swarm.get_connections(visitor) or bare.swarm.get_connections())
 
     await visit()
@@ -337,7 +337,7 @@ async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
     with trio.fail_after(DEADLINE_S):
         for _ in range(CONNECTIONS_PER_PEER_MAX + 2):
             address = Multiaddr(north.peer.addresses[0])
-            dialled.append(await bare.swarm.dial_addr(address, peer_id_of(north.key)))
+            dialled.append(await bare.swarm.dial_addr(address, derive_peer_id(north.key)))
         while len(bare.swarm.get_connections()) > CONNECTIONS_PER_PEER_MAX:
             await trio.testing.wait_all_tasks_blocked(0.005)
     assert bare.swarm.get_connections() == dialled[-CONNECTIONS_PER_PEER_MAX:]
@@ -358,13 +358,15 @@ async def test_the_connection_of_a_removed_peer_is_closed(noise: Road) -> None:
 
 async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Site) -> None:
     await bare.connect(north)
-    held = [await bare.swarm.new_stream(peer_id_of(north.key)) for _ in range(STREAMS_PER_PEER_MAX)]
+    held = [await bare.swarm.new_stream(derive_peer_id(north.key)) for _ in range(STREAMS_PER_PEER_MAX)]
     for stream in held:
         assert await stream.read(1)
     with pytest.raises((StreamFailure, StreamError)):
         await bare.stream(north)
     await held[0].reset()
-    await wait_while(lambda: swarm_of(north)._streams[peer_id_of(key_of("visitor"))] == STREAMS_PER_PEER_MAX)
+    await wait_while(
+        lambda: swarm_of(north)._streams[derive_peer_id(key_of("visitor"))] == STREAMS_PER_PEER_MAX
+    )
     assert (await bare.stream(north)).get_protocol() == PROTOCOL
 
 
@@ -392,7 +394,7 @@ async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, no
 
 @pytest.mark.parametrize("security", ["noise", "tls"])
 async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security) -> None:
-    swarm = new_host(seed_of("north"), security).get_network()
+    swarm = build_host(seed_of("north"), security).get_network()
     assert isinstance(swarm, MembersSwarm)
     offered = list(swarm.upgrader.security_multistream.transports)
     assert offered == (["/noise"] if security == "noise" else ["/tls/1.0.0", "/noise"])
@@ -451,11 +453,11 @@ async def test_a_silent_connection_is_replaced(
     relay.hold()
     for _ in range(SILENT_TIMEOUTS_MAX):
         with pytest.raises(RequestError) as caught:
-            await north.ask(south, b"", timeout_s=0.02)
+            await north.request_cosignature(south, b"", timeout_s=0.02)
         assert caught.value.reason is RequestFailureReason.TIMEOUT
     await north.sees(south, up=False)
     await north.sees(south)
-    assert await north.ask(south, b"x") == b"x"
+    assert await north.request_cosignature(south, b"x") == b"x"
 
 
 @pytest.mark.slow
@@ -491,10 +493,10 @@ async def test_an_address_of_another_machine_is_an_error() -> None:
 
 async def test_late_arrivals_at_a_closed_nursery_are_no_failure() -> None:
     async def stop_with(*errors: Exception) -> None:
-        host = new_host(seed_of("north"), "noise")
+        host = build_host(seed_of("north"), "noise")
         swarm = host.get_network()
         assert isinstance(swarm, MembersSwarm)
-        async with running(host, swarm, []):
+        async with run_host(host, swarm, []):
             raise ExceptionGroup("as libp2p stops", list(errors))
 
     late = RuntimeError("Nursery is closed to new arrivals")
@@ -507,17 +509,17 @@ async def test_late_arrivals_at_a_closed_nursery_are_no_failure() -> None:
 
 async def test_errors_of_libp2p_are_translated_and_cancellation_is_not() -> None:
     for error in (KeyError("x"), RuntimeError("x"), ExceptionGroup("x", [ValueError("y")])):
-        with pytest.raises(TransportError), foreign_errors("here"):
+        with pytest.raises(TransportError), translate_libp2p_errors("here"):
             raise error
-    with trio.move_on_after(0) as scope, foreign_errors("here"):
+    with trio.move_on_after(0) as scope, translate_libp2p_errors("here"):
         await trio.sleep_forever()
     assert scope.cancelled_caught
 
 
 async def test_keys_that_are_none_are_refused() -> None:
     with pytest.raises(ConfigError):
-        new_host(b"short", "noise")
+        build_host(b"short", "noise")
     with pytest.raises(ConfigError):
-        peer_id_of(b"short")
-    assert isinstance(new_host(seed_of("north"), "noise"), BasicHost)
-    assert new_host(seed_of("north"), "noise").get_public_key().to_bytes() == key_of("north")
+        derive_peer_id(b"short")
+    assert isinstance(build_host(seed_of("north"), "noise"), BasicHost)
+    assert build_host(seed_of("north"), "noise").get_public_key().to_bytes() == key_of("north")

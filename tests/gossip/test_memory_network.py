@@ -9,7 +9,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from comity.gossip.gossip import BURST, pace_taken
+from comity.gossip.gossip import BURST, compute_accepted_message_rate
 from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError
 from ears import Ear, echo, port
@@ -33,7 +33,7 @@ async def test_a_message_takes_the_time_that_it_is_told(
     network = MemoryNetwork(Random(1), delay_s=(2.0, 3.0))
     a, b = await meet(network, nursery, "a", "b")
     began = trio.current_time()
-    assert await a.ask(b, b"x") == b"x"
+    assert await a.request_cosignature(b, b"x") == b"x"
     assert 4.0 <= trio.current_time() - began <= 6.0
 
 
@@ -46,7 +46,7 @@ async def test_equal_seeds_lose_and_delay_alike(autojump_clock: MockClock, nurse
             for _ in range(30):
                 began = trio.current_time()
                 try:
-                    await a.ask(b, b"")
+                    await a.request_cosignature(b, b"")
                 except RequestError:
                     found.append((0.0, False))
                 else:
@@ -66,13 +66,13 @@ async def test_a_partition_separates_and_heals(nursery: trio.Nursery) -> None:
     network.partition([a.peer, b.peer])
     await a.sees(c, up=False)
     await c.sees(b, up=False)
-    assert await a.ask(b, b"x") == b"x"
+    assert await a.request_cosignature(b, b"x") == b"x"
     with pytest.raises(RequestError) as caught:
-        await c.ask(a, b"")
+        await c.request_cosignature(a, b"")
     assert caught.value.reason is RequestFailureReason.UNREACHABLE
     network.heal()
     await c.sees(a)
-    assert await c.ask(a, b"x") == b"x"
+    assert await c.request_cosignature(a, b"x") == b"x"
 
 
 async def test_a_partition_ends_what_is_under_way(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
@@ -85,7 +85,7 @@ async def test_a_partition_ends_what_is_under_way(autojump_clock: MockClock, nur
 
     nursery.start_soon(cut)
     with pytest.raises(RequestError) as caught:
-        await a.ask(b, b"")
+        await a.request_cosignature(b, b"")
     assert caught.value.reason is RequestFailureReason.CLOSED
 
 
@@ -95,7 +95,7 @@ async def test_who_floods_by_gossip_is_heard_at_its_pace(
     network = MemoryNetwork(Random(1))
     a, b, c = await meet(network, nursery, "a", "b", "c")
     ear = Ear(c, nursery)
-    for count, after_s in ((BURST, 0.0), (BURST + 3, 3 / pace_taken(3))):
+    for count, after_s in ((BURST, 0.0), (BURST + 3, 3 / compute_accepted_message_rate(3))):
         autojump_clock.jump(after_s)
         for _ in range(10 * BURST):
             port(a).publish(b"much")

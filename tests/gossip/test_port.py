@@ -19,7 +19,7 @@ from comity.gossip.transport import (
     Peer,
     PeerEvent,
     PresenceTracker,
-    check_peers,
+    validate_peers,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX
@@ -102,22 +102,22 @@ def test_bounds_only_narrow() -> None:
 
 def test_more_peers_than_a_node_can_hold_are_refused() -> None:
     peers = [Peer(f"spiffe://m{n}.example/node/n", n.to_bytes(32, "big")) for n in range(PEERS_MAX + 1)]
-    assert len(check_peers(peers[1:], key_of("north"))) == PEERS_MAX
+    assert len(validate_peers(peers[1:], key_of("north"))) == PEERS_MAX
     with pytest.raises(ConfigError):
-        check_peers(peers, key_of("north"))
+        validate_peers(peers, key_of("north"))
 
 
 @pytest.mark.trio
 async def test_a_subscriber_begins_with_who_is_there_and_hears_each_change_once() -> None:
     presence = PresenceTracker()
-    presence.set("b", up=True)
-    presence.set("a", up=True)
+    presence.set_peer_connected("b", up=True)
+    presence.set_peer_connected("a", up=True)
     events = presence.subscribe()
-    presence.set("a", up=True)
-    presence.set("c", up=False)
-    presence.set("b", up=False)
+    presence.set_peer_connected("a", up=True)
+    presence.set_peer_connected("c", up=False)
+    presence.set_peer_connected("b", up=False)
     assert list(drain(events)) == [PeerEvent("a", up=True), PeerEvent("b", up=True), PeerEvent("b", up=False)]
-    assert presence.connected() == {"a"}
+    assert presence.get_connected_peers() == {"a"}
 
 
 @pytest.mark.trio
@@ -126,7 +126,7 @@ async def test_a_subscriber_that_falls_behind_is_told_so_and_holds_nobody_up() -
     slow, gone, quick = presence.subscribe(), presence.subscribe(), presence.subscribe()
     gone.close()
     for number in range(EVENTS_MAX + 1):
-        presence.set("a", up=number % 2 == 0)
+        presence.set_peer_connected("a", up=number % 2 == 0)
         assert quick.receive_nowait().up == (number % 2 == 0)
     assert len(list(drain(slow))) == EVENTS_MAX
     with pytest.raises(trio.EndOfChannel):

@@ -53,14 +53,14 @@ async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: Road) 
         return b"%s from %s" % (payload, peer.encode())
 
     north, south = await road.pair(greet, greet)
-    assert await north.ask(south, b"hello") == b"hello from " + north.name.encode()
-    assert await south.ask(north, b"") == b" from " + south.name.encode()
+    assert await north.request_cosignature(south, b"hello") == b"hello from " + north.name.encode()
+    assert await south.request_cosignature(north, b"") == b" from " + south.name.encode()
 
 
 async def test_a_mebibyte_goes_both_ways(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     payload = os.urandom(1 << 20)
-    assert await north.ask(south, payload) == payload
+    assert await north.request_cosignature(south, payload) == payload
 
 
 async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
@@ -83,7 +83,7 @@ async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
 
     async def one(here: str, payload: bytes) -> None:
         asker, asked = (north, south) if here == "north" else (south, north)
-        answers[here, payload] = await asker.ask(asked, payload)
+        answers[here, payload] = await asker.request_cosignature(asked, payload)
 
     payloads = [bytes([n]) + rng.randbytes(rng.choice((0, 10, 90_000))) for n in range(24)]
     with trio.fail_after(DEADLINE_S):
@@ -103,10 +103,10 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
     gate = Gate()
     north, south = await road.pair(echo, gate)
     with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"slow", timeout_s=0.05)
+        await north.request_cosignature(south, b"slow", timeout_s=0.05)
     assert (caught.value.reason, caught.value.peer) == (RequestFailureReason.TIMEOUT, south.name)
     gate.open()
-    assert await north.ask(south, b"next") == b"next"
+    assert await north.request_cosignature(south, b"next") == b"next"
     assert gate.seen == [(north.name, b"slow"), (north.name, b"next")]
 
 
@@ -116,7 +116,7 @@ async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
     await fails(
         RequestFailureReason.NOT_A_MEMBER, north.transport.request(name_of("nobody"), b"", timeout_s=1)
     )
-    assert await north.ask(south, b"still") == b"still"
+    assert await north.request_cosignature(south, b"still") == b"still"
 
 
 @pytest.mark.quick
@@ -126,8 +126,8 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
-    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b"", timeout_s=60))
-    assert north.transport.connected() == frozenset()
+    await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b"", timeout_s=60))
+    assert north.transport.get_connected_peers() == frozenset()
 
 
 @pytest.mark.quick
@@ -143,14 +143,14 @@ async def test_a_stranger_is_refused(road: Road) -> None:
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
     await south.sees(north)
-    await fails(RequestFailureReason.UNREACHABLE, stranger.ask(north, b"let me in"))
-    assert stranger.transport.connected() == frozenset()
+    await fails(RequestFailureReason.UNREACHABLE, stranger.request_cosignature(north, b"let me in"))
+    assert stranger.transport.get_connected_peers() == frozenset()
     assert gate.seen == []
     # It was refused for who it is: named by north, it is let in.
     north.transport.set_peers([south.peer, stranger.peer])
     await stranger.sees(north)
     gate.open()
-    assert await stranger.ask(north, b"again") == b"again"
+    assert await stranger.request_cosignature(north, b"again") == b"again"
 
 
 async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
@@ -159,13 +159,13 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
     assert list(drain(events)) == [PeerEvent(south.name, up=True)]
     await south.stop()
     await north.sees(south, up=False)
-    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))
+    await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))
     back = await road.start("south", echo, again=south)
     back.transport.set_peers([north.peer])
     await north.sees(back)
     await back.sees(north)
-    assert await north.ask(back, b"welcome") == b"welcome"
-    assert await back.ask(north, b"thanks") == b"thanks"
+    assert await north.request_cosignature(back, b"welcome") == b"welcome"
+    assert await back.request_cosignature(north, b"thanks") == b"thanks"
     assert list(drain(events)) == [PeerEvent(south.name, up=False), PeerEvent(south.name, up=True)]
 
 
@@ -176,18 +176,18 @@ async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -
     north, south = await road.pair(echo, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(fails, RequestFailureReason.CLOSED, north.ask(south, b"held"))
+            asking.start_soon(fails, RequestFailureReason.CLOSED, north.request_cosignature(south, b"held"))
             await gate.holds(1)
             north.transport.set_peers([])
-            assert north.transport.connected() == frozenset()
+            assert north.transport.get_connected_peers() == frozenset()
 
     await south.sees(north, up=False)
-    await fails(RequestFailureReason.NOT_A_MEMBER, north.ask(south, b""))
+    await fails(RequestFailureReason.NOT_A_MEMBER, north.request_cosignature(south, b""))
     north.transport.set_peers([south.peer])
     await north.sees(south)
     await south.sees(north)
     gate.open()
-    assert await north.ask(south, b"again") == b"again"
+    assert await north.request_cosignature(south, b"again") == b"again"
 
 
 async def test_requests_end_when_the_peer_stops(road: Road) -> None:
@@ -195,7 +195,7 @@ async def test_requests_end_when_the_peer_stops(road: Road) -> None:
     north, south = await road.pair(echo, gate)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(fails, RequestFailureReason.CLOSED, north.ask(south, b"held"))
+            asking.start_soon(fails, RequestFailureReason.CLOSED, north.request_cosignature(south, b"held"))
             await gate.holds(1)
             await south.stop()
 
@@ -210,7 +210,7 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
 
     async def ask(payload: bytes) -> None:
         try:
-            answers.append(await north.ask(south, payload))
+            answers.append(await north.request_cosignature(south, payload))
         except RequestError as exc:
             reasons.append(exc.reason)
             if len(reasons) == 3:
@@ -222,7 +222,7 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
                 asking.start_soon(ask, bytes([number]))
     assert reasons == [RequestFailureReason.BUSY] * 3
     assert len(answers) == len(gate.seen) == 2
-    assert await north.ask(south, b"later") == b"later"
+    assert await north.request_cosignature(south, b"later") == b"later"
 
 
 async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
@@ -231,14 +231,16 @@ async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
     answers: list[bytes] = []
 
     async def ask(payload: bytes) -> None:
-        answers.append(await north.ask(south, payload))
+        answers.append(await north.request_cosignature(south, payload))
 
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
             for number in range(5):
                 asking.start_soon(ask, bytes([number]))
             await gate.holds(2)
-            await fails(RequestFailureReason.TIMEOUT, north.ask(south, b"no place", timeout_s=0.05))
+            await fails(
+                RequestFailureReason.TIMEOUT, north.request_cosignature(south, b"no place", timeout_s=0.05)
+            )
             assert len(gate.seen) == 2
             gate.open()
     assert sorted(answers) == [bytes([number]) for number in range(5)]
@@ -252,10 +254,10 @@ async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest
 
     small = ConnectionLimits(frame_bytes=1_000)
     north, south = await road.pair(echo, tenfold, bounds=(small, small))
-    assert await north.ask(south, bytes(100)) == bytes(1_000)
+    assert await north.request_cosignature(south, bytes(100)) == bytes(1_000)
     for size in (101, 1_001):
-        await fails(RequestFailureReason.TOO_LARGE, north.ask(south, bytes(size)))
-    assert await north.ask(south, b"1") == b"1" * 10
+        await fails(RequestFailureReason.TOO_LARGE, north.request_cosignature(south, bytes(size)))
+    assert await north.request_cosignature(south, b"1") == b"1" * 10
 
 
 async def test_a_handler_that_fails_fails_one_request_only(
@@ -268,17 +270,17 @@ async def test_a_handler_that_fails_fails_one_request_only(
 
     north, south = await road.pair(echo, picky)
     with caplog.at_level(logging.CRITICAL), pytest.raises(RequestError) as caught:
-        await north.ask(south, b"bad")
+        await north.request_cosignature(south, b"bad")
     assert caught.value.reason is RequestFailureReason.FAILED
     assert "secret" not in str(caught.value)
-    assert await north.ask(south, b"good") == b"good"
+    assert await north.request_cosignature(south, b"good") == b"good"
 
 
 async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await north.stop()
-    assert north.transport.connected() == frozenset()
-    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))
+    assert north.transport.get_connected_peers() == frozenset()
+    await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))
 
 
 @pytest.mark.quick
@@ -289,12 +291,12 @@ async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: Roa
     for wrong in (twice, one_key, [south.peer, north.peer]):
         with pytest.raises(ConfigError):
             north.transport.set_peers(wrong)
-    assert await north.ask(south, b"still") == b"still"
+    assert await north.request_cosignature(south, b"still") == b"still"
 
 
 async def test_a_new_key_under_an_old_name_is_another_node(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     north.transport.set_peers([Peer(south.name, key_of("other"), south.peer.addresses)])
-    assert north.transport.connected() == frozenset()
+    assert north.transport.get_connected_peers() == frozenset()
     await south.sees(north, up=False)
-    await fails(RequestFailureReason.UNREACHABLE, north.ask(south, b""))
+    await fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))

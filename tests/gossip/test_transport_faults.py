@@ -25,8 +25,13 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def fault_of(site: Site, other: str, wanted: ConnectionFault) -> PeerFault:
     """Wait until a site finds this fault of a peer."""
-    await until(lambda: other in site.transport.faults() and site.transport.faults()[other].fault is wanted)
-    return site.transport.faults()[other]
+    await until(
+        lambda: (
+            other in site.transport.get_peer_faults()
+            and site.transport.get_peer_faults()[other].fault is wanted
+        )
+    )
+    return site.transport.get_peer_faults()[other]
 
 
 async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: Road) -> None:
@@ -51,7 +56,7 @@ async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> N
     await fault_of(north, south.name, ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
     await north.sees(south)
-    assert north.transport.faults() == {}
+    assert north.transport.get_peer_faults() == {}
 
 
 async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
@@ -64,5 +69,5 @@ async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
     for twin in twins:
         twin.transport.set_peers([north.peer])
     await fault_of(north, twins[0].name, ConnectionFault.TWICE)
-    await until(lambda: all(twin.transport.has_twin() for twin in twins))
-    assert not north.transport.has_twin()
+    await until(lambda: all(twin.transport.has_duplicate_key() for twin in twins))
+    assert not north.transport.has_duplicate_key()

@@ -75,7 +75,7 @@ class Firefox:
 
     async def enter(self, house):
         """Come in by a link, and open *Your key*. Returns the page's address."""
-        link = (await house.ask(lambda client: client.page_link(), "operator"))["link"]
+        link = (await house.ask(lambda client: client.create_web_ui_link(), "operator"))["link"]
         await self.call("url", url=link)
         await self.element("#title")
         await self.press("nav a", "Your key")
@@ -146,7 +146,7 @@ async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
             await browser.press("#sign")
             await browser.element("#outcome", "Your approval was submitted")
             assert (
-                await houses[NORTH].ask(lambda client: client.step(asked.intent, 30.0))
+                await houses[NORTH].ask(lambda client: client.get_step(asked.intent, 30.0))
             ).outcome == "execute"
 
 
@@ -172,8 +172,8 @@ async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path
             await browser.call("url", url=f"{address}#/result/{version}")
             await browser.press("#look")
             await browser.element("#table-rows tr", f"{2**62 + 1}<b>naïve</b>")
-            assert not (await north.ask(lambda client: client.releasable(copy))).allowed
+            assert not (await north.ask(lambda client: client.check_release(copy))).allowed
             await browser.press("button", "Approve")
             await browser.press("#sign")
             await browser.element(".labelled", "which has been approved")
-            assert (await north.ask(lambda client: client.releasable(copy))).allowed
+            assert (await north.ask(lambda client: client.check_release(copy))).allowed

@@ -239,7 +239,7 @@ def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(
 def test_an_outage_is_retryable_unlike_wrong_keys_and_a_missing_bucket(tmp_path):
     def is_retryable(address, options):
         with pytest.raises(FileError) as raised:
-            list(BucketExchange(address, options).names())
+            list(BucketExchange(address, options).iter_copy_names())
         return getattr(raised.value, "retryable", False)
 
     with minio(tmp_path, *free_ports(1)) as options:

@@ -8,7 +8,7 @@ import subprocess
 import pandas as pd
 import pytest
 
-from comity.node.dev.processes import end_processes, environment, start_process
+from comity.node.dev.processes import build_child_env, start_process, stop_processes
 from neighbours import python_environment
 from ports import free_ports
 from scripted import blocks, make, running_clinic
@@ -102,7 +102,7 @@ class Site:
         self.name, self.folder, self.children = name, folder, []
         self.programs = python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
         (self.port,) = free_ports(1)
-        self.variables = environment(
+        self.variables = build_child_env(
             HOME=str(folder),
             COMITY_HOME=str(clinic.node.home),
             COMITY_STORE=str(folder / "data"),
@@ -183,7 +183,7 @@ def site(request, tmp_path_factory):
     """A finished run. The officer has approved after two tries, and a database was locked for at least one."""
     with running_clinic() as clinic, contextlib.ExitStack() as stack:
         site = Site(request.param, tmp_path_factory.mktemp(request.param), clinic)
-        stack.callback(end_processes, site.children)
+        stack.callback(stop_processes, site.children)
         make("patients", home=clinic.node.home, store=site.folder / "data")
         approve = officer(clinic.node, clinic.coalition)
         site.run("python", "-c", "import duckdb; duckdb.connect('w.duckdb').close()")

@@ -5,7 +5,7 @@ import tomllib
 
 import pytest
 
-from comity.node.dev.processes import end_processes, environment, start_process
+from comity.node.dev.processes import build_child_env, start_process, stop_processes
 from login_providers import small_provider
 from neighbours import ROOT, python_environment
 from ports import free_ports
@@ -27,7 +27,7 @@ print(Provider(Path(), config).log_in("code", "0" * 43, "http://127.0.0.1:8410/l
 
 def python(version):
     command = ["bash", "-c", 'source scripts/_environment; find_python; echo "$python"']
-    variables = environment(COMITY_PYTHON=version)
+    variables = build_child_env(COMITY_PYTHON=version)
     search = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
     return search.stdout.strip() or pytest.skip(f"install Python {version}")
 
@@ -50,7 +50,7 @@ def programs(request):
 
 def test_the_demo_observes_every_claim(programs, tmp_path):
     command = [programs / "python", "-P", "-m", "demo_short"]
-    variables = environment(PYTHONPATH=str(ROOT / "scripts"), PYTHONDONTWRITEBYTECODE="")
+    variables = build_child_env(PYTHONPATH=str(ROOT / "scripts"), PYTHONDONTWRITEBYTECODE="")
     subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=400)
 
 
@@ -71,13 +71,13 @@ def inspecting_proxy(tmp_path_factory):
         provider.issuer = f"https://{HOST}"
         command = [program, *(f"--set={option}" for option in options)]
         log, wait = folder / "log", Wait(60)
-        child = start_process("mitmdump", command, log, environment(PYTHONUNBUFFERED="1"))
+        child = start_process("mitmdump", command, log, build_child_env(PYTHONUNBUFFERED="1"))
         try:
             while "listening" not in log.read_text():
                 wait.pause(log.read_text())
             yield f"http://127.0.0.1:{port}", root
         finally:
-            end_processes([child])
+            stop_processes([child])
 
 
 def test_a_login_passes_an_inspecting_proxy_only_if_its_root_is_trusted(programs, inspecting_proxy):

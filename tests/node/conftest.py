@@ -44,11 +44,11 @@ def silent_log() -> Iterator[None]:
 @pytest.fixture
 def services(monkeypatch: pytest.MonkeyPatch) -> list:
     """The services of the nodes to which steps are submitted."""
-    seen, prepare = [], step_requests.prepare
+    seen, prepare = [], step_requests.prefetch_step_inputs
 
     async def noting(service, *forms) -> None:
         seen.append(service)
         await prepare(service, *forms)
 
-    monkeypatch.setattr(step_requests, "prepare", noting)
+    monkeypatch.setattr(step_requests, "prefetch_step_inputs", noting)
     return seen

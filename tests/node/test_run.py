@@ -23,14 +23,14 @@ from comity.node.api.http_server import open_socket
 from comity.node.client.step_schemas import OutputSpec
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.core import service
 from comity.node.core.service import CoalitionService
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.periodic_tasks import PeriodicTasks
-from comity.node.run import libp2p_transport
-from comity.node.signing.owner_records import owner_policy_record
-from comity.node.startup import NodeDirectoryContents, build_core, read_home_contents
+from comity.node.run import create_libp2p_transport
+from comity.node.signing.owner_records import sign_owner_policy
+from comity.node.startup import NodeDirectoryContents, build_core, read_node_directory
 from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import SystemdNotifier
 from comity.protocol.errors import ComityError, ConfigError, StoreError
@@ -80,12 +80,12 @@ async def begin(home: NodeDirectory, **options: Any) -> None:
 async def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
     home = make_member(place, NORTH)
     with pytest.raises(ConfigError, match="comity coalition join"):
-        read_home_contents(home)
+        read_node_directory(home)
 
 
 async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None:
     homes = [make_member(place, member) for member in (NORTH, SOUTH)]
-    write_coalition(homes[0].coalition, sign(draft(homes), homes[0]))
+    write_coalition_file(homes[0].coalition, sign(draft(homes), homes[0]))
     with pytest.raises(ConfigError, match="has not been created yet"):
         await begin(homes[0])
 
@@ -96,12 +96,12 @@ def test_a_key_or_a_home_that_others_can_read_is_refused(
 ) -> None:
     (home.path / name).chmod(mode)
     with pytest.raises(ConfigError, match=f"chmod {cure}"):
-        read_home_contents(home)
+        read_node_directory(home)
 
 
 async def test_a_key_without_certificate_says_who_has_to_sign(home: NodeDirectory) -> None:
-    file = read_coalition(home.coalition)
-    write_coalition(
+    file = read_coalition_file(home.coalition)
+    write_coalition_file(
         home.coalition,
         replace(file, records=tuple(r for r in file.records if r.header.kind != "node_certificate")),
     )
@@ -163,7 +163,7 @@ async def test_a_port_in_use_ends_the_node_with_a_sentence(home: NodeDirectory) 
     with socket.create_server(("127.0.0.1", 0)) as taken:
         home.config.write_text(home.config.read_text().replace("/tcp/0", f"/tcp/{taken.getsockname()[1]}"))
         with pytest.raises(ConfigError, match="in use"):
-            await begin(home, make_transport=libp2p_transport)
+            await begin(home, make_transport=create_libp2p_transport)
 
 
 class FailingStore(MemoryStore):
@@ -220,7 +220,7 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     core = still(World(), NORTH)
     surroundings = PeriodicTasks(house, core, CoalitionService(core, Inline()), None)
     with trio.move_on_after(periodic_tasks.FOLLOW_EVERY_S + 1):
-        await surroundings.follow()
+        await surroundings.run_refresh_loop()
     assert len(refreshed) == 2
 
 
@@ -246,13 +246,13 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
         again = await trio.to_thread.run_sync(lambda: comity(*words))
         assert "Nothing changed" in again.output
         with trio.fail_after(DEADLINE_S):
-            while moved[0] not in str(await north.ask(lambda client: client.coalition(), "reader")):
+            while moved[0] not in str(await north.ask(lambda client: client.get_coalition(), "reader")):
                 pass
 
 
 def addresses_in(home: NodeDirectory, member: str) -> tuple[str, ...]:
     """The addresses of a member's node in the coalition file of a home."""
-    (entry,) = (each for each in read_coalition(home.coalition).members if each.id == member)
+    (entry,) = (each for each in read_coalition_file(home.coalition).members if each.id == member)
     return entry.nodes[0].addresses
 
 
@@ -262,7 +262,7 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
     """An idle node meets a full disk there. Its runbook looks for `store_failed`."""
 
     class Full(MemoryStore):
-        def maintain(self) -> None:
+        def checkpoint_wal(self) -> None:
             raise StoreError("the disk is full")
 
     async def fail() -> None:
@@ -279,12 +279,12 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
 
 async def provoke(house: RunningHouse) -> None:
     """Hand in a record that has to be stored; the answer does not matter."""
-    author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
-    record = owner_policy_record(author, ["*=live"], None)
+    author = hand_of(house.home).load_organization_identity(None, bytes.fromhex(house.ready.coalition))
+    record = sign_owner_policy(author, ["*=live"], None)
 
     def submit() -> None:
         with contextlib.suppress(ComityError):
-            house.client("operator").submit_record(record.encoded())
+            house.client("operator").submit_record(record.to_bytes())
 
     await trio.to_thread.run_sync(submit, abandon_on_cancel=True)
 
@@ -295,10 +295,10 @@ async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
     await begin(one)
     two = found(place / "two", SOLO)[NORTH]
     # The same home with another coalition file: its epoch 0 is another one. Stores keep coalitions apart.
-    kept = read_coalition(one.coalition)
-    other = read_coalition(two.coalition)
+    kept = read_coalition_file(one.coalition)
+    other = read_coalition_file(two.coalition)
     assert kept.coalition != other.coalition
-    write_coalition(one.coalition, other)
+    write_coalition_file(one.coalition, other)
     with pytest.raises(ConfigError, match="no certificate"):
         await begin(one)
 
@@ -325,7 +325,7 @@ async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     async with inhabited(homes) as houses:
         await equip(houses[NORTH])
         await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"first")
-        (made,) = (await houses[NORTH].ask(lambda c: c.lineage("plain/a"), "reader"))["actuations"]
+        (made,) = (await houses[NORTH].ask(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
         assert made["generation"] == 1
     homes[NORTH].store.unlink()
     if made_anew:
@@ -334,14 +334,14 @@ async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     async with inhabited(homes) as houses:
         await equip(houses[NORTH])
         await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"second")
-        (made,) = (await houses[NORTH].ask(lambda c: c.lineage("plain/a"), "reader"))["actuations"]
+        (made,) = (await houses[NORTH].ask(lambda c: c.get_lineage("plain/a"), "reader"))["actuations"]
         assert made["generation"] > 1
 
 
 class EndedAtOnce(SystemdNotifier):
     """A service manager that ends a node as soon as it is ready."""
 
-    def ready(self, status: str) -> None:
+    def notify_ready(self, status: str) -> None:
         del status
         signal.raise_signal(signal.SIGTERM)
 
@@ -380,7 +380,7 @@ async def restart_and_compare(here: Street, homes: dict[str, NodeDirectory]) -> 
     intent, wait = deferred.intent, Wait(DEADLINE_S)
     while deferred.outcome == "held":
         await wait.let_run(deferred)
-        deferred = await north.ask(lambda client: client.step(intent))
+        deferred = await north.ask(lambda client: client.get_step(intent))
     permitted = await north.ask(
         lambda client: client.submit_step(replace(form, step="a", outputs=[OutputSpec("plain/a")]))
     )
@@ -388,19 +388,19 @@ async def restart_and_compare(here: Street, homes: dict[str, NodeDirectory]) -> 
     await north.end()
     again = await here.start(homes[NORTH])
     await again.until(lambda status: status["reachable"] == 4)
-    answer = await again.ask(lambda client: client.step(permitted.intent))
+    answer = await again.ask(lambda client: client.get_step(permitted.intent))
     assert (answer.outcome, answer.permit) == ("execute", permitted.permit)
-    assert (await again.ask(lambda client: client.step(deferred.intent))).outcome in ("defer", "held")
-    waiting = await again.ask(lambda client: client.waiting(), "reader")
+    assert (await again.ask(lambda client: client.get_step(deferred.intent))).outcome in ("defer", "held")
+    waiting = await again.ask(lambda client: client.list_waiting_intents(), "reader")
     assert [row["intent"] for row in waiting] == [deferred.intent]
 
 
 @pytest.mark.parametrize("members", [SOLO, (NORTH, SOUTH)])
 def test_a_node_that_begins_votes_after_it_has_caught_up(place: Path, members: tuple[str, ...]) -> None:
-    house = read_home_contents(found(place, members)[NORTH])
+    house = read_node_directory(found(place, members)[NORTH])
     clock = ManualClock(int(time.time()))
     core = build_core(house, MemoryStore(), clock)
     clock.advance(3_600)
-    assert core.voter.votes(clock.now()) is (len(members) == 1)
-    core.voter.caught_up_with(SOUTH)
-    assert core.voter.votes(clock.now())
+    assert core.voter.is_ready_to_vote(clock.now()) is (len(members) == 1)
+    core.voter.mark_synced(SOUTH)
+    assert core.voter.is_ready_to_vote(clock.now())

@@ -7,38 +7,38 @@ import shlex
 import pytest
 
 from comity.attestation.state_machines.releases import ReleaseNeeds
-from comity.node.messages.copy_causes import copy_lacks
-from comity.node.messages.escaping import visible, word
+from comity.node.messages.copy_causes import explain_missing_permissions
+from comity.node.messages.escaping import escape_invisible, quote_for_shell
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import (
     AssetName,
     AssetPartitionKey,
-    asset_spelled,
-    has_member,
-    whole_pattern,
+    escape_asset_name,
+    has_member_prefix,
+    qualify_asset_pattern,
 )
 
 OWN, PARTNER = "north.example", "south.example"
-CASES = asset_spelled("Fälle")
+CASES = escape_asset_name("Fälle")
 
 
 def test_an_id_gives_every_form_of_the_name() -> None:
-    name = AssetName.of_id(f"{OWN}/study/{CASES}")
+    name = AssetName.from_id(f"{OWN}/study/{CASES}")
     assert (name.member, name.path, name.id) == (OWN, f"study/{CASES}", f"{OWN}/study/{CASES}")
-    assert (name.parts, name.written_parts) == (("study", CASES), ("study", "Fälle"))
-    assert (name.without(OWN), name.without(PARTNER)) == (name.path, name.id)
-    assert name.written_path == "study/Fälle"
-    assert {name} == {AssetName.typed("study/Fälle", OWN)}
+    assert (name.parts, name.unescaped_parts) == (("study", CASES), ("study", "Fälle"))
+    assert (name.to_relative_name(OWN), name.to_relative_name(PARTNER)) == (name.path, name.id)
+    assert name.unescaped_path == "study/Fälle"
+    assert {name} == {AssetName.from_user_input("study/Fälle", OWN)}
 
 
 def test_a_slot_loses_its_member_and_keeps_its_partition() -> None:
-    assert AssetPartitionKey(f"{OWN}/study/visits", "2026/01").without_member() == AssetPartitionKey(
+    assert AssetPartitionKey(f"{OWN}/study/visits", "2026/01").strip_member() == AssetPartitionKey(
         "study/visits", "2026/01"
     )
 
 
 def test_an_id_without_a_slash_is_a_member() -> None:
-    assert AssetName.of_id(OWN) == AssetName(OWN, "")
+    assert AssetName.from_id(OWN) == AssetName(OWN, "")
 
 
 @pytest.mark.parametrize(
@@ -59,9 +59,9 @@ def test_an_id_without_a_slash_is_a_member() -> None:
 def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
     text: str, domains: set[str] | None, *, expected: bool
 ) -> None:
-    assert has_member(text, domains) == expected
-    assert AssetName.typed(text, OWN, domains).id == (text if expected else f"{OWN}/{text}")
-    assert AssetName.typed(text, domains=domains).id == text
+    assert has_member_prefix(text, domains) == expected
+    assert AssetName.from_user_input(text, OWN, domains).id == (text if expected else f"{OWN}/{text}")
+    assert AssetName.from_user_input(text, domains=domains).id == text
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
     ],
 )
 def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...], expected: str) -> None:
-    assert AssetName.typed_pattern(text, OWN, domains).id == expected
-    assert whole_pattern(text, member=OWN, domains=domains) == expected
+    assert AssetName.from_user_pattern(text, OWN, domains).id == expected
+    assert qualify_asset_pattern(text, member=OWN, domains=domains) == expected
 
 
 @pytest.mark.parametrize(
@@ -85,14 +85,20 @@ def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...],
 )
 def test_an_invalid_pattern_is_refused(text: str, member: str) -> None:
     with pytest.raises(ConfigError, match="Invalid asset pattern"):
-        whole_pattern(text, member=member)
+        qualify_asset_pattern(text, member=member)
 
 
 @pytest.mark.parametrize("part", ["größe der praxis", "a; touch b", "it's", "$(id)", "plain"])
 def test_a_name_in_a_command_stays_one_word_when_the_command_is_shown(part):
-    name = asset_spelled(f"exports/{part}")
-    assert shlex.split(visible(f"comity why {word(name)}")) == ["comity", "why", f"exports/{part}"]
-    within = asset_spelled(f"exports/x {name.removeprefix('exports/')}")
-    assert len(shlex.split(visible(f"comity why {word(within)}"))) == len(["comity", "why", "name"])
-    (lack,) = copy_lacks(name, "*", ReleaseNeeds(approvals=("officer",)))
-    assert shlex.split(visible(lack.message).split("`")[1])[3] == f"exports/{part}"
+    name = escape_asset_name(f"exports/{part}")
+    assert shlex.split(escape_invisible(f"comity why {quote_for_shell(name)}")) == [
+        "comity",
+        "why",
+        f"exports/{part}",
+    ]
+    within = escape_asset_name(f"exports/x {name.removeprefix('exports/')}")
+    assert len(shlex.split(escape_invisible(f"comity why {quote_for_shell(within)}"))) == len(
+        ["comity", "why", "name"]
+    )
+    (lack,) = explain_missing_permissions(name, "*", ReleaseNeeds(approvals=("officer",)))
+    assert shlex.split(escape_invisible(lack.message).split("`")[1])[3] == f"exports/{part}"

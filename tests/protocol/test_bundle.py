@@ -6,12 +6,15 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.decision_inputs.governance_index import AnyRecord
-from comity.protocol.decision_inputs.record_dependencies import dependencies, with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import (
+    collect_with_dependencies,
+    list_direct_dependencies,
+)
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.bundle import Bundle, decode_bundle, governing_bodies
+from comity.protocol.exchange.bundle import Bundle, collect_taxonomy_and_policy_digests, decode_bundle
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode
@@ -37,17 +40,17 @@ def verified() -> dict[bytes, AnyRecord]:
     directory = KeyDirectory()
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
-    directory.admit_members(epoch.members, tuple(member.keys[0] for member in epoch.members))
+    directory.add_member_keys(epoch.members, tuple(member.keys[0] for member in epoch.members))
     for record in (certificate(NORTH, GENESIS.id), certificate(SOUTH, GENESIS.id), RECORDS["credential"]):
-        directory.admit(verify(record, directory))
-    return {record.id: verify(record, directory) for record in OTHERS}
+        directory.add_certified_key(verify_record(record, directory))
+    return {record.id: verify_record(record, directory) for record in OTHERS}
 
 
 def test_a_bundle_is_read_as_it_was_written() -> None:
-    data = bundle().encoded()
+    data = bundle().to_bytes()
     again = decode_bundle(data)
     assert again == bundle()
-    assert again.encoded() == data
+    assert again.to_bytes() == data
 
 
 @pytest.mark.parametrize(
@@ -68,18 +71,18 @@ def test_a_bundle_is_read_as_it_was_written() -> None:
 )
 def test_another_order_is_another_file_and_no_bundle(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(DecodeError, match=message):
-        decode_bundle(bundle(**changes).encoded())
+        decode_bundle(bundle(**changes).to_bytes())
 
 
 def test_a_bundle_has_no_byte_that_nothing_authenticates() -> None:
-    value: Any = decode_value(bundle().encoded(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     for extra in ({"note": "trust me"}, {"critical": ["v"]}, {"note": 1, "critical": ["note"]}):
         with pytest.raises(DecodeError):
             decode_bundle(encode({**value, **extra}))
 
 
 def test_a_record_that_is_malformed_is_named() -> None:
-    value: Any = decode_value(bundle().encoded(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"][3] = value["records"][3][:-1]
     with pytest.raises(DecodeError, match="record 3: "):
         decode_bundle(encode(value))
@@ -90,7 +93,7 @@ def test_a_record_that_is_malformed_is_named() -> None:
 
 def test_more_records_than_items_of_an_intent_fit() -> None:
     """The bound of a bundle's array is its own; that of an intent's would cut it at ten thousand."""
-    value: Any = decode_value(bundle().encoded(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"] = [b""] * 10_001
     with pytest.raises(DecodeError, match="record 0: "):
         decode_bundle(encode(value))
@@ -118,14 +121,14 @@ WANTED: dict[str, set[str]] = {
 @pytest.mark.parametrize("kind", WANTED)
 def test_what_a_record_depends_on(kind: str) -> None:
     names = {record.id: name for name, record in RECORDS.items()}
-    found = dependencies(verified()[RECORDS[kind].id])
+    found = list_direct_dependencies(verified()[RECORDS[kind].id])
     assert {names[i] for i in found if i in names} == WANTED[kind]
     assert list(found) == sorted(set(found))
 
 
 def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
     held = verified()
-    found, missing = with_dependencies([RECORDS["actuation"].id], held.get)
+    found, missing = collect_with_dependencies([RECORDS["actuation"].id], held.get)
     reached = {record.header.kind for record in found.values()}
     assert reached == {
         *("actuation", "start", "permit", "intent", "ask", "vote", "attestation"),
@@ -138,8 +141,8 @@ def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
 
 
 def test_nothing_is_reached_without_a_target() -> None:
-    assert with_dependencies([], verified().get) == ({}, ())
-    assert with_dependencies([digest("x")], verified().get) == ({}, (digest("x"),))
+    assert collect_with_dependencies([], verified().get) == ({}, ())
+    assert collect_with_dependencies([digest("x")], verified().get) == ({}, (digest("x"),))
 
 
 def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:
@@ -149,8 +152,8 @@ def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:
     def body_digest(record: SignedRecord) -> bytes:
         return record.header.body.digest
 
-    assert governing_bodies({GENESIS.id: epoch}, [GENESIS.id, digest("unknown")]) == {
+    assert collect_taxonomy_and_policy_digests({GENESIS.id: epoch}, [GENESIS.id, digest("unknown")]) == {
         ("taxonomy", body_digest(RECORDS["taxonomy"])),
         ("policy", body_digest(RECORDS["policy"])),
     }
-    assert governing_bodies({GENESIS.id: epoch}, []) == frozenset()
+    assert collect_taxonomy_and_policy_digests({GENESIS.id: epoch}, []) == frozenset()

@@ -17,12 +17,12 @@ from comity.protocol.serialization.envelope import (
     PAYLOAD_TYPE,
     Signature,
     SignedRecord,
-    assemble,
-    body_reference,
+    assemble_record,
+    build_body_reference,
+    compute_record_id,
     decode_record,
+    encode_dsse_pae,
     encode_header,
-    pre_authentication_encoding,
-    record_id,
 )
 from comity.protocol.serialization.kinds import KINDS
 from reference_encoding import reference_encode
@@ -39,10 +39,10 @@ every_kind = pytest.mark.parametrize("kind", RECORDS)
 def test_the_pre_authentication_encoding_is_that_of_dsse() -> None:
     """The vector of DSSE v1, protocol.md."""
     assert (
-        pre_authentication_encoding("http://example.com/HelloWorld", b"hello world")
+        encode_dsse_pae("http://example.com/HelloWorld", b"hello world")
         == b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"
     )
-    assert pre_authentication_encoding("é", b"") == b"DSSEv1 2 \xc3\xa9 0 "
+    assert encode_dsse_pae("é", b"") == b"DSSEv1 2 \xc3\xa9 0 "
 
 
 @pytest.mark.mostly_slow(8)
@@ -51,16 +51,16 @@ def test_the_id_is_the_digest_of_what_was_signed(kind: str) -> None:
     record = RECORDS[kind]
     length = str(len(record.header_bytes)).encode()
     signed = b"DSSEv1 40 application/vnd.comity.record.v1+msgpack " + length + b" " + record.header_bytes
-    assert record.id == record_id(record.header_bytes) == hashlib.sha256(signed).digest()
+    assert record.id == compute_record_id(record.header_bytes) == hashlib.sha256(signed).digest()
 
 
 @pytest.mark.mostly_slow(8)
 @every_kind
 def test_a_record_travels_as_it_was_signed(kind: str) -> None:
     record = RECORDS[kind]
-    again = decode_record(record.encoded())
+    again = decode_record(record.to_bytes())
     assert again == record
-    assert again.encoded() == record.encoded()
+    assert again.to_bytes() == record.to_bytes()
     assert (again.header_bytes, again.body_bytes) == (record.header_bytes, record.body_bytes)
 
 
@@ -69,7 +69,7 @@ def test_every_kind_with_a_form_has_a_specimen() -> None:
 
 
 def parts(record: SignedRecord) -> list[Any]:
-    value = decode_value(record.encoded(), 1 << 20)
+    value = decode_value(record.to_bytes(), 1 << 20)
     assert isinstance(value, list)
     return value
 
@@ -83,7 +83,7 @@ def test_a_body_that_the_header_does_not_commit_to_is_rejected() -> None:
     changed = bytes([vote.body_bytes[0] ^ 1]) + vote.body_bytes[1:]
     for body in (changed, vote.body_bytes + b"\x00", vote.body_bytes[:-1], RECORDS["ask"].body_bytes):
         with pytest.raises(DecodeError, match="body does not match the digest and size"):
-            assemble(vote.header_bytes, body, vote.signatures)
+            assemble_record(vote.header_bytes, body, vote.signatures)
 
 
 def test_the_size_counts_too() -> None:
@@ -91,7 +91,7 @@ def test_the_size_counts_too() -> None:
     header = NODE.header("vote", body)
     header = msgspec.structs.replace(header, body=msgspec.structs.replace(header.body, size=2))
     with pytest.raises(DecodeError, match="body does not match the digest and size"):
-        assemble(encode_header(header), body, SOME)
+        assemble_record(encode_header(header), body, SOME)
 
 
 @pytest.mark.mostly_slow(8)
@@ -115,8 +115,8 @@ def test_an_erased_body_leaves_the_record_standing_in_the_execution_log_only(kin
 def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
     vote = RECORDS["vote"]
     assert vote.body_bytes is not None
-    header = msgspec.structs.replace(vote.header, body=body_reference(vote.body_bytes, "sealed"))
-    sealed = assemble(encode_header(header), vote.body_bytes, vote.signatures)
+    header = msgspec.structs.replace(vote.header, body=build_body_reference(vote.body_bytes, "sealed"))
+    sealed = assemble_record(encode_header(header), vote.body_bytes, vote.signatures)
     with pytest.raises(DecodeError, match="sealed"):
         decode_body(sealed)
 
@@ -124,15 +124,15 @@ def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
 def test_a_body_of_another_form_is_rejected() -> None:
     body = RECORDS["ask"].body_bytes or b""
     with pytest.raises(DecodeError, match="not a Vote"):
-        decode_body(assemble(encode_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.header("vote", body)), body, SOME))
 
 
 def test_a_vote_has_its_own_smaller_bound() -> None:
     body = b"\x00" * (VOTE_BYTES_MAX + 1)
     with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes, but the limit is {VOTE_BYTES_MAX}"):
-        decode_body(assemble(encode_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.header("vote", body)), body, SOME))
     with pytest.raises(DecodeError, match="malformed"):
-        decode_body(assemble(encode_header(NODE.header("permit", body)), body, SOME))
+        decode_body(assemble_record(encode_header(NODE.header("permit", body)), body, SOME))
 
 
 # Signatures
@@ -143,7 +143,7 @@ def test_signatures_stand_in_the_order_of_their_keys() -> None:
     assert len(genesis.signatures) == 2
     for signatures in (genesis.signatures[::-1], genesis.signatures[:1] * 2, ()):
         with pytest.raises(DecodeError, match="signatures must be present and sorted"):
-            assemble(genesis.header_bytes, genesis.body_bytes, signatures)
+            assemble_record(genesis.header_bytes, genesis.body_bytes, signatures)
 
 
 def test_more_signatures_than_a_record_may_carry_are_rejected() -> None:
@@ -205,7 +205,7 @@ def test_another_payload_type_is_another_format() -> None:
 
 
 def assembled(kind: str, **changes: Any) -> SignedRecord:
-    return assemble(encode_header(NODE.header(kind, b"\x80", **changes)), b"\x80", SOME)
+    return assemble_record(encode_header(NODE.header(kind, b"\x80", **changes)), b"\x80", SOME)
 
 
 def test_only_a_genesis_names_no_coalition() -> None:
@@ -255,26 +255,26 @@ def test_an_unknown_kind_is_rejected() -> None:
 
 def test_a_critical_field_of_the_header_that_is_not_known_rejects_the_record() -> None:
     plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
-    assert assemble(reference_encode({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
+    assert assemble_record(reference_encode({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
     with pytest.raises(DecodeError, match="critical"):
-        assemble(reference_encode({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
+        assemble_record(reference_encode({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
 
 
 def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
     plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     header = reference_encode({**plain, "later": [1, {"a": b"b"}]})
-    record = assemble(header, b"\x80", SOME)
-    assert decode_record(record.encoded()).header_bytes == header
-    assert record.id != assemble(encode_header(record.header), b"\x80", SOME).id
+    record = assemble_record(header, b"\x80", SOME)
+    assert decode_record(record.to_bytes()).header_bytes == header
+    assert record.id != assemble_record(encode_header(record.header), b"\x80", SOME).id
 
 
 def test_header_and_body_are_bounded() -> None:
     with pytest.raises(DecodeError, match=f"the limit is {HEADER_BYTES_MAX}"):
-        assemble(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
+        assemble_record(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
     header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     header["body"] = {**header["body"], "size": BODY_BYTES_MAX + 1}
     with pytest.raises(DecodeError, match="not a Header"):
-        assemble(reference_encode(header), b"\x80", SOME)
+        assemble_record(reference_encode(header), b"\x80", SOME)
 
 
 @pytest.mark.parametrize(
@@ -295,11 +295,11 @@ def test_header_and_body_are_bounded() -> None:
 def test_a_header_field_outside_of_its_type_is_rejected(field: str, value: Any) -> None:
     header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     with pytest.raises(DecodeError, match="not a Header"):
-        assemble(reference_encode({**header, field: value}), b"\x80", SOME)
+        assemble_record(reference_encode({**header, field: value}), b"\x80", SOME)
 
 
 def test_the_id_does_not_depend_on_who_has_signed_so_far() -> None:
     genesis = RECORDS["epoch"]
-    alone = assemble(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
+    alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
     assert alone.id == genesis.id
     assert add_signature(alone, key(SOUTH)).id == add_signature(alone, key(NORTH)).id == genesis.id

@@ -190,5 +190,5 @@ def a_required_field_cannot_be_missing(form: type[CanonicalStruct], plain: Any) 
 def test_a_partition_is_found_in_any_order_of_the_items(partitions: list[str]) -> None:
     for listed in (partitions, sorted(partitions)):
         group = PartitionGroup("a.example/a", tuple(OutputPartition(1, partition) for partition in listed))
-        assert [group.index_of(partition) for partition in listed] == list(range(len(listed)))
-        assert group.index_of("d") is None
+        assert [group.find_partition_index(partition) for partition in listed] == list(range(len(listed)))
+        assert group.find_partition_index("d") is None

@@ -21,8 +21,8 @@ from comity.protocol.exchange.frames import (
     RecordsFrame,
     VoteFrame,
     VoteRequestFrame,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, FRAME_BYTES_MAX
@@ -50,7 +50,9 @@ ANSWERS: tuple[type[CanonicalStruct], ...] = (
 @pytest.mark.slow
 @pytest.mark.parametrize("form", REQUESTS + ANSWERS, ids=lambda form: form.__name__)
 def test_a_frame_is_read_back_on_its_own_side_only(form: type[CanonicalStruct]) -> None:
-    ours, theirs = (decode_request, decode_answer) if form in REQUESTS else (decode_answer, decode_request)
+    ours, theirs = (
+        (decode_request, decode_response) if form in REQUESTS else (decode_response, decode_request)
+    )
 
     @given(of_form(form))
     def holds(frame: Any) -> None:
@@ -87,7 +89,7 @@ def test_tags_are_unique() -> None:
     ids=lambda value: repr(value)[:40],
 )
 def test_what_is_no_frame_is_refused(value: Any) -> None:
-    for decode in (decode_request, decode_answer):
+    for decode in (decode_request, decode_response):
         with pytest.raises(DecodeError):
             decode(encode(value))
 

@@ -17,14 +17,14 @@ from comity.protocol.exchange.frames import (
     FetchFrame,
     PageFrame,
     VoteRequestFrame,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import BODY_BYTES_MAX, BUNDLE_BYTES_MAX, FRAME_BYTES_MAX, RECORD_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode
-from comity.protocol.serialization.envelope import Signature, assemble, decode_record, encode_header
+from comity.protocol.serialization.envelope import Signature, assemble_record, decode_record, encode_header
 from comity.protocol.serialization.identifiers import sha256
 from specimens import NORTH, Pen, digest, specimens
 from strategies import values
@@ -40,10 +40,10 @@ BUNDLE = Bundle(
     records=tuple(sorted((r for k, r in RECORDS.items() if k != "epoch"), key=lambda r: r.id)),
 )
 FRAMES = (
-    encode_frame(VoteRequestFrame(ask=RECORDS["ask"].encoded(), records=(RECORDS["intent"].encoded(),))),
+    encode_frame(VoteRequestFrame(ask=RECORDS["ask"].to_bytes(), records=(RECORDS["intent"].to_bytes(),))),
     encode_frame(FetchFrame(ids=(RECORDS["ask"].id,))),
     encode_frame(
-        PageFrame(incarnation=b"i" * 16, position=7, records=(RECORDS["credential"].encoded(),), more=True)
+        PageFrame(incarnation=b"i" * 16, position=7, records=(RECORDS["credential"].to_bytes(),), more=True)
     ),
 )
 EXAMPLES = settings(max_examples=max(200, settings().max_examples))
@@ -66,7 +66,7 @@ PARSERS: tuple[Callable[[bytes], object], ...] = (
     read_record,
     decode_bundle,
     decode_request,
-    decode_answer,
+    decode_response,
 )
 
 
@@ -118,27 +118,27 @@ def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
 
 
 @EXAMPLES
-@given(mutated([r.encoded() for r in RECORDS.values()]))
+@given(mutated([r.to_bytes() for r in RECORDS.values()]))
 def test_a_mutated_record(data: bytes) -> None:
     """A mutant that is still read has nothing in common with what was signed but what it kept."""
     survives(read_record, data)
     record = survives(decode_record, data)
     if record is not None:
-        assert record.encoded() == data
+        assert record.to_bytes() == data
 
 
-@given(mutated([BUNDLE.encoded()]))
+@given(mutated([BUNDLE.to_bytes()]))
 def test_a_mutated_bundle(data: bytes) -> None:
     found = survives(decode_bundle, data)
     if found is not None:
-        assert found.encoded() == data
+        assert found.to_bytes() == data
 
 
 @pytest.mark.quick
 @given(mutated(list(FRAMES)))
 def test_a_mutated_frame(data: bytes) -> None:
     survives(decode_request, data)
-    survives(decode_answer, data)
+    survives(decode_response, data)
 
 
 @pytest.mark.quick
@@ -147,7 +147,7 @@ def test_no_bit_of_a_header_can_change_without_the_id(header: bytes, at: int, bi
     changed = bytearray(header)
     changed[at % len(header)] ^= 1 << bit
     try:
-        record = assemble(bytes(changed), None, (Signature(b"k" * 32, "ed25519", b"s"),))
+        record = assemble_record(bytes(changed), None, (Signature(b"k" * 32, "ed25519", b"s"),))
     except DecodeError:
         return
     assert record.id not in {r.id for r in RECORDS.values()}
@@ -210,7 +210,7 @@ def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) ->
         original.header,
         body=msgspec.structs.replace(original.header.body, digest=sha256(body), size=len(body)),
     )
-    record = assemble(encode_header(header), body, original.signatures)
+    record = assemble_record(encode_header(header), body, original.signatures)
     try:
         form = decode_body(record)
     except DecodeError:
@@ -228,7 +228,7 @@ def test_a_header_of_which_one_part_is_anything(kind: str, data: st.DataObject) 
     path = data.draw(st.sampled_from(places(value)), label="place")
     header = encode(replaced(value, path, data.draw(strange, label="new")))
     try:
-        record = assemble(header, original.body_bytes, original.signatures)
+        record = assemble_record(header, original.body_bytes, original.signatures)
     except DecodeError:
         return
     assert record.header_bytes == header
@@ -296,7 +296,7 @@ def test_a_body_of_many_strange_fields_is_read_soon() -> None:
             "ground": "x",
         }
     )
-    record = assemble(
+    record = assemble_record(
         encode_header(Pen(NORTH, NORTH, None, digest("c")).header("erased", body)),
         body,
         (Signature(b"k" * 32, "ed25519", b"s"),),

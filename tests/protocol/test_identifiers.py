@@ -22,9 +22,9 @@ from comity.protocol.serialization.identifiers import (
     Realm,
     SpiffeId,
     Timestamp,
-    member_of,
-    pattern_matches,
-    pattern_within,
+    get_member_id,
+    is_pattern_within,
+    matches_pattern,
 )
 
 
@@ -117,7 +117,7 @@ def test_no_name(kind: Any, name: Any) -> None:
 def test_a_hostile_name_is_refused_at_once(kind: Any, hostile: str) -> None:
     before = time.process_time()
     assert not is_a(hostile, kind)
-    member_of(hostile)
+    get_member_id(hostile)
     assert time.process_time() - before < 0.5
 
 
@@ -136,7 +136,7 @@ def test_a_hostile_name_is_refused_at_once(kind: Any, hostile: str) -> None:
     ],
 )
 def test_a_name_belongs_to_the_member_that_it_begins_with(name: str, member: str) -> None:
-    assert member_of(name) == member
+    assert get_member_id(name) == member
 
 
 # Patterns
@@ -168,7 +168,7 @@ def model(pattern: str) -> re.Pattern[str]:
 
 @functools.cache
 def matched(pattern: str) -> frozenset[str]:
-    return frozenset(asset for asset in WORLD if pattern_matches(pattern, asset))
+    return frozenset(asset for asset in WORLD if matches_pattern(pattern, asset))
 
 
 @pytest.mark.mostly_slow(16)
@@ -180,7 +180,7 @@ def test_a_pattern_matches_what_its_model_matches(pattern: str) -> None:
 
 def test_within_is_sound() -> None:
     """A delegated credential that lies within the one above it reaches no asset that that one does not."""
-    wrong = [pair for pair in PAIRS if pattern_within(*pair) and not matched(pair[0]) <= matched(pair[1])]
+    wrong = [pair for pair in PAIRS if is_pattern_within(*pair) and not matched(pair[0]) <= matched(pair[1])]
     assert wrong == []
 
 
@@ -188,15 +188,15 @@ def test_within_is_exact_where_the_inner_matches_anything() -> None:
     wrong = [
         (inner, outer)
         for inner, outer in PAIRS
-        if matched(inner) and matched(inner) <= matched(outer) and not pattern_within(inner, outer)
+        if matched(inner) and matched(inner) <= matched(outer) and not is_pattern_within(inner, outer)
     ]
     assert wrong == []
 
 
 @given(st.sampled_from(PATTERNS), st.sampled_from(PATTERNS), st.sampled_from(PATTERNS))
 def test_within_is_an_order(left: str, middle: str, right: str) -> None:
-    if pattern_within(left, middle) and pattern_within(middle, right):
-        assert pattern_within(left, right)
+    if is_pattern_within(left, middle) and is_pattern_within(middle, right):
+        assert is_pattern_within(left, right)
 
 
 @pytest.mark.parametrize(
@@ -216,4 +216,4 @@ def test_within_is_an_order(left: str, middle: str, right: str) -> None:
     ],
 )
 def test_within_by_example(inner: str, outer: str, *, within: bool) -> None:
-    assert pattern_within(inner, outer) is within
+    assert is_pattern_within(inner, outer) is within

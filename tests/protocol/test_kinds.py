@@ -63,9 +63,9 @@ def test_polarity_log_and_erasure_fit_together(kind: RecordKind) -> None:
     assert kind.erasable == (kind.log == "execution")
     for outcome in (*kind.outcomes, None):
         if kind.is_adverse(outcome):
-            assert kind.log_of(outcome) == "governance"
+            assert kind.select_log(outcome) == "governance"
         else:
-            assert kind.log_of(outcome) == kind.log
+            assert kind.select_log(outcome) == kind.log
 
 
 def test_what_is_adverse() -> None:

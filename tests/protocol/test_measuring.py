@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from comity.protocol.bodies.execution import Vote, VoteRequest
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, ITEMS_MAX, VALUES_MAX
-from comity.protocol.serialization.encoded_size import measure
+from comity.protocol.serialization.encoded_size import check_encoded_limits
 from comity.protocol.serialization.encoding import decode, decode_value, encode, pack
 from strategies import values
 
@@ -39,12 +39,12 @@ def array(size: int) -> bytes:
 def test_the_walk_ends_with_the_value(value: Any) -> None:
     """Appended bytes are not looked at, and a value that lacks its last byte is left to the codec."""
     data = pack(value)
-    measure(data + array(ITEMS_MAX + 1), ITEMS_MAX)
-    measure(data[:-1], ITEMS_MAX)
+    check_encoded_limits(data + array(ITEMS_MAX + 1), ITEMS_MAX)
+    check_encoded_limits(data[:-1], ITEMS_MAX)
     longest = max((len(v) for v in _arrays(value)), default=0)
     if longest:
         with pytest.raises(DecodeError, match="an array has"):
-            measure(data, longest - 1)
+            check_encoded_limits(data, longest - 1)
 
 
 def _arrays(value: Any) -> list[list[Any]]:

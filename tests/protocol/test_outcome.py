@@ -17,21 +17,21 @@ from comity.protocol.bodies.outcome import (
     Outcome,
     OutcomeKind,
     Ranges,
-    contains,
-    execute,
-    extent_is_empty,
-    extent_meet,
-    extent_within,
-    full_extent,
-    indices_of,
-    meet,
-    normal,
-    ranges_are_canonical,
-    ranges_count,
-    ranges_meet,
-    ranges_of,
-    supports,
-    union,
+    are_ranges_canonical,
+    build_execute_outcome,
+    build_full_extent,
+    combine_outcomes,
+    contains_all_reasons,
+    convert_indices_to_ranges,
+    convert_ranges_to_indices,
+    count_range_indices,
+    intersect_extents,
+    intersect_ranges,
+    is_extent_empty,
+    is_extent_within,
+    merge_reasons,
+    normalize_outcome,
+    supports_claim,
 )
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import decode, encode
@@ -39,8 +39,8 @@ from comity.protocol.serialization.encoding import decode, encode
 pytestmark = pytest.mark.slow_file
 
 ITEMS, COLUMNS = 4, 3
-FULL = full_extent(ITEMS, COLUMNS)
-NO_TABLE = full_extent(ITEMS, 0)
+FULL = build_full_extent(ITEMS, COLUMNS)
+NO_TABLE = build_full_extent(ITEMS, 0)
 
 index_sets = st.frozensets(st.integers(0, 40), max_size=20)
 obligations = st.lists(
@@ -50,15 +50,15 @@ obligations = st.lists(
         st.integers(1, 2),
     ),
     max_size=2,
-).map(lambda terms: union(tuple(terms)))
+).map(lambda terms: merge_reasons(tuple(terms)))
 needs = st.lists(st.builds(Need, code=st.sampled_from("pq")), max_size=2).map(
-    lambda terms: union(tuple(terms))
+    lambda terms: merge_reasons(tuple(terms))
 )
 causes = st.lists(
     st.builds(Cause, code=st.sampled_from("xyz"), rule=st.sampled_from(("", "r"))), max_size=2
-).map(lambda terms: union(tuple(terms)))
+).map(lambda terms: merge_reasons(tuple(terms)))
 extents = st.builds(
-    lambda items, columns: Extent(ranges_of(items), ranges_of(columns)),
+    lambda items, columns: Extent(convert_indices_to_ranges(items), convert_indices_to_ranges(columns)),
     st.frozensets(st.integers(0, ITEMS - 1)),
     st.frozensets(st.integers(0, COLUMNS - 1)),
 )
@@ -70,11 +70,11 @@ raw = st.builds(
     needs=needs,
     causes=causes,
 )
-outcomes = raw.map(lambda outcome: normal(outcome, FULL))
+outcomes = raw.map(lambda outcome: normalize_outcome(outcome, FULL))
 
 
 def joined(left: Outcome, right: Outcome) -> Outcome:
-    return meet(left, right, FULL)
+    return combine_outcomes(left, right, FULL)
 
 
 # Ranges are sets
@@ -82,27 +82,30 @@ def joined(left: Outcome, right: Outcome) -> Outcome:
 
 @given(index_sets)
 def test_ranges_are_a_set_of_indices(indices: frozenset[int]) -> None:
-    ranges = ranges_of(indices)
-    assert ranges_are_canonical(ranges)
-    assert indices_of(ranges) == indices
-    assert ranges_count(ranges) == len(indices)
+    ranges = convert_indices_to_ranges(indices)
+    assert are_ranges_canonical(ranges)
+    assert convert_ranges_to_indices(ranges) == indices
+    assert count_range_indices(ranges) == len(indices)
 
 
 @given(index_sets, index_sets)
 def test_the_meet_of_ranges_is_the_intersection(left: frozenset[int], right: frozenset[int]) -> None:
-    common = ranges_meet(ranges_of(left), ranges_of(right))
-    assert common == ranges_of(left & right)
+    common = intersect_ranges(convert_indices_to_ranges(left), convert_indices_to_ranges(right))
+    assert common == convert_indices_to_ranges(left & right)
 
 
 @given(index_sets, index_sets, index_sets, index_sets)
 def test_extents_are_ordered_by_inclusion(
     items: frozenset[int], columns: frozenset[int], more: frozenset[int], other: frozenset[int]
 ) -> None:
-    inner, outer = Extent(ranges_of(items), ranges_of(columns)), Extent(ranges_of(more), ranges_of(other))
-    assert extent_within(inner, outer) == (items <= more and columns <= other)
-    common = extent_meet(inner, outer)
-    assert extent_within(common, inner)
-    assert extent_within(common, outer)
+    inner, outer = (
+        Extent(convert_indices_to_ranges(items), convert_indices_to_ranges(columns)),
+        Extent(convert_indices_to_ranges(more), convert_indices_to_ranges(other)),
+    )
+    assert is_extent_within(inner, outer) == (items <= more and columns <= other)
+    common = intersect_extents(inner, outer)
+    assert is_extent_within(common, inner)
+    assert is_extent_within(common, outer)
 
 
 @pytest.mark.quick
@@ -126,7 +129,7 @@ def test_the_meet_keeps_the_laws_of_a_lattice(left: Outcome, middle: Outcome, ri
     assert encode(joined(left, right)) == encode(joined(right, left)), "commutative"
     for outcome in (left, middle, right):
         assert joined(outcome, outcome) == outcome, "idempotent"
-        assert joined(execute(FULL), outcome) == outcome, "execute is the top"
+        assert joined(build_execute_outcome(FULL), outcome) == outcome, "execute is the top"
 
 
 @given(outcomes, outcomes)
@@ -134,15 +137,15 @@ def test_the_meet_permits_no_more_than_either(left: Outcome, right: Outcome) -> 
     both = joined(left, right)
     assert both.mode.rank <= min(left.mode.rank, right.mode.rank)
     for one in (left, right):
-        assert extent_within(both.extent, one.extent)
-        assert contains(both.obligations, one.obligations)
-        assert contains(both.causes, one.causes)
-        assert contains(both.needs, one.needs)
+        assert is_extent_within(both.extent, one.extent)
+        assert contains_all_reasons(both.obligations, one.obligations)
+        assert contains_all_reasons(both.causes, one.causes)
+        assert contains_all_reasons(both.needs, one.needs)
 
 
 @given(raw)
 def test_normal_is_idempotent(outcome: Outcome) -> None:
-    assert normal(normal(outcome, FULL), FULL) == normal(outcome, FULL)
+    assert normalize_outcome(normalize_outcome(outcome, FULL), FULL) == normalize_outcome(outcome, FULL)
 
 
 @pytest.mark.quick
@@ -165,14 +168,16 @@ def test_the_modes_are_ordered() -> None:
 @pytest.mark.quick
 def test_less_than_everything_is_restrict() -> None:
     part = Extent(items=FULL.items, columns=((0, 1),))
-    assert normal(Outcome(mode=OutcomeKind.EXECUTE, extent=part), FULL).mode is OutcomeKind.RESTRICT
-    assert normal(execute(FULL), FULL) == execute(FULL)
+    assert (
+        normalize_outcome(Outcome(mode=OutcomeKind.EXECUTE, extent=part), FULL).mode is OutcomeKind.RESTRICT
+    )
+    assert normalize_outcome(build_execute_outcome(FULL), FULL) == build_execute_outcome(FULL)
 
 
 @pytest.mark.quick
 def test_an_obligation_is_restrict() -> None:
     obliged = Outcome(mode=OutcomeKind.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
-    assert normal(obliged, FULL).mode is OutcomeKind.RESTRICT
+    assert normalize_outcome(obliged, FULL).mode is OutcomeKind.RESTRICT
 
 
 @pytest.mark.quick
@@ -183,16 +188,16 @@ def test_an_obligation_is_restrict() -> None:
     ids=["none", "no column", "no item"],
 )
 def test_an_empty_extent_is_refuse_and_says_so(mode: OutcomeKind, extent: Extent) -> None:
-    found = normal(Outcome(mode=mode, extent=extent), FULL)
+    found = normalize_outcome(Outcome(mode=mode, extent=extent), FULL)
     assert found.mode is OutcomeKind.REFUSE
     assert [cause.code for cause in found.causes] == ["extent_empty"]
 
 
 @pytest.mark.quick
 def test_a_class_without_columns_is_not_empty_for_want_of_them() -> None:
-    assert not extent_is_empty(NO_TABLE, NO_TABLE)
-    assert normal(execute(NO_TABLE), NO_TABLE).mode is OutcomeKind.EXECUTE
-    assert extent_is_empty(Extent(), NO_TABLE)
+    assert not is_extent_empty(NO_TABLE, NO_TABLE)
+    assert normalize_outcome(build_execute_outcome(NO_TABLE), NO_TABLE).mode is OutcomeKind.EXECUTE
+    assert is_extent_empty(Extent(), NO_TABLE)
 
 
 @pytest.mark.quick
@@ -208,9 +213,9 @@ def test_disjoint_restrictions_leave_nothing() -> None:
 
 @given(outcomes, outcomes, outcomes)
 def test_what_a_meet_supports_both_support(left: Outcome, right: Outcome, claim: Outcome) -> None:
-    if supports(joined(left, right), claim):
-        assert supports(left, claim)
-        assert supports(right, claim)
+    if supports_claim(joined(left, right), claim):
+        assert supports_claim(left, claim)
+        assert supports_claim(right, claim)
 
 
 @given(outcomes, outcomes)
@@ -218,14 +223,14 @@ def test_the_meet_of_votes_is_supported_by_each(left: Outcome, right: Outcome) -
     """So a permit may claim the meet of its votes; it is a claim where it is at least restrict."""
     both = joined(left, right)
     if both.mode.rank >= OutcomeKind.RESTRICT.rank:
-        assert supports(left, both)
-        assert supports(right, both)
+        assert supports_claim(left, both)
+        assert supports_claim(right, both)
 
 
 @given(outcomes, outcomes, outcomes)
 def test_support_is_transitive(high: Outcome, middle: Outcome, low: Outcome) -> None:
-    if supports(high, middle) and supports(middle, low):
-        assert supports(high, low)
+    if supports_claim(high, middle) and supports_claim(middle, low):
+        assert supports_claim(high, low)
 
 
 @given(outcomes, outcomes)
@@ -233,11 +238,11 @@ def test_support_is_what_the_specification_says(own: Outcome, claim: Outcome) ->
     by_hand = (
         claim.mode in (OutcomeKind.RESTRICT, OutcomeKind.EXECUTE)
         and (own.mode is OutcomeKind.EXECUTE or own.mode is OutcomeKind.RESTRICT is claim.mode)
-        and indices_of(claim.extent.items) <= indices_of(own.extent.items)
-        and indices_of(claim.extent.columns) <= indices_of(own.extent.columns)
+        and convert_ranges_to_indices(claim.extent.items) <= convert_ranges_to_indices(own.extent.items)
+        and convert_ranges_to_indices(claim.extent.columns) <= convert_ranges_to_indices(own.extent.columns)
         and {encode(o) for o in own.obligations} <= {encode(o) for o in claim.obligations}
     )
-    assert supports(own, claim) == by_hand
+    assert supports_claim(own, claim) == by_hand
 
 
 OWN = Outcome(
@@ -263,16 +268,16 @@ OWN = Outcome(
     ],
 )
 def test_a_vote_supports_no_more_than_it_says(changes: dict[str, Any], *, supported: bool) -> None:
-    assert supports(OWN, msgspec.structs.replace(OWN, **changes)) is supported
+    assert supports_claim(OWN, msgspec.structs.replace(OWN, **changes)) is supported
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("mode", [OutcomeKind.REFUSE, OutcomeKind.DEFER])
 def test_nothing_below_restrict_supports_or_is_claimed(mode: OutcomeKind) -> None:
     low = Outcome(mode=mode, extent=FULL)
-    assert not supports(execute(FULL), low)
-    assert not supports(low, low)
-    assert not supports(low, execute(FULL))
+    assert not supports_claim(build_execute_outcome(FULL), low)
+    assert not supports_claim(low, low)
+    assert not supports_claim(low, build_execute_outcome(FULL))
 
 
 @given(outcomes)
@@ -286,6 +291,6 @@ def test_terms_are_told_apart_by_parameters_and_types() -> None:
         Obligation(code="a", parameters={"rows": "5"}),
         Obligation(code="a", parameters={"rows": 5}),
     )
-    assert len(union((text, number), (number,))) == 2
-    assert not contains((text,), (number,))
+    assert len(merge_reasons((text, number), (number,))) == 2
+    assert not contains_all_reasons((text,), (number,))
     assert msgspec.structs.replace(text, parameters={"rows": 5}) == number

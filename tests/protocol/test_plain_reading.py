@@ -11,7 +11,7 @@ from comity.protocol.serialization import envelope
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from specimens import specimens
 
-RECORDS = {kind: record.encoded() for kind, record in specimens().items()}
+RECORDS = {kind: record.to_bytes() for kind, record in specimens().items()}
 
 
 def read(data: bytes) -> SignedRecord | str:
@@ -23,7 +23,7 @@ def read(data: bytes) -> SignedRecord | str:
 
 def read_closely(data: bytes) -> SignedRecord | str:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(envelope, "decode_plain", lambda *_: None)
+        patch.setattr(envelope, "try_decode_fast", lambda *_: None)
         return read(data)
 
 

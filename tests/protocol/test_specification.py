@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec.inspect as mi
 import pytest
 
-from comity.attestation.authority.epochs import faults_tolerated, quorum_of
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.epochs import compute_fault_tolerance, compute_quorum_size
+from comity.attestation.authority.signing import compute_key_id
 from comity.protocol.bodies.governance import ColumnName, Suite
 from comity.protocol.bodies.outcome import (
     Cause,
@@ -22,9 +22,9 @@ from comity.protocol.bodies.outcome import (
     Parameter,
     ParameterizedCode,
     Ranges,
-    full_extent,
-    meet,
-    supports,
+    build_full_extent,
+    combine_outcomes,
+    supports_claim,
 )
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.exchange import frames
@@ -229,12 +229,12 @@ def test_the_example_of_a_record_is_the_golden_one() -> None:
 
 
 def test_the_example_of_a_key_is_the_golden_one() -> None:
-    public = key(NORTH).public
+    public = key(NORTH).public_key
     block = code_blocks("signatures")[0]
     assert [line.split()[1] for line in block.splitlines()] == [
         "ed25519",
         public.value.hex(),
-        key_id(public).hex(),
+        compute_key_id(public).hex(),
     ]
 
 
@@ -243,27 +243,27 @@ def test_the_table_of_quorums_is_that_of_the_code() -> None:
     found = re.findall(r"^\| ([nfq]) \| ([0-9 |]+) \|$", text, re.MULTILINE)
     rows = {name: [int(cell) for cell in cells.split(" | ")] for name, cells in found}
     assert rows["n"] == list(range(1, MEMBERS_MAX + 1))
-    assert rows["f"] == [faults_tolerated(n) for n in rows["n"]]
-    assert rows["q"] == [quorum_of(n) for n in rows["n"]]
+    assert rows["f"] == [compute_fault_tolerance(n) for n in rows["n"]]
+    assert rows["q"] == [compute_quorum_size(n) for n in rows["n"]]
 
 
 def test_the_example_of_a_meet_holds() -> None:
-    full = full_extent(1, 5)
+    full = build_full_extent(1, 5)
     obligation = Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5})
     some = Extent(items=((0, 0),), columns=((1, 2), (4, 4)))
     left = Outcome(mode=OutcomeKind.RESTRICT, extent=some, causes=(Cause(code="quasi_identifier"),))
     right = Outcome(
         mode=OutcomeKind.RESTRICT, extent=full, causes=(Cause(code="small_group"),), obligations=(obligation,)
     )
-    both = meet(left, right, full)
+    both = combine_outcomes(left, right, full)
     assert both.extent == some
     assert [cause.code for cause in both.causes] == ["small_group", "quasi_identifier"]
     assert both.obligations == (obligation,)
     time_alone = Outcome(
         mode=OutcomeKind.RESTRICT, extent=Extent(((0, 0),), ((1, 1),)), obligations=(obligation,)
     )
-    assert supports(both, time_alone)
+    assert supports_claim(both, time_alone)
     age = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(((0, 0),), ((3, 3),)), obligations=(obligation,))
     free = Outcome(mode=OutcomeKind.RESTRICT, extent=some)
     all_of_it = Outcome(mode=OutcomeKind.EXECUTE, extent=some, obligations=(obligation,))
-    assert [supports(both, claim) for claim in (age, free, all_of_it)] == [False, False, False]
+    assert [supports_claim(both, claim) for claim in (age, free, all_of_it)] == [False, False, False]

@@ -7,16 +7,16 @@ from hypothesis import strategies as st
 
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import AssetId, AssetPattern, pattern_matches
+from comity.protocol.serialization.identifiers import AssetId, AssetPattern, matches_pattern
 from comity.protocol.serialization.name_escaping import (
-    asset_spelled,
-    assets_as_written,
-    column_as_written,
-    column_in_term,
-    column_spelled,
-    pattern_spelled,
-    whole_pattern,
-    with_article,
+    add_indefinite_article,
+    escape_asset_name,
+    escape_asset_pattern,
+    escape_column_for_rule,
+    escape_column_name,
+    qualify_asset_pattern,
+    unescape_asset_names,
+    unescape_column_name,
 )
 
 PARTS = st.text(st.characters(exclude_characters="/", exclude_categories=["Cs"]), min_size=1, max_size=20)
@@ -34,24 +34,24 @@ PARTS = st.text(st.characters(exclude_characters="/", exclude_categories=["Cs"])
     ],
 )
 def test_an_asset_of_any_name_has_an_id(name: str) -> None:
-    spelled = asset_spelled(name)
+    spelled = escape_asset_name(name)
     assert msgspec.convert(spelled, AssetId) == spelled
-    assert assets_as_written(f"made {spelled}, generation 2") == f"made {name}, generation 2"
-    assert asset_spelled(spelled) == spelled
+    assert unescape_asset_names(f"made {spelled}, generation 2") == f"made {name}, generation 2"
+    assert escape_asset_name(spelled) == spelled
 
 
 @pytest.mark.parametrize(
     "name", ["clinic.example/released", "a.example/Study_1/v1.2-x", "*/released", "a.example/**"]
 )
 def test_names_that_records_can_hold_stay(name: str) -> None:
-    assert asset_spelled(name) == name == assets_as_written(name)
-    assert msgspec.convert(pattern_spelled("*/пациенты/*"), AssetPattern)
+    assert escape_asset_name(name) == name == unescape_asset_names(name)
+    assert msgspec.convert(escape_asset_pattern("*/пациенты/*"), AssetPattern)
 
 
 @pytest.mark.parametrize("pattern", ["*/monthly*", "a.example/*_daily/**", "a.example/***", "*/пациенты*"])
 def test_a_star_within_a_name_is_no_pattern(pattern: str) -> None:
     with pytest.raises(msgspec.ValidationError):
-        msgspec.convert(pattern_spelled(pattern), AssetPattern)
+        msgspec.convert(escape_asset_pattern(pattern), AssetPattern)
 
 
 @pytest.mark.parametrize("domains", [(), ("north.example", "south.example", "harbour")])
@@ -71,14 +71,14 @@ def test_a_star_within_a_name_is_no_pattern(pattern: str) -> None:
     ],
 )
 def test_a_pattern_gets_the_member_that_it_lacks(text: str, whole: str, domains: tuple[str, ...]) -> None:
-    assert whole_pattern(text, member="north.example", domains=domains) == whole
+    assert qualify_asset_pattern(text, member="north.example", domains=domains) == whole
 
 
 def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
     domains = ("north.example", "south.example", "harbour")
 
     def whole(text: str, **more: bool) -> str:
-        return whole_pattern(text, member="north.example", domains=domains, **more)
+        return qualify_asset_pattern(text, member="north.example", domains=domains, **more)
 
     assert whole("exports.v2/daily") == "north.example/exports.v2/daily"
     assert whole("harbour/ships") == "harbour/ships"
@@ -94,35 +94,35 @@ def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
 @given(PARTS.filter(lambda part: "*" not in part), PARTS.filter(lambda part: "*" not in part))
 def test_a_pattern_covers_the_asset_of_its_name(one: str, other: str) -> None:
     for name in (one, f"{one}/{other}"):
-        whole = whole_pattern(name, member="a.example", domains=("a.example",))
-        assert pattern_matches(whole, asset_spelled(f"a.example/{name}"))
+        whole = qualify_asset_pattern(name, member="a.example", domains=("a.example",))
+        assert matches_pattern(whole, escape_asset_name(f"a.example/{name}"))
 
 
 def test_a_part_does_not_look_like_two() -> None:
     name = "clinic.example/_u-cmVsZWFzZWQvYWxs_"
-    assert assets_as_written(name) == name
+    assert unescape_asset_names(name) == name
 
 
 @pytest.mark.slow
 @given(PARTS, PARTS)
 def test_assets_come_back_and_differ_as_their_names_do(one: str, other: str) -> None:
-    assert assets_as_written(asset_spelled(f"x/{one}")) == f"x/{one}"
-    assert (asset_spelled(one) == asset_spelled(other)) == (one == other)
+    assert unescape_asset_names(escape_asset_name(f"x/{one}")) == f"x/{one}"
+    assert (escape_asset_name(one) == escape_asset_name(other)) == (one == other)
 
 
 @pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=30))
 def test_columns_come_back(name: str) -> None:
-    spelled = column_spelled(name)
+    spelled = escape_column_name(name)
     assert msgspec.convert(spelled, ColumnName) == spelled
-    assert column_as_written(spelled) == name
-    assert column_as_written(column_in_term(name)) == name
+    assert unescape_column_name(spelled) == name
+    assert unescape_column_name(escape_column_for_rule(name)) == name
 
 
 def test_a_column_that_a_spreadsheet_has_escaped_comes_back_as_it_was() -> None:
-    assert column_spelled("name_x000D_") == "name_x005F_x000D_"
-    assert column_spelled("How many?\nIn a week") == "How many?_x000A_In a week"
-    assert column_spelled("plain_x_name") == "plain_x_name"
+    assert escape_column_name("name_x000D_") == "name_x005F_x000D_"
+    assert escape_column_name("How many?\nIn a week") == "How many?_x000A_In a week"
+    assert escape_column_name("plain_x_name") == "plain_x_name"
 
 
 def test_a_name_gets_the_article_of_its_first_sound():
@@ -135,4 +135,4 @@ def test_a_name_gets_the_article_of_its_first_sound():
         "a uint8",
         "a steward",
     ):
-        assert with_article(expected.partition(" ")[2]) == expected
+        assert add_indefinite_article(expected.partition(" ")[2]) == expected

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Epoch, OwnerPolicy, Revocation
 from comity.protocol.decision_inputs.governance_index import (
     ORGANIZATION,
     AnyRecord,
     GovernanceIndex,
-    number_key,
+    get_sequence_key,
 )
 from comity.protocol.decision_inputs.unread_records import read_brief
 from comity.protocol.serialization.body_decoding import decode_body
@@ -33,10 +33,10 @@ def pool() -> tuple[AnyRecord, ...]:
     directory = KeyDirectory()
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
-    directory.admit_members(epoch.members)
+    directory.add_member_keys(epoch.members)
     records = [certificate(NORTH, GENESIS.id), certificate(SOUTH, GENESIS.id)]
     for record in records:
-        directory.admit(verify(record, directory))
+        directory.add_certified_key(verify_record(record, directory))
     for member in (NORTH, SOUTH):
         owner = Pen(member, member, None, GENESIS.id)
         records += [
@@ -51,7 +51,7 @@ def pool() -> tuple[AnyRecord, ...]:
             owner.write("observation", Observation(SALT, "check"), subject=SUBJECTS[1:2], outcome=outcome)
             for outcome in ("failed", "passed")
         ]
-    return tuple(verify(record, directory) for record in records)
+    return tuple(verify_record(record, directory) for record in records)
 
 
 arrivals = st.lists(st.integers(0, 17), max_size=30).map(lambda indices: [pool()[i] for i in indices])
@@ -66,14 +66,16 @@ QUERIES: tuple[Callable[[GovernanceIndex], Any], ...] = (
     lambda state: [r.id for r in state],
     len,
     lambda state: {
-        kind: (state.count(kind), [r.id for r in state.of_kind(kind)])
+        kind: (state.count(kind), [r.id for r in state.list_by_kind(kind)])
         for kind in ("owner_policy", "revocation", "observation")
     },
     lambda state: [
-        [r.id for r in state.adverse_about(SUBJECTS[i:j], anybody)] for i in range(3) for j in range(i, 4)
+        [r.id for r in state.find_adverse_records(SUBJECTS[i:j], anybody)]
+        for i in range(3)
+        for j in range(i, 4)
     ],
-    lambda state: [[r.id for r in state.rivals(r)] for r in pool()],
-    lambda state: [[r.id for r in state.successors(r)] for r in pool()],
+    lambda state: [[r.id for r in state.find_conflicting_records(r)] for r in pool()],
+    lambda state: [[r.id for r in state.find_successors(r)] for r in pool()],
     lambda state: [r.id in state for r in pool()],
     lambda state: [state.get(r.id) is not None for r in pool()],
 )
@@ -121,16 +123,16 @@ def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], righ
 @given(arrivals)
 def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> None:
     state, held = GovernanceIndex(arrived), {r.id: r for r in arrived}
-    assert {r.id for r in state.adverse_about(SUBJECTS, anybody)} == {
+    assert {r.id for r in state.find_adverse_records(SUBJECTS, anybody)} == {
         i for i, r in held.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
     }
     for record in pool():
-        key = number_key(record)
-        assert {r.id for r in state.rivals(record)} == {
-            i for i, r in held.items() if key is not None and number_key(r) == key and i != record.id
+        key = get_sequence_key(record)
+        assert {r.id for r in state.find_conflicting_records(record)} == {
+            i for i, r in held.items() if key is not None and get_sequence_key(r) == key and i != record.id
         }
         header = record.header
-        assert {r.id for r in state.successors(record)} == {
+        assert {r.id for r in state.find_successors(record)} == {
             i
             for i, r in held.items()
             if (r.header.kind, r.header.member, r.header.name) == (header.kind, header.member, header.name)
@@ -146,11 +148,11 @@ def test_a_record_is_new_once() -> None:
 def test_equal_numbers_are_rivals_only_under_one_key() -> None:
     policies = [r for r in pool() if r.header.kind == "owner_policy" and r.member == NORTH]
     state = GovernanceIndex(pool())
-    assert [len(state.rivals(r)) for r in policies] == [1, 1, 0]
-    assert [len(state.successors(r)) for r in policies] == [1, 1, 0]
+    assert [len(state.find_conflicting_records(r)) for r in policies] == [1, 1, 0]
+    assert [len(state.find_successors(r)) for r in policies] == [1, 1, 0]
 
 
 def test_what_has_no_name_has_no_rivals() -> None:
     revocations = [r for r in pool() if r.header.kind == "revocation"]
-    assert all(number_key(r) is None for r in revocations)
-    assert all(GovernanceIndex(pool()).rivals(r) == () for r in revocations)
+    assert all(get_sequence_key(r) is None for r in revocations)
+    assert all(GovernanceIndex(pool()).find_conflicting_records(r) == () for r in revocations)

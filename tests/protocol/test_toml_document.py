@@ -62,7 +62,7 @@ def test_the_line_of_a_key_is_right_whatever_the_text_holds() -> None:
     }
     for text in (TEXT, TEXT.replace("\n", "\r\n"), "\ufeff" + TEXT):
         document = parse_toml(text.encode(), BYTES_MAX, "a.toml")
-        assert {key: document.line_of(key) for key in lines} == lines
+        assert {key: document.find_key_line(key) for key in lines} == lines
         assert document.values["name"] == '[tables]\nweight = 1 ""'
 
 
@@ -77,7 +77,7 @@ def test_a_text_with_any_typing_error_is_read_or_named(at: int, typed: str) -> N
         document = parse_toml(TEXT[:at] + typed + TEXT[at:], BYTES_MAX, "a.toml")
     except ConfigError:
         return
-    assert document.line_of(("absent",)) is None
+    assert document.find_key_line(("absent",)) is None
 
 
 @pytest.mark.parametrize(

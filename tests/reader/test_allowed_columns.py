@@ -8,7 +8,11 @@ from msgspec.structs import replace
 
 from comity.attestation.evaluation.claims import PermittedGroup
 from comity.protocol.bodies.outcome import Extent, Obligation
-from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, exempting_key, key_in_policy
+from comity.protocol.decision_inputs.column_classes import (
+    ClassifiedColumns,
+    compute_exemption_key,
+    compute_policy_column_key,
+)
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from specimens import specimens
@@ -32,9 +36,13 @@ NAMES = ["WARD", "email", "has_email", "ward"]
 )
 def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
     group = replace(decode_body(specimens()["intent"]).classes[0], listed=listed, columns=columns)
-    personal = [key_in_policy("email"), key_in_policy("has_email"), exempting_key(group.asset, "has_email")]
+    personal = [
+        compute_policy_column_key("email"),
+        compute_policy_column_key("has_email"),
+        compute_exemption_key(group.asset, "has_email"),
+    ]
     entries = (
-        ClassifiedColumns("other", keys=key_in_policy(other_class)),
+        ClassifiedColumns("other", keys=compute_policy_column_key(other_class)),
         ClassifiedColumns("personal", keys=b"".join(sorted(personal))),
     )
     claim = decode_body(specimens()["permit"]).claims[0]
@@ -46,6 +54,8 @@ def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
             Obligation(code="without_class", parameters={"class": entry.column_class}) for entry in entries
         ),
     )
-    assert [name for name in NAMES if not PermittedGroup(group, claim).columns_beyond([name])] == allowed
+    assert [
+        name for name in NAMES if not PermittedGroup(group, claim).find_disallowed_columns([name])
+    ] == allowed
     forms = reader.decode(encode(group)), reader.decode(encode(claim))
     assert [name for name in NAMES if reader.is_allowed(name, *forms)] == allowed

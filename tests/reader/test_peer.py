@@ -23,7 +23,7 @@ from nacl.signing import SigningKey
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peers import peers_from
+from comity.node.core.peers import build_peer_list
 from comity.node.core.service import CoalitionService
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -86,18 +86,18 @@ class Meeting:
             callbacks=DENY_ALL,
             catches_up=True,
         )
-        self.core.admit((*self.world.common, *self.certificates, self.automation))
+        self.core.admit_records((*self.world.common, *self.certificates, self.automation))
         self.core.store.put([self.world.genesis])
-        self.core.drain()
+        self.core.drain_outbox()
         self.service = CoalitionService(self.core, Inline())
         self.transport = Libp2pTransport(
             NORTH_SEED, ("/ip4/127.0.0.1/tcp/0",), self.service.handle_request, Random(1)
         )
-        self.transport.set_peers(peers_from(self.core, {}))
-        genesis = self.world.genesis.encoded()
+        self.transport.set_peers(build_peer_list(self.core, {}))
+        genesis = self.world.genesis.to_bytes()
         self.peer = peer.PeerNode(SOUTH_SEED, peer.Library(genesis), self.decline)
         self.library = self.peer.library
-        self.take(self.certificates[1].encoded())
+        self.take(self.certificates[1].to_bytes())
         self.organization = peer.Pen(SOUTH, secret(SOUTH), self.library.coalition)
         self.node = peer.Pen(
             SOUTH, secret(f"{SOUTH}/node/n2"), self.library.coalition, self.certificates[1].id
@@ -136,7 +136,7 @@ async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
     permit = permit_of(meeting.world, north.intent("plain/a", who="automation/two"))
     made = north.actuate(permit)
     needed = [r for r in (north.holdings.get(i) for i in north.holdings._execution) if r is not None]
-    meeting.core.admit(r.record for r in needed)
+    meeting.core.admit_records(r.record for r in needed)
     async with meeting.connected() as asking:
         await meeting.peer.pull(asking, b"north")
         library = meeting.library
@@ -165,25 +165,25 @@ async def test_it_gets_what_a_node_holds_and_verifies_it() -> None:
 async def test_it_takes_an_epoch_that_a_ballot_chose_and_hands_it_on() -> None:
     meeting = Meeting(World((NORTH, SOUTH), ballots=True))
     epoch = successor(meeting.world, START, certificate="ballot")
-    meeting.core.take_epoch(epoch, commits(meeting.world, epoch, (NORTH, SOUTH)))
+    meeting.core.accept_epoch(epoch, commits(meeting.world, epoch, (NORTH, SOUTH)))
     async with meeting.connected() as asking:
         await meeting.peer.pull(asking, b"north")
     assert [each.id for each in meeting.library.chain] == [meeting.world.genesis.id, epoch.id]
     page = [decode_record(data) for data in meeting.peer.page(b"", 0)["epochs"]]
     assert [record.header.kind for record in page] == ["epoch", "commit", "commit", "epoch"]
-    assert meeting.world[SOUTH].holdings.adopt(page[-1], commits=page).id == epoch.id
+    assert meeting.world[SOUTH].holdings.adopt_epoch(page[-1], commits=page).id == epoch.id
 
 
 async def test_a_node_pulls_from_it_and_then_votes() -> None:
     """A node that begins goes through its pages first; what it says there is held."""
     meeting = Meeting()
-    policy = meeting.organization.write(
+    policy = meeting.organization.create_record(
         "owner_policy", START, {"consents": [{"data_class": "*", "mode": "live"}]}, name="owner", number=1
     )
     meeting.take(policy)
-    assert not meeting.core.voter.votes(meeting.clock.now())
+    assert not meeting.core.voter.is_ready_to_vote(meeting.clock.now())
     async with meeting.connected():
-        await meeting.until(lambda: meeting.core.voter.votes(meeting.clock.now()))
+        await meeting.until(lambda: meeting.core.voter.is_ready_to_vote(meeting.clock.now()))
         assert "feed" in meeting.peer.requests
         assert meeting.core.holdings.get(records.read_record(policy).id) is not None
 
@@ -191,18 +191,18 @@ async def test_a_node_pulls_from_it_and_then_votes() -> None:
 async def test_its_vote_is_asked_for_and_its_decline_is_heard() -> None:
     """It names what it lacks, is sent that with the same ask, and declines by a code."""
     meeting = Meeting()
-    meeting.take(meeting.certificates[0].encoded())
+    meeting.take(meeting.certificates[0].to_bytes())
     async with meeting.connected():
         await meeting.until(lambda: "feed" in meeting.peer.requests)
         intent = meeting.world[NORTH].intent("plain/a", who="automation/two")
-        await meeting.service.call(lambda: meeting.core.file(intent, ()))
+        await meeting.service.call(lambda: meeting.core.submit_intent(intent, ()))
         # It has gone through no page yet: what the ask relies on is missing, and comes with the second.
         await meeting.until(lambda: len(meeting.peer.asked) == 2)
         first, second = meeting.peer.asked
         assert first.id == second.id
         assert meeting.automation.id in meeting.missing
         assert meeting.automation.id in meeting.library.held
-        tracked = meeting.core.requester.tracked(intent.id)
+        tracked = meeting.core.requester.get_tracked_intent(intent.id)
         assert tracked is not None
         await meeting.until(lambda: tracked.declined)
         assert tracked.declined == {SOUTH: meeting.code}
@@ -212,7 +212,7 @@ async def test_what_it_offers_is_held() -> None:
     meeting = Meeting()
     revoked = meeting.world[SOUTH].certificate
     said = {"reason": "key_lost"}
-    revocation = meeting.organization.write("revocation", START, said, subject=[revoked.id])
+    revocation = meeting.organization.create_record("revocation", START, said, subject=[revoked.id])
     async with meeting.connected() as asking:
         assert await asking.request("offer", records=[revocation]) == {"frame": "records"}
         held = meeting.core.holdings.get(records.read_record(revocation).id)
@@ -222,7 +222,7 @@ async def test_what_it_offers_is_held() -> None:
 
 def asked_by_the_peer(meeting: Meeting) -> tuple[bytes, bytes, bytes]:
     """Credential, intent and ask, written by the pages."""
-    credential = meeting.organization.write(
+    credential = meeting.organization.create_record(
         "credential",
         START - 500,
         {
@@ -274,7 +274,7 @@ async def test_a_node_votes_on_what_it_asks() -> None:
     meeting = Meeting()
     async with meeting.connected() as asking:
         await meeting.peer.pull(asking, b"north")
-        await meeting.until(lambda: meeting.core.voter.votes(meeting.clock.now()))
+        await meeting.until(lambda: meeting.core.voter.is_ready_to_vote(meeting.clock.now()))
         credential, intent, ask = asked_by_the_peer(meeting)
         answer = await asking.request("ask", ask=ask, records=[intent])
         wanted = [records.read_record(credential).id]

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.startup import read_home_contents
+from comity.node.startup import read_node_directory
 from comity.protocol.exchange.bundle import decode_bundle
 from comity.protocol.pooling.aggregates import InexactCause, Number, SiteResponse, WholeNumber
-from comity.protocol.pooling.files import AggregatesFile, read_proof
-from comity.protocol.pooling.merging import PooledResult, pool_answers
-from comity.protocol.pooling.response_validation import decode_answer_file
+from comity.protocol.pooling.files import AggregatesFile, decode_pooled_proof
+from comity.protocol.pooling.merging import PooledResult, pool_responses
+from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
@@ -108,8 +108,8 @@ def test_specified_schema_matches_the_code():
 
 
 def merge_with_both(table: TableTerms, answers: dict[str, Any], missing: list[str]) -> bytes:
-    decoded = {site: decode_answer_file(json.dumps(answer).encode()) for site, answer in answers.items()}
-    result = msgspec.json.encode(pool_answers(table, decoded, missing))
+    decoded = {site: decode_site_response(json.dumps(answer).encode()) for site, answer in answers.items()}
+    result = msgspec.json.encode(pool_responses(table, decoded, missing))
     assert result == proofs.encode_json(proofs.merge(msgspec.to_builtins(table), answers, missing))
     return result
 
@@ -228,7 +228,7 @@ def asker():
 
 def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
     """Remove the south from a proof, and re-sign the pooled version with only the asker's node key."""
-    proof = read_proof(file.read_bytes())
+    proof = decode_pooled_proof(file.read_bytes())
     bundle = decode_bundle(proof.bundle)
     records = {record.id: record for record in bundle.records}
     bodies = {record_id: decode_body(record) for record_id, record in records.items()}
@@ -237,27 +237,29 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
     )
     (table,) = {table for body in bodies.values() for table in getattr(body, "tables", ())}
     files = {site: answer for site, answer in proof.answers.items() if site != SOUTH}
-    result = pool_answers(table, {site: decode_answer_file(files[site].content) for site in files}, missing)
+    result = pool_responses(
+        table, {site: decode_site_response(files[site].content) for site in files}, missing
+    )
     body, header = bodies[old.id], old.header
     body = replace(
         body,
         inputs=tuple(version for version in body.inputs if records[version].header.member != SOUTH),
         content=replace(body.content, digest=AggregatesFile(msgspec.json.encode(result), proof.salt).digest),
     )
-    key = SigningKey.from_seed(read_home_contents(NodeDirectory(asker.home)).node_seed)
+    key = SigningKey.from_seed(read_node_directory(NodeDirectory(asker.home)).node_seed)
     author = SigningIdentity(
         INSTITUTE, key, bytes(32), coalition=header.coalition, authority=header.authority
     )
-    new = author.write(
+    new = author.create_record(
         "actuation", body, header.at, subject=header.subject, outcome="promoted", governance=header.governance
     )
     del records[old.id]
     records[new.id] = new
     form = msgspec.msgpack.decode(proof.bundle) | {
         "targets": sorted({*bundle.targets, new.id} - {old.id}),
-        "records": [records[record_id].encoded() for record_id in sorted(records)],
+        "records": [records[record_id].to_bytes() for record_id in sorted(records)],
     }
-    file.write_bytes(replace(proof, bundle=reader.encode(form), answers=files, missing=missing).written())
+    file.write_bytes(replace(proof, bundle=reader.encode(form), answers=files, missing=missing).to_bytes())
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.exchange.sealing import salted
+from comity.protocol.exchange.sealing import compute_salted_digest
 from made_evidence import nitro
 from next_epochs import after_a_ballot
 from stories import Pooled, permit_of, roots_of
@@ -50,7 +50,7 @@ with pytest.MonkeyPatch.context() as patch:
 
 STORY = Pooled.told()
 ROOTS = STORY.roots()
-GOOD = {"permitted": STORY.bundle().encoded(), "refused": STORY.refusal_bundle().encoded()}
+GOOD = {"permitted": STORY.bundle().to_bytes(), "refused": STORY.refusal_bundle().to_bytes()}
 EITHER = pytest.mark.parametrize("name", GOOD)
 FLIPS = 150
 
@@ -140,7 +140,7 @@ def test_both_ask_for_the_signature_of_an_attested_context(by: Any, said: str) -
     permit = world.decide(intent, (evidence.attestation,)).permit.record
     data = export_bundle(
         [north.actuate(permit, **signed(f"{NORTH}/plain/a", content, by)).id], north.holdings
-    ).encoded()
+    ).to_bytes()
     assert said_by_the_reader(data, roots_of(world)) == said
     engines = dict.fromkeys(ENGINES, Edition.THIRD)
     with nullcontext() if said == "verified" else pytest.raises(VerificationError, match=said):
@@ -151,7 +151,7 @@ def test_both_verify_what_follows_a_ballot() -> None:
     world = after_a_ballot()
     north = world[NORTH]
     made = north.actuate(permit_of(world, north.intent("patients")))
-    data = export_bundle((made.id,), north.holdings).encoded()
+    data = export_bundle((made.id,), north.holdings).to_bytes()
     assert both_say(data, roots_of(world), "a ballot") == "verified"
 
 
@@ -274,8 +274,8 @@ def of_owner_policy(rules: str = "", name: str = "owner") -> bytes:
     """A bundle of one owner policy alone."""
     world = STORY.world
     body = OwnerPolicy(salt=NO_SALT, consents=(), rules=rules)
-    policy = world[SOUTH].owner.write("owner_policy", body, START, name=name, number=9)
-    return Bundle(world.genesis.id, (policy.id,), (world.genesis,), (policy,)).encoded()
+    policy = world[SOUTH].owner.create_record("owner_policy", body, START, name=name, number=9)
+    return Bundle(world.genesis.id, (policy.id,), (world.genesis,), (policy,)).to_bytes()
 
 
 @pytest.mark.parametrize("name", ["", "Owner", "owners", "old"])
@@ -301,7 +301,7 @@ def test_rules_of_an_owner_are_bounded_in_bytes(
 def test_the_reader_and_the_product_salt_a_digest_as_the_vector_does() -> None:
     vector = json.loads((HERE.parent / "vectors/salted.json").read_text(encoding="utf-8"))
     data, salt, digest = (bytes.fromhex(vector[name]) for name in ("plaintext", "test_only_salt", "digest"))
-    assert salted(vector["sha256"], salt) == vector["digest"]
+    assert compute_salted_digest(vector["sha256"], salt) == vector["digest"]
     content = {"digest": digest, "size": len(data), "salted": True}
     assert [reader.is_content(content, data, given) for given in (salt, b"", bytes(32))] == [
         True,

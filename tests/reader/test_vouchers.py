@@ -34,7 +34,7 @@ SIGNERS = (NORTH, SOUTH, EAST)
 
 def both_say(world, target):
     """What the reader and the product make of a bundle: its vouchings, or why it is bad."""
-    data, roots = export_bundle([target.id], world[target.header.member].holdings).encoded(), roots_of(world)
+    data, roots = export_bundle([target.id], world[target.header.member].holdings).to_bytes(), roots_of(world)
     bundle = reader.verified(data, roots.coalition, 0, roots.epoch)
     try:
         ours = vouchers.vouchings(bundle)
@@ -57,7 +57,7 @@ class Story:
             epoch = successor(region, START - 10, certificate="ballot" if ballots else "unanimous")
             pin = {"epoch": epoch.id, "epoch_number": 1}
             for member in region.members.values():
-                member.holdings.adopt(epoch, commits=commits(region, epoch, SIGNERS * ballots))
+                member.holdings.adopt_epoch(epoch, commits=commits(region, epoch, SIGNERS * ballots))
         self.upper = above((NORTH, SOUTH, INSTITUTE), recognition_of(region, "The Région 7!", **pin))
         self.border = Border(region, self.upper, NORTH)
         self.border.agree(SOUTH)
@@ -71,17 +71,17 @@ class Story:
         """The fields of a voucher whose changed statement a quorum below has signed."""
         statement, words = replace(self.body.statement, **changes), []
         for member in (self.region[name] for name in SIGNERS):
-            body, subject = Observation(NO_SALT, "vouched"), (statement.digest(),)
-            said = member.node.write("observation", body, START, subject=subject, outcome="observed")
-            words.append(VoucherSignature(said.encoded(), member.certificate.encoded()))
+            body, subject = Observation(NO_SALT, "vouched"), (statement.compute_digest(),)
+            said = member.node.create_record("observation", body, START, subject=subject, outcome="observed")
+            words.append(VoucherSignature(said.to_bytes(), member.certificate.to_bytes()))
         return {"statement": statement, "words": tuple(words)}
 
     def forged_epoch(self):
         """The fields of a voucher under a further epoch, which only the carrier has signed."""
         last = self.region[NORTH].holdings.epoch.verified.record
         epoch = successor(self.region, START - 5, after=last, signers=(NORTH,))
-        said = self.upper[NORTH].node.write(
-            "recognised_epoch", RecognizedEpoch(NO_SALT, epoch.encoded()), START
+        said = self.upper[NORTH].node.create_record(
+            "recognised_epoch", RecognizedEpoch(NO_SALT, epoch.to_bytes()), START
         )
         self.upper.tell(said)
         return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, said.id)}
@@ -96,7 +96,9 @@ class Story:
         def again(record_id, **changes):
             held = holdings.get(record_id)
             header, body = held.header, replace(held.body, salt=NO_SALT, **changes)
-            said = self.upper[header.member].node.write(header.kind, body, header.at, subject=header.subject)
+            said = self.upper[header.member].node.create_record(
+                header.kind, body, header.at, subject=header.subject
+            )
             assert not holdings.admit([said]).rejected
             return said
 

@@ -27,9 +27,9 @@ import trio
 from agents import Holder
 from comity import step
 from comity.node.clock import SystemClock
-from comity.node.core.own_log import controls
+from comity.node.core.own_log import list_control_records
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.startup import build_core, read_home_contents
+from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA
 from comity.protocol.errors import ComityError, StoreError
@@ -203,16 +203,16 @@ def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(stud
     Store(home.store).close()
     sql(home.store, "CREATE TRIGGER full BEFORE INSERT ON leaves BEGIN SELECT raise(ABORT, 'no space'); END")
     with closing(Store(home.store)) as store, pytest.raises(StoreError, match="no space"):
-        build_core(read_home_contents(home), store, SystemClock())
+        build_core(read_node_directory(home), store, SystemClock())
     sql(home.store, "DROP TRIGGER full")
     for _ in range(2):
         with closing(Store(home.store)) as store:
-            core = build_core(read_home_contents(home), store, SystemClock())
-            core.log.sign()
-            (begins,) = controls(store, "log_begins")
-            assert (begins.parameters["cause"], core.is_set_back) == ("upgrade", False)
-            assert core.log.newest().size == store.leaf_count()
-            assert [each for each in store.leaves(0, core.log.size) if each in own] == own != []
+            core = build_core(read_node_directory(home), store, SystemClock())
+            core.log.sign_checkpoint()
+            (begins,) = list_control_records(store, "log_begins")
+            assert (begins.parameters["cause"], core.is_disk_reverted) == ("upgrade", False)
+            assert core.log.get_latest_checkpoint().size == store.count_leaves()
+            assert [each for each in store.read_leaves(0, core.log.size) if each in own] == own != []
 
 
 def look_again(study: Study) -> None:

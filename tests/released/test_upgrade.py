@@ -14,8 +14,8 @@ import pytest
 
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.bundles.engine import engine_id, vectors_digest
-from comity.attestation.logs.origins import origin_of
+from comity.attestation.bundles.engine import compute_engine_id, compute_vectors_digest
+from comity.attestation.logs.origins import build_log_origin
 from comity.node.client import (
     STARTED_TOGETHER_MAX,
     InputSpec,
@@ -29,9 +29,9 @@ from comity.node.client import (
 from comity.node.client.audit_client import AuditClient
 from comity.node.client.subject_index import SubjectSet
 from comity.node.clock import SystemClock
-from comity.node.core.cosigning import answer_cosign, proofs_of_two_histories
+from comity.node.core.cosigning import handle_cosign_request, list_log_fork_proofs
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.startup import build_core, read_home_contents
+from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
 from comity.protocol.editions import BOUNDS, Edition
 from command_line import comity
@@ -148,14 +148,14 @@ def read_an_indexed_version(new: Organization, old: Organization) -> None:
 
 def prove_two_histories(by: Organization, against: Organization) -> bytes:
     """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
-    home, other = NodeDirectory(by.home), read_home_contents(NodeDirectory(against.home))
+    home, other = NodeDirectory(by.home), read_node_directory(NodeDirectory(against.home))
     author = SigningIdentity(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
     with closing(Store(home.store)) as store:
-        core = build_core(read_home_contents(home), store, SystemClock())
-        origin = origin_of(against.member, core.coalition, author.signer.public, 1)
+        core = build_core(read_node_directory(home), store, SystemClock())
+        origin = build_log_origin(against.member, core.coalition, author.signer.public_key, 1)
         for name in ("one", "two"):
-            answer_cosign(core, shown(author, origin, history(name, 3)), other.config.node)
-        ((proof, _),) = proofs_of_two_histories(core)
+            handle_cosign_request(core, shown(author, origin, history(name, 3)), other.config.node)
+        ((proof, _),) = list_log_fork_proofs(core)
     # The other node would stop at these checkpoints as soon as it is upgraded.
     sql(home.store, "DELETE FROM cosigned")
     return proof.id
@@ -163,7 +163,7 @@ def prove_two_histories(by: Organization, against: Organization) -> bytes:
 
 def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
     """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
-    problems = AuditClient(NodeClient.of_home(new.home, "reader")).checkpoint()["problems"]
+    problems = AuditClient(NodeClient.of_home(new.home, "reader")).request_cosignatures()["problems"]
     assert (
         problems[f"{old.member}/node/n1"]
         == "the witness runs a version of Comity that does not support cosigning"
@@ -195,7 +195,7 @@ def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) 
         if number == 0:
             read_an_indexed_version(first, others[-1])
             if have_logs:
-                asked = AuditClient(NodeClient.of_home(first.home, "reader")).checkpoint()
+                asked = AuditClient(NodeClient.of_home(first.home, "reader")).request_cosignatures()
                 assert asked["cosigned"] == [f"{others[-1].member}/node/n1"]
             else:
                 bear_with_logs(first, others[-1], proof)
@@ -210,8 +210,10 @@ def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) 
 
 def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     """Draft each genesis as the release does whose newest edition this is."""
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: engine_id(edition))
-    monkeypatch.setattr("comity.node.coalition.founding.vectors_digest", lambda _: vectors_digest(edition))
+    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: compute_engine_id(edition))
+    monkeypatch.setattr(
+        "comity.node.coalition.founding.vectors_digest", lambda _: compute_vectors_digest(edition)
+    )
 
 
 def upgrade_the_rules(members: list[Organization]) -> None:

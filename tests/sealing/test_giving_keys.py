@@ -16,7 +16,7 @@ from comity.node.intents.execution import sealing_keys
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.frames import KeysFrame
-from comity.protocol.exchange.sealing import keys_subject
+from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.steps.node_access import attesting_client
 from made_tpm import ROOT, MadeTpm
 from scripted import copy
@@ -37,13 +37,13 @@ def here():
 @pytest.fixture
 def asked(monkeypatch):
     """The requests of partners, each with a function that puts it to the writer again."""
-    seen, answer = [], sealing_keys.for_peer
+    seen, answer = [], sealing_keys.handle_peer_key_request
 
     def for_peer(core, home, request):
         seen.append((request, lambda changed: answer(core, home, changed)))
         return answer(core, home, request)
 
-    monkeypatch.setattr(sealing_keys, "for_peer", for_peer)
+    monkeypatch.setattr(sealing_keys, "handle_peer_key_request", for_peer)
     return seen
 
 
@@ -68,20 +68,24 @@ def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, 
     assert "has no valid permit" in refusal(asked, permit=bytes(32))
     assert keys_for(institute, institute.step("pooled")) == {}
     with pytest.raises(NodeError, match=f"Only {NORTH} can run checks"):
-        institute.bridge.keys(
+        institute.bridge.fetch_keys(
             KeysRequest(Recipient(KeyUnwrapper().public), to_check=asked[0][0].versions[0].hex())
         )
 
     # The writer's own step cannot record a version under the seal of another.
     answer, own = north.step("released"), KeyUnwrapper()
-    started = north.bridge.start(StartRequest(answer.intent, "released", recipient=Recipient(own.public)))
+    started = north.bridge.start_output(
+        StartRequest(answer.intent, "released", recipient=Recipient(own.public))
+    )
     form = MaterializationRequest(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
     for seal, code in ((next(iter(got)).seal, "form_invalid"), (b"", "store_not_sealing")):
         with pytest.raises(NodeError) as raised:
-            north.bridge.actuate(replace(form, seal=seal))
+            north.bridge.record_materialization(replace(form, seal=seal))
         assert raised.value.code == code
 
-    (credential,) = (each for each in institute.reader().credentials() if each["member"] == institute.name)
+    (credential,) = (
+        each for each in institute.reader().list_credentials() if each["member"] == institute.name
+    )
     institute.comity("credential", "revoke", credential["credential"])
     eventually(lambda: north.records("study", "revocation"))
     assert refusal(asked).startswith("adverse_held")
@@ -168,7 +172,7 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     study = sealed_study(here, SEALED, rule)
     institute, tpm, root = study.institute, MadeTpm(), here.place / "root.crt"
     study.release()
-    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
     root.write_bytes(ROOT.certificate)
     institute.comity("reference", "publish", "--type", "tpm2", "--root", root)
@@ -184,24 +188,24 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     assert refusal(asked) == ""
     assert "only to the process that was attested" in refusal(asked, attested=bytes(64))
     with pytest.raises(NodeError, match="only to the process that was attested"):
-        keys_for(institute, institute.bridge.step(step.intent))
+        keys_for(institute, institute.bridge.get_step(step.intent))
 
 
 def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
-    study, for_step = sealed_study(here), sealing_keys.for_step
+    study, for_step = sealed_study(here), sealing_keys.prepare_input_keys
     version = bytes.fromhex(study.release())
     study.pool()
     before = study.holders()
     claim = ShareRelease(bytes(32), to=f"spiffe://{NORTH}/person/ada", versions=(version,), role="look")
 
     def lie(core, *rest):
-        record = core.identity.author.write(
-            "share_release", claim, core.clock.now(), subject=(keys_subject(RELEASED),)
+        record = core.identity.author.create_record(
+            "share_release", claim, core.clock.now(), subject=(compute_key_release_subject(RELEASED),)
         )
         assert not core.publish([record], [NORTH], durable=True).rejected
         return for_step(core, *rest)
 
-    monkeypatch.setattr(sealing_keys, "for_step", lie)
+    monkeypatch.setattr(sealing_keys, "prepare_input_keys", lie)
     study.pool()
     eventually(lambda: len(study.north.records("study", "share_release")) == 3)
     assert study.holders() == before

@@ -29,7 +29,7 @@ from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import ENDING, MAGIC
-from comity.protocol.exchange.sidecar import salt_in
+from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.bucket import BucketExchange
@@ -117,11 +117,11 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     for number in (1207, 35, 35):
         versions.append(study.release(number, format=form, versions=0))
         guesses.append(own.read_bytes())
-        salts.append(salt_in(Path(f"{own}.comity").read_bytes()))
+        salts.append(read_sidecar_salt(Path(f"{own}.comity").read_bytes()))
     officer("decline", "released", "--version", versions[0], "--reason", "too detailed")
     assert "not salted" not in (shown := officer("show", versions[1]))
     assert "totals" not in shown
-    lacks = north.bridge.releasable(ReleaseRequest(versions[2], institute.name)).causes
+    lacks = north.bridge.check_release(ReleaseRequest(versions[2], institute.name)).causes
     assert "approval from an officer" in lacks[0].message
     assert "Showing 3 of 3 rows" in shown
     institute.step("pooled", RELEASED)
@@ -143,7 +143,7 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     # Only `.results` still has the version in the middle.
     officer("approve", "released", "--version", versions[1])
     assert store.copy_approved(north.bridge) == (["released"], [])
-    eventually(institute.bridge.partner_assets)
+    eventually(institute.bridge.list_partner_assets)
     assert partner_reads() == 35
     copied = study.shared / f"{RELEASED}.{form}"
     assert copied.read_bytes() == guesses[1]
@@ -195,7 +195,7 @@ def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch
     assert ours["store"].copy_approved(north.bridge) == (["released"], [])
 
     before = files(own)
-    salts = {salt_in(data) for name, data in before.items() if name.endswith(".comity")}
+    salts = {read_sidecar_salt(data) for name, data in before.items() if name.endswith(".comity")}
     here.change("study", [north, study.institute], SEALED + EACH_VERSION)
     for place in (own, study.shared):
         assert north.comity("key", "seal", place)["problems"] == []
@@ -219,7 +219,7 @@ def test_a_bucket_gets_the_salt_only_beside_the_plaintext(here):
             study.release(number, **shared)
             officer("approve", "released", "--yes")
             study.of(study.north, **shared)["store"].copy_approved(study.north.bridge)
-            assert bool(salt_in(exchange.sidecar(f"{RELEASED}.parquet"))) == (not policy)
+            assert bool(read_sidecar_salt(exchange.read_sidecar(f"{RELEASED}.parquet"))) == (not policy)
             theirs = study.of(study.institute, **shared)
             with comity.step(inputs=[RELEASED], outputs=["pooled"], **theirs) as step:
                 assert step.read(RELEASED).equals(table(number))
@@ -275,7 +275,7 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
     assert b"35" in plain
     for guess in (*plain, *extracts, pickle.dumps(35)):
         assert confirming(guess, here.place) == []
-    salts = {salt_in(data) for name, data in files(opened).items() if name.endswith(".comity")}
+    salts = {read_sidecar_salt(data) for name, data in files(opened).items() if name.endswith(".comity")}
     assert [name for salt in salts for name in holding(salt, here.place)] == []
     assert all(body.content.salted for _, body in contents(north))
     sealed = (study.shared / f"{RELEASED}.parquet").read_bytes()
@@ -289,19 +289,19 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     study = sealed_study(here, WAITS)
     north, guess = study.north, b"patients\n35\n"
     answer = north.step("released")
-    start = north.bridge.start(StartRequest(answer.intent, "released", copies=True)).start
+    start = north.bridge.start_output(StartRequest(answer.intent, "released", copies=True)).start
     content = (answer.intent, start, "released", hashlib.sha256(guess).hexdigest(), len(guess), "text/csv")
     with pytest.raises(NodeError, match="its digest is not salted") as raised:
-        north.bridge.actuate(MaterializationRequest(*content))
+        north.bridge.record_materialization(MaterializationRequest(*content))
     assert raised.value.code == "salt_needed"
-    north.bridge.discard(DiscardRequest(*content, []))
+    north.bridge.record_discard(DiscardRequest(*content, []))
     assert [body.content.salted for _, body in contents(north)] == [True]
     assert confirming(guess, here.place) == []
 
     study.release()
     made = north.version("released")
     form = ReadRequest("", "released", made["digest"], made["size"])
-    assert north.bridge.read(form).admitted
+    assert north.bridge.verify_input(form).admitted
     assert [cause.code for cause in north.bridge._post("/v1/reads", form, ReadResponse).causes] == [
         "salt_needed"
     ]

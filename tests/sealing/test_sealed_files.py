@@ -16,9 +16,14 @@ import msgpack
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, salt_of, secret_id
+from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, compute_secret_id, derive_seal_salt
 from comity.steps.storage.disk import sealed_files
-from comity.steps.storage.disk.sealed_files import PART_BYTES, decrypted, sealed_in, sealing
+from comity.steps.storage.disk.sealed_files import (
+    PART_BYTES,
+    create_sealing_writer,
+    decrypt_chunks,
+    parse_sealed_file,
+)
 from comity.steps.storage.interfaces import FileError
 
 STORED = (
@@ -28,14 +33,16 @@ STORED = (
     "BA=="
 )
 SECRET, PATH = bytes(range(32)), Path("file")
-HEADING = SealedFileHeader("north.example/released", secret_id(SECRET) + salt_of(bytes(32), "2026"), "2026")
-KEY = HEADING.key(SECRET)
+HEADING = SealedFileHeader(
+    "north.example/released", compute_secret_id(SECRET) + derive_seal_salt(bytes(32), "2026"), "2026"
+)
+KEY = HEADING.derive_key(SECRET)
 CHUNK = 16_384
 
 
 def sealed(data: bytes) -> bytes:
     file = io.BytesIO()
-    sealing(data, hashlib.sha256(data).hexdigest(), HEADING, KEY)(file)
+    create_sealing_writer(data, hashlib.sha256(data).hexdigest(), HEADING, KEY)(file)
     return file.getvalue()
 
 
@@ -53,17 +60,17 @@ def test_wycheproof_agrees_on_chunked_encryption():
         )
         if case["result"] == "valid":
             assert (
-                hashlib.sha512(decrypted(PATH, [data], key, context, len(data)).data).hexdigest()
+                hashlib.sha512(decrypt_chunks(PATH, [data], key, context, len(data)).data).hexdigest()
                 == case["msgSha512"]
             )
         else:
             with pytest.raises(FileError):
-                decrypted(PATH, [data], key, context, len(data))
+                decrypt_chunks(PATH, [data], key, context, len(data))
 
 
 def chunked(data: bytes, salt: bytes) -> list[bytes]:
     """Header and chunks of Cobblestone-256 (c2sp.org/chunked-encryption), from HMAC and AES-GCM alone."""
-    info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.written()
+    info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.to_bytes()
     derived = hmac.digest(KEY, info + b"\1", "sha512")
     derived += hmac.digest(KEY, derived + info + b"\2", "sha512")
     cipher, nonce, parts = AESGCM(derived[:32]), int.from_bytes(derived[32:44]), [salt + derived[44:76]]
@@ -76,13 +83,13 @@ def chunked(data: bytes, salt: bytes) -> list[bytes]:
 def test_chunks_open_only_complete_and_in_order(order):
     data = Random(1).randbytes(2 * CHUNK)
     parts = chunked(data, bytes(24))
-    assert decrypted(PATH, parts, KEY, HEADING.written(), len(data)).data == data
+    assert decrypt_chunks(PATH, parts, KEY, HEADING.to_bytes(), len(data)).data == data
     with pytest.raises(FileError, match="truncated or modified"):
-        decrypted(PATH, [parts[int(number)] for number in order], KEY, HEADING.written(), 4 * CHUNK)
+        decrypt_chunks(PATH, [parts[int(number)] for number in order], KEY, HEADING.to_bytes(), 4 * CHUNK)
 
 
 def test_a_stored_file_still_opens():
-    assert sealed_in(PATH, base64.b64decode(STORED)).opened(KEY).data == b"rows"
+    assert parse_sealed_file(PATH, base64.b64decode(STORED)).decrypt(KEY).data == b"rows"
 
 
 def test_the_key_of_a_heading_never_changes():
@@ -102,9 +109,9 @@ def test_the_key_of_a_heading_never_changes():
 def test_a_file_has_the_specified_ciphertext_and_opens(size):
     data = Random(size).randbytes(size)
     file = sealed(data)
-    ciphertext = file[len(HEADING.written()) : -40]
+    ciphertext = file[len(HEADING.to_bytes()) : -40]
     assert ciphertext == b"".join(chunked(data, salt=ciphertext[:24]))
-    assert sealed_in(PATH, file).opened(KEY).data == data
+    assert parse_sealed_file(PATH, file).decrypt(KEY).data == data
 
 
 def test_no_changed_file_opens():
@@ -118,13 +125,13 @@ def test_no_changed_file_opens():
     changed += [MAGIC + random.randbytes(random.randrange(200)) for _ in range(500)]
     for content in changed:
         with pytest.raises(FileError, match="truncated or modified"):
-            sealed_in(PATH, content).opened(KEY)
+            parse_sealed_file(PATH, content).decrypt(KEY)
 
 
 def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):
-    file = sealed_in(PATH, sealed(b"rows"))
+    file = parse_sealed_file(PATH, sealed(b"rows"))
     monkeypatch.setattr(sealed_files, "FILE_BYTES_MAX", 3)
     with pytest.raises(FileError, match="Partition the asset"):
-        file.opened(KEY)
+        file.decrypt(KEY)
     with pytest.raises(FileError, match="Partition the asset"):
         sealed_files.PlaintextBuffer(PATH).write(b"rows")

@@ -229,7 +229,7 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     copy_now = comity.node.client.ReleaseRequest(
         north.version("released")["actuation"], INSTITUTE, copying=True
     )
-    assert [each.code for each in north.bridge.releasable(copy_now).causes] == ["copy_not_sealed"]
+    assert [each.code for each in north.bridge.check_release(copy_now).causes] == ["copy_not_sealed"]
 
     with monkeypatch.context() as killed, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         killed.setattr(

@@ -68,18 +68,18 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     assert study.pool().equals(table())
     assert {role for _, role, _ in study.holders()} == {"write", "permit"}
     assert keys_for(institute, permitted)
-    assert north.bridge.keys(KeysRequest(check, to_check=version)).wrapped
+    assert north.bridge.fetch_keys(KeysRequest(check, to_check=version)).wrapped
 
     one = agent(north, "--read", "**", "--coalition", "home")
     assert (MARKER,) in one.rows("SELECT name FROM cohort")
     assert in_clear(tmp_path)
 
     withdraw(MARKER)
-    eventually(lambda: north.bridge.out_of_date("exchange"))
+    eventually(lambda: north.bridge.list_out_of_date_versions("exchange"))
     with pytest.raises(NodeError):
         keys_for(institute, permitted)
     with pytest.raises(NodeError, match="out of date"):
-        north.bridge.keys(KeysRequest(check, to_check=version))
+        north.bridge.fetch_keys(KeysRequest(check, to_check=version))
     ours["store"].copy_approved(north.bridge)
     assert not (study.shared / f"{RELEASED}.parquet").exists()
     assert len(north.comity("node", "prune", "--out-of-date", north.home / "data", "--yes")["versions"]) == 2

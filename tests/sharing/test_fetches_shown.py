@@ -9,8 +9,12 @@ import trio
 import comity
 from agents import Holder
 from audited import rows_of
-from comity.attestation.state_machines.releases import APPROVALS_NAMED_MAX, is_through_node, version_agreement
-from comity.node.api.context import in_turns
+from comity.attestation.state_machines.releases import (
+    APPROVALS_NAMED_MAX,
+    is_delivered_by_node,
+    sign_version_release_approval,
+)
+from comity.node.api.context import run_generator_incrementally
 from comity.node.core.service import CoalitionService
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
@@ -30,7 +34,7 @@ RELEASE = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = 
 
 def copy_records(study):
     bodies = map(decode_body, study.north.records("study", "observation"))
-    return [body.parameters for body in bodies if is_through_node(body)]
+    return [body.parameters for body in bodies if is_delivered_by_node(body)]
 
 
 def report(study, name, *words):
@@ -53,7 +57,10 @@ def exits(here, monkeypatch):
     def listed():
         service = services[NORTH]
         answer = trio.from_thread.run(
-            in_turns, service, OverviewBuilder().read(service.core), trio_token=here._token
+            run_generator_incrementally,
+            service,
+            OverviewBuilder().compute_overview(service.core),
+            trio_token=here._token,
         )
         return [way["to"] for way in answer["left"] if way["how"] == "copy"]
 
@@ -125,7 +132,7 @@ def test_a_result_is_fetched_again_after_its_approval_has_ended(here, monkeypatc
         for key in keys:
             step.write("released", table(), partition=key)
     study.officer()("approve", "released", "--yes", "--days", "1")
-    eventually(lambda: len(study.institute.bridge.partner_assets()) == len(keys))
+    eventually(lambda: len(study.institute.bridge.list_partner_assets()) == len(keys))
     clock.second = 2 * 86_400
     for _ in range(2):
         with study.reading(*(comity.Asset(f"{NORTH}/released", partition=key) for key in keys)) as step:
@@ -142,7 +149,7 @@ def test_a_result_with_the_most_approvals_is_fetched(here):
     folder.rename(study.north.home / "shared")
     here.restart(study.north)
     here.until_all(study.institute, "study")
-    eventually(study.institute.bridge.partner_assets)
+    eventually(study.institute.bridge.list_partner_assets)
     assert study.read().equals(table(1))
     assert [len(record) for record in copy_records(study)] == [16, 16]
 
@@ -151,12 +158,13 @@ def sign_approvals(study, row, count):
     held = Holder.new(study.north, "person").issue(
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
-    hand = hand_of(NodeDirectory(study.north.home).coalitions()[0])
-    author = hand.holder(held.key, hand.credential(held.credential))
+    hand = hand_of(NodeDirectory(study.north.home).list_coalitions()[0])
+    author = hand.load_holder_identity(held.key, hand.load_credential(held.credential))
     version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
     for number in range(count):
         hand.deliver(
-            version_agreement(author, version, digest, INSTITUTE, now() + 3_600 + number, now()), None
+            sign_version_release_approval(author, version, digest, INSTITUTE, now() + 3_600 + number, now()),
+            None,
         )
 
 

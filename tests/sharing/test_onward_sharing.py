@@ -45,7 +45,8 @@ def try_read(study, member, asset=FORWARDED):
 
 def list_obstacles(study, version, member=SOUTH):
     return [
-        cause.message for cause in study.institute.bridge.releasable(ReleaseRequest(version, member)).causes
+        cause.message
+        for cause in study.institute.bridge.check_release(ReleaseRequest(version, member)).causes
     ]
 
 
@@ -63,7 +64,7 @@ def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here,
     (command,) = re.findall(r"`comity (release approve .*?)`", try_read(study, south))
     assert try_read(study, study.north) == ""
     assert study.north.comity("uses", "released")["onward"] == []
-    (waiting,) = study.institute.reader().releases()
+    (waiting,) = study.institute.reader().list_releases()
     assert (waiting["to"], waiting["state"], waiting["who"]) == (SOUTH, "waiting", [NORTH])
 
     study.north.comity(*shlex.split(command))
@@ -95,7 +96,7 @@ def test_restriction_follows_the_owners_current_list(here):
         ((), False),
     ):
         study.north.comity("share", "released", *options)
-        study.institute.bridge.partner_assets()
+        study.institute.bridge.list_partner_assets()
         assert bool(list_obstacles(study, version)) == is_blocked
 
 
@@ -132,7 +133,7 @@ def test_approval_for_one_member_does_not_let_it_forward_again(here):
     study.north.comity("release", "approve", FORWARDED, "--to", SOUTH)
     eventually(lambda: not list_obstacles(study, version))
     south.comity("share", "released")
-    south.bridge.partner_assets()
+    south.bridge.list_partner_assets()
     assert try_read(study, south) == ""
     assert f"{NORTH} must first run" in try_read(study, east, f"{SOUTH}/released")
 
@@ -228,13 +229,13 @@ def test_owners_unconfirmed_restore_does_not_lift_the_restriction(here):
     restore(here, study.north, saved)
     for member in (study.north, study.institute):
         here.until_all(member, "study")
-    study.institute.bridge.partner_assets()
+    study.institute.bridge.list_partner_assets()
     assert list_obstacles(study, version)
 
 
 def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
     study = shared_study(here, shares=False)
-    study.institute.bridge.partner_assets()
+    study.institute.bridge.list_partner_assets()
     note = study.institute.home / "partner-shares.json"
     note.unlink()
     note.mkdir()
@@ -249,7 +250,7 @@ def test_terms_arrive_in_pages(here, monkeypatch):
     study = shared_study(here)
     for name in "abc":
         study.north.comity("share", name)
-    study.institute.bridge.partner_assets()
+    study.institute.bridge.list_partner_assets()
     assert study.institute.says("share").count("is shared with you") == 4
 
 

@@ -48,10 +48,10 @@ def wait_until_unavailable(study):
 @pytest.mark.quick
 def test_failed_check(here):
     study = shared_study(here)
-    study.north.bridge.check(CheckRequest("released", study.release(), "positive", passed=False))
+    study.north.bridge.record_check(CheckRequest("released", study.release(), "positive", passed=False))
     assert "observation_failed" in wait_until_unavailable(study)
     assert "positive" in run_project(study)
-    assert study.institute.bridge.partner_assets() == []
+    assert study.institute.bridge.list_partner_assets() == []
 
 
 def test_invalidation(here):

@@ -12,8 +12,8 @@ import pytest
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
-from comity.dagster_bridge.introspection.partitionings import build_partitions, describe_partitions
-from comity.protocol.exchange.frames import SharesFrame, ShareTerms, decode_answer, encode_frame
+from comity.dagster_bridge.introspection.partitionings import build_partitions_definition, to_partitioning
+from comity.protocol.exchange.frames import SharesFrame, ShareTerms, decode_response, encode_frame
 from dagster_runs import failure, materialize
 from shared_study import shared_study
 from studies import NORTH, studies
@@ -152,9 +152,9 @@ def test_mapping_loads_the_same_partitions_as_within_one_project(study, name, de
     ],
 )
 def test_partitioning_survives_the_wire(definition):
-    terms = ShareTerms(f"{NORTH}/a", partitioning=describe_partitions(definition, None))
-    (received,) = decode_answer(encode_frame(SharesFrame(terms=(terms,)))).terms
-    assert build_partitions(received.partitioning) == definition
+    terms = ShareTerms(f"{NORTH}/a", partitioning=to_partitioning(definition, None))
+    (received,) = decode_response(encode_frame(SharesFrame(terms=(terms,)))).terms
+    assert build_partitions_definition(received.partitioning) == definition
 
 
 def test_incomplete_window_fails_and_triggers_no_run_unless_allowed(study):

@@ -12,9 +12,9 @@ import pytest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.shared_files import UNRECORDED_S, RetainedFiles, SharedFileStore, Upload
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.file_ranges import FileRangeHeader, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeHeader, parse_file_range_response
 from comity.protocol.exchange.frames import ProblemFrame
-from comity.protocol.exchange.sealing import ENDING, SealedFileHeader, salt_of
+from comity.protocol.exchange.sealing import ENDING, SealedFileHeader, derive_seal_salt
 from comity.protocol.limits import FILE_RANGE_BYTES
 
 ASSET, DATA = "north.example/released", b"0123456789"
@@ -26,61 +26,61 @@ def upload(generation=1, start=bytes(32)):
 
 
 def names(files):
-    return sorted(path.name for path in files.folder_of(ASSET, "").iterdir())
+    return sorted(path.name for path in files.get_folder(ASSET, "").iterdir())
 
 
 def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 2 * len(DATA))
     for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), *[(4, DATA[4:], DIGEST)] * 2):
-        files.add_part(upload(), offset, part, digest)
-    assert (files.folder_of(ASSET, "") / f"1-{DIGEST}").read_bytes() == DATA
+        files.write_chunk(upload(), offset, part, digest)
+    assert (files.get_folder(ASSET, "") / f"1-{DIGEST}").read_bytes() == DATA
     with pytest.raises(RequestRefusedError, match="earlier parts of the upload are missing"):
-        files.add_part(upload(2), 4, DATA[4:], DIGEST)
+        files.write_chunk(upload(2), 4, DATA[4:], DIGEST)
     with pytest.raises(RequestRefusedError, match="digest doesn't match"):
-        files.add_part(upload(2), 0, DATA[::-1], DIGEST)
-    files.add_part(upload(2), 0, DATA, DIGEST)
+        files.write_chunk(upload(2), 0, DATA[::-1], DIGEST)
+    files.write_chunk(upload(2), 0, DATA, DIGEST)
     assert names(files) == [f"1-{DIGEST}", f"2-{DIGEST}"]
 
 
 def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 10_000)
-    heading = SealedFileHeader(ASSET, bytes(8) + salt_of(bytes(32), ""))
-    sealed = heading.written() + b"ciphertext" + ENDING.pack(bytes.fromhex(DIGEST), len(DATA))
+    heading = SealedFileHeader(ASSET, bytes(8) + derive_seal_salt(bytes(32), ""))
+    sealed = heading.to_bytes() + b"ciphertext" + ENDING.pack(bytes.fromhex(DIGEST), len(DATA))
     with pytest.raises(RequestRefusedError, match="digest doesn't match"):
-        files.add_part(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
-    files.add_part(upload(), 0, sealed, DIGEST)
+        files.write_chunk(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
+    files.write_chunk(upload(), 0, sealed, DIGEST)
     assert names(files) == [f"1-{DIGEST}.sealed"]
 
 
 def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_path):
     files = SharedFileStore(tmp_path / "shared", len(DATA))
-    files.add_part(upload(start=b"\x01" * 32), 0, DATA)
+    files.write_chunk(upload(start=b"\x01" * 32), 0, DATA)
     files = SharedFileStore(tmp_path / "shared", len(DATA))
-    files.add_part(upload(), 0, DATA, DIGEST)
-    wanted = RetainedFiles(files.folder_of(ASSET, ""))
-    files.keep_only(wanted)
+    files.write_chunk(upload(), 0, DATA, DIGEST)
+    wanted = RetainedFiles(files.get_folder(ASSET, ""))
+    files.prune_partition(wanted)
     (path,) = wanted.folder.iterdir()
     os.utime(path, (0, path.stat().st_mtime - UNRECORDED_S - 1))
-    files.keep_only(wanted)
+    files.prune_partition(wanted)
     assert names(files) == []
 
 
 def test_an_answer_has_exactly_the_bytes_that_it_announces():
-    whole = FileRangeHeader((4, 6)).heading() + DATA[1:]
-    assert split_answer(whole, 1)[1] == DATA[1:]
+    whole = FileRangeHeader((4, 6)).to_prefixed_bytes() + DATA[1:]
+    assert parse_file_range_response(whole, 1)[1] == DATA[1:]
     for answer, offset in (
         (whole, 0),
         (whole + b"x", 1),
-        (FileRangeHeader().heading(), 0),
-        (FileRangeHeader((1,), ProblemFrame("no_answer")).heading() + b"x", 0),
-        (FileRangeHeader((1, FILE_RANGE_BYTES)).heading() + bytes(FILE_RANGE_BYTES), 0),
+        (FileRangeHeader().to_prefixed_bytes(), 0),
+        (FileRangeHeader((1,), ProblemFrame("no_answer")).to_prefixed_bytes() + b"x", 0),
+        (FileRangeHeader((1, FILE_RANGE_BYTES)).to_prefixed_bytes() + bytes(FILE_RANGE_BYTES), 0),
     ):
         with pytest.raises(DecodeError):
-            split_answer(answer, offset)
+            parse_file_range_response(answer, offset)
     rng = Random(76)
     for _ in range(3_000):
         changed = bytearray(whole[: rng.randrange(1, len(whole) + 1)])
         changed[rng.randrange(len(changed))] = rng.randrange(256)
         with suppress(DecodeError):
-            form, data = split_answer(bytes(changed), 1)
+            form, data = parse_file_range_response(bytes(changed), 1)
             assert len(data) == sum(form.sizes) - 1

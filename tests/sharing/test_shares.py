@@ -41,7 +41,7 @@ def given(study) -> list[ShareRelease]:
 
 def after_ranges(monkeypatch, count, act):
     """Act once, in the reader's step, when it has got so many ranges."""
-    note, seen = fetching.SharedInput._note_progress, []
+    note, seen = fetching.SharedInput._report_progress, []
 
     def noting(self, size):
         note(self, size)
@@ -49,7 +49,7 @@ def after_ranges(monkeypatch, count, act):
         if len(seen) == count:
             act()
 
-    monkeypatch.setattr(fetching.SharedInput, "_note_progress", noting)
+    monkeypatch.setattr(fetching.SharedInput, "_report_progress", noting)
 
 
 @pytest.mark.quick
@@ -114,23 +114,29 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
     study.north.comity("share", "drafts/other")
     version, other = study.release(), study.release(asset="drafts/other")
     assert refusal(study.read, south).codes == ["asset_not_shared"]
-    assert [row.asset for row in south.bridge.partner_assets() if row.shared] == [f"{NORTH}/drafts/other"]
+    assert [row.asset for row in south.bridge.list_partner_assets() if row.shared] == [
+        f"{NORTH}/drafts/other"
+    ]
 
     with pytest.raises(comity.ReadRefused, match="requires a permit"):
         comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
     permitted = study.institute.step("pooled", RELEASED)
     with pytest.raises(NodeError, match="does not list the requested version"):
-        share_client.fetch(study.institute.bridge, FetchRangeRequest(permitted.intent, [version, other]))
+        share_client.fetch_file_range(
+            study.institute.bridge, FetchRangeRequest(permitted.intent, [version, other])
+        )
 
     # Another member's node names the institute's permit.
-    own, request = south.step("pooled", RELEASED), fetches.file_request
+    own, request = south.step("pooled", RELEASED), fetches.build_file_request
     study.north.comity("share", "released", "--to", SOUTH)
-    share_client.fetch(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
+    share_client.fetch_file_range(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:
         stolen = FileRangeRequest(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
-        patch.setattr(fetches, "file_request", lambda *arguments: request(*arguments)._replace(ask=stolen))
+        patch.setattr(
+            fetches, "build_file_request", lambda *arguments: request(*arguments)._replace(ask=stolen)
+        )
         with pytest.raises(NodeError, match="a different member"):
-            share_client.fetch(south.bridge, FetchRangeRequest(own.intent, [version]))
+            share_client.fetch_file_range(south.bridge, FetchRangeRequest(own.intent, [version]))
     assert [body.permit.hex() for body in given(study)] == [permitted.permit]
 
 
@@ -163,23 +169,23 @@ def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
     assert study.kept() == ["3", "4"]
     study.north.comity("invalidate", versions[3], "--check", "wrong")
     eventually(lambda: study.kept() == ["3"])
-    eventually(lambda: study.institute.bridge.partner_assets()[0].actuation == versions[2])
+    eventually(lambda: study.institute.bridge.list_partner_assets()[0].actuation == versions[2])
     assert study.read().equals(table(3))
 
 
 def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(here, monkeypatch):
     study = shared_study(here)
     study.release(1)
-    listed, calls = share_client.partner_files, []
+    listed, calls = share_client.list_partner_files, []
 
     def late(*arguments):
         if not calls:
             calls.extend(map(study.release, (2, 3)))
         return listed(*arguments)
 
-    monkeypatch.setattr(share_client, "partner_files", late)
+    monkeypatch.setattr(share_client, "list_partner_files", late)
     assert study.read().equals(table(3))
-    assert study.institute.reader().lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
+    assert study.institute.reader().get_lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
 
 
 def test_a_transfer_outlasts_its_permit(here, monkeypatch):
@@ -211,8 +217,10 @@ def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, mo
 
     here.start(study.north)
     here.until_all(study.institute, "study")
-    listed = share_client.partner_files
-    monkeypatch.setattr(share_client, "partner_files", lambda *given: (study.north.stop(), listed(*given))[1])
+    listed = share_client.list_partner_files
+    monkeypatch.setattr(
+        share_client, "list_partner_files", lambda *given: (study.north.stop(), listed(*given))[1]
+    )
     error = refusal(study.read, wait_max_s=3)
     assert (error.codes, error.retryable) == (["writer_offline"], True)
 
@@ -269,15 +277,15 @@ def test_many_partitions_come_in_few_requests(here, monkeypatch):
     with comity.step(outputs=outputs, **study.of(study.north)) as step:
         for number, key in enumerate(keys):
             step.write("released", table(number), partition=key)
-    ask, requests = CoalitionService.ask_for_files, []
+    ask, requests = CoalitionService.send_file_request, []
     monkeypatch.setattr(
-        CoalitionService, "ask_for_files", lambda *given: (requests.append(1), ask(*given))[1]
+        CoalitionService, "send_file_request", lambda *given: (requests.append(1), ask(*given))[1]
     )
     with study.reading(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
         assert list(step.read(RELEASED).days[::3]) == list(reversed(range(40)))
         step.write("pooled", table())
     assert len(requests) <= 2
-    assert len(study.institute.bridge.partner_assets()) == 40
+    assert len(study.institute.bridge.list_partner_assets()) == 40
 
 
 def test_a_preview_is_not_shared(here):
@@ -310,7 +318,7 @@ def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
     officer = study.officer()
 
     def readable():
-        return [row.generation for row in study.institute.bridge.partner_assets()]
+        return [row.generation for row in study.institute.bridge.list_partner_assets()]
 
     study.release(1)
     assert (readable(), given(study)) == ([], [])
@@ -330,7 +338,7 @@ def test_no_retry_is_advised_while_the_only_newer_result_waits(here):
     study = shared_study(here, CLEAR + EACH_VERSION)
     study.release(1)
     study.officer()("approve", "released", "--yes")
-    eventually(study.institute.bridge.partner_assets)
+    eventually(study.institute.bridge.list_partner_assets)
     for file in (study.north.home / "shared").rglob("*"):
         if file.is_file():
             file.unlink()
@@ -344,7 +352,7 @@ def test_the_first_version_after_each_version_has_ended_is_read(here):
     study = shared_study(here, CLEAR + EACH_VERSION)
     study.release(1)
     study.officer()("approve", "released", "--yes")
-    eventually(study.institute.bridge.partner_assets)
+    eventually(study.institute.bridge.list_partner_assets)
     study.release(2)
     study.north.comity("invalidate", "released", "--check", "wrong")
     here.change("study", [study.north, study.institute], CLEAR)
@@ -353,15 +361,15 @@ def test_the_first_version_after_each_version_has_ended_is_read(here):
 
 
 def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here, monkeypatch):
-    study, sign = shared_study(here), materializations.permitted_items
+    study, sign = shared_study(here), materializations.iter_permitted_partitions
 
     def attested(*arguments):
         for item in sign(*arguments):
             state = msgspec.structs.replace(item.claim.state, context_key=bytes(32))
             yield replace(item, claim=msgspec.structs.replace(item.claim, state=state))
 
-    monkeypatch.setattr(materializations, "permitted_items", attested)
-    monkeypatch.setattr(materializations, "require_within", lambda *_: None)
+    monkeypatch.setattr(materializations, "iter_permitted_partitions", attested)
+    monkeypatch.setattr(materializations, "require_version_within_permit", lambda *_: None)
     study.release(store=study.north.home / "data/own.duckdb")
     assert [decode_body(record).shared for record in study.north.records("study", "actuation")] == [None]
     assert study.kept() == []
@@ -395,7 +403,7 @@ def test_a_withdrawal_deletes_the_files(here):
     withdraw("Bo", MARKER)
     eventually(lambda: study.kept() == [])
     refusal(study.read, wait_max_s=0)
-    assert study.north.bridge.out_of_date("exchange") == []
+    assert study.north.bridge.list_out_of_date_versions("exchange") == []
     study.release()
     assert list(study.read().name) == ["Cy"]
 
@@ -462,7 +470,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
 
     intent = study.institute.step("other", RELEASED).intent
     with study.reading(home=None) as step, pytest.raises(NodeError, match="does not cover"):
-        share_client.fetch(step._course.client, FetchRangeRequest(intent, [version]))
+        share_client.fetch_file_range(step._course.client, FetchRangeRequest(intent, [version]))
 
 
 def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):

@@ -94,7 +94,7 @@ def relayed_study(here: ProcessStudies, network: Network) -> Relayed:
 
 def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kill the writer's node during the second part of a file. The step continues after the restart."""
-    send, is_sending = sharing.send_part, Event()
+    send, is_sending = sharing.upload_file_part, Event()
 
     def send_part(client, data, **query):
         if query["offset"] and not is_sending.is_set():
@@ -102,13 +102,13 @@ def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytes
             is_sending.set()
         return send(client, data, **query)
 
-    monkeypatch.setattr(sharing, "send_part", send_part)
+    monkeypatch.setattr(sharing, "upload_file_part", send_part)
     with ThreadPoolExecutor(1) as thread:
         releasing = thread.submit(study.release, rows)
         assert is_sending.wait(WITHIN_S), releasing
         study.north.stop()
         assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
-        assert study.institute.bridge.partner_assets() == []
+        assert study.institute.bridge.list_partner_assets() == []
         study.here.start(study.north)
         releasing.result(WITHIN_S)
     assert study.kept() == ["1"]
@@ -124,7 +124,7 @@ def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node
         before = study.reader_host.received()
         with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not enabled relaying") as refused:
             study.read(wait_max_s=WITHIN_S)
-        assert (refused.value.codes, refused.value.retryable) == (["relay_unwilling"], False)
+        assert (refused.to_json.codes, refused.to_json.retryable) == (["relay_unwilling"], False)
         assert study.reader_host.received() - before < FILE_RANGE_BYTES // 8
         assert "relay_tables = true" in study.north.says("share")
         configure(study.relay, relay_tables=True)
@@ -149,5 +149,5 @@ def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node
             here.start(study.institute)
         assert reading.result().equals(rows)
         for member, counter in ((study.north, "received"), (study.institute, "sent")):
-            metrics = member.reader()._exchange("GET", "/metrics", None).decode()
+            metrics = member.reader()._request_bytes("GET", "/metrics", None).decode()
             assert f'comity_requests_{counter}_total{{kind="files",result="answered"}}' in metrics

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from comity.attestation.authority.epochs import quorum_of
+from comity.attestation.authority.epochs import compute_quorum_size
 from comity.attestation.state_machines.ballots import BallotChoice, MemberBallotState, may_commit, may_prepare
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ class Walk:
         commits: Rule = may_commit,
         *,
         honest: int = 3,
-        quorum: int = quorum_of(4),
+        quorum: int = compute_quorum_size(4),
     ) -> None:
         self.start: Stands = (Stand((NOTHING,) * ballots, (NOTHING,) * ballots),) * honest
         self.choices = [BallotChoice(ballot, epoch) for ballot in range(ballots) for epoch in EPOCHS]
@@ -157,7 +157,7 @@ def forgets_its_lock(
     [
         (Walk(2, commits=commits_below, honest=4), 12),
         (Walk(2, prepares=forgets_its_lock), 8),
-        (Walk(2, quorum=quorum_of(4) - 1), 4),
+        (Walk(2, quorum=compute_quorum_size(4) - 1), 4),
     ],
     ids=["lower ballots, and no liar", "no lock", "a quorum less by one"],
 )

@@ -15,7 +15,7 @@ import pytest
 
 from ballot_storms import STORM_S, Ballots, world_of
 from comity.attestation.authority import epochs as epochs_module
-from comity.attestation.authority.epochs import faults_tolerated
+from comity.attestation.authority.epochs import compute_fault_tolerance
 from comity.attestation.state_machines import next_epoch as succession_module
 from comity.attestation.state_machines import record_set as holdings_module
 from comity.node.core import peer_requests as answering_module
@@ -40,7 +40,7 @@ def told(seed: int) -> Ballots:
     size = 7 if seed % 20 == 9 else 4
     world = world_of(size)
     members = sorted(world.members)[:size]
-    faulty = choice.sample(members, faults_tolerated(size))
+    faulty = choice.sample(members, compute_fault_tolerance(size))
     kinds = [choice.choice(("lies", "is silent", "")) for _ in faulty]
     liars = frozenset(name for name, kind in zip(faulty, kinds, strict=True) if kind == "lies")
     silent = frozenset(name for name, kind in zip(faulty, kinds, strict=True) if kind == "is silent")
@@ -166,7 +166,7 @@ def planted_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_small_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quorum less by one."""
-    monkeypatch.setattr(epochs_module, "quorum_of", lambda members: 2 * members // 3)
+    monkeypatch.setattr(epochs_module, "compute_quorum_size", lambda members: 2 * members // 3)
 
 
 def planted_former_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,12 +181,14 @@ def planted_former_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members that do not tell a dismissed one of the epochs after its last."""
-    monkeypatch.setattr(answering_module, "_epochs", lambda core, _: PageFrame(core.store.incarnation, 0))
+    monkeypatch.setattr(
+        answering_module, "_build_epochs_page", lambda core, _: PageFrame(core.store.incarnation, 0)
+    )
 
 
 def planted_quick_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restored nodes that speak before they have read what they had said."""
-    monkeypatch.setattr(EpochChooser, "_remembers", lambda *_: True)
+    monkeypatch.setattr(EpochChooser, "_has_complete_ballot_history", lambda *_: True)
 
 
 def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:

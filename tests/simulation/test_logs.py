@@ -11,13 +11,13 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
+from comity.attestation.logs.notes import parse_checkpoint, parse_note, parse_verifier
 from comity.attestation.logs.tree import IncrementalMerkleTree
 from comity.node.core import service
-from comity.node.core.control_records import controls
-from comity.node.core.cosigning import proofs_of_two_histories
+from comity.node.core.control_records import list_control_records
+from comity.node.core.cosigning import list_log_fork_proofs
 from comity.node.store.state_rows import CheckpointRow, CosignedCheckpointRow
-from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.identifiers import get_member_id
 from witnessed_logs import Coalition, Member, let_pass
 
 pytestmark = pytest.mark.slow
@@ -37,44 +37,48 @@ def _repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def check_cosigned_whole(member: Member, witnesses: list[Member]) -> None:
     log, leaves = member.core.log, member.leaves()
-    rows = {row.witness: row for row in log.witnessed()}
+    rows = {row.witness: row for row in log.list_cosignatures()}
     for witness in witnesses:
         name = witness.peer.name.removeprefix("spiffe://")
         assert log.problems.get(name) is None
         row = rows[name]
         note = parse_note(row.note)
-        assert note.cosignature(parse_verifier(row.key)) is not None
-        assert (checkpoint_of(note).size, checkpoint_of(note).root) == (
+        assert note.find_valid_cosignature(parse_verifier(row.key)) is not None
+        assert (parse_checkpoint(note).size, parse_checkpoint(note).root) == (
             len(leaves),
-            IncrementalMerkleTree(leaves).root(),
+            IncrementalMerkleTree(leaves).compute_root(),
         )
     # Within an hour: the first, the first cosigned, and the newest.
-    assert len(member.store.every(CheckpointRow, log.origin)) <= 3
+    assert len(member.store.find_all(CheckpointRow, log.origin)) <= 3
 
 
 def check(here: Coalition) -> None:
     forked, back = here.with_two_histories(), here.set_back
     assert forked <= {back.name, here.liar.name}
-    assert not here.plain.core.is_set_back
-    assert not here.restored.core.is_set_back
+    assert not here.plain.core.is_disk_reverted
+    assert not here.restored.core.is_disk_reverted
     # A checkpoint may have been lost on its way, so only those count that a witness holds.
-    rows = (row for each in here.members for row in each.store.every(CosignedCheckpointRow, back.peer.name))
-    held = [checkpoint_of(parse_note(row.note)) for row in rows]
-    is_known = any(IncrementalMerkleTree(back.leaves()[: each.size]).root() != each.root for each in held)
-    assert back.core.is_set_back or not (is_known or back.warned)
+    rows = (
+        row for each in here.members for row in each.store.find_all(CosignedCheckpointRow, back.peer.name)
+    )
+    held = [parse_checkpoint(parse_note(row.note)) for row in rows]
+    is_known = any(
+        IncrementalMerkleTree(back.leaves()[: each.size]).compute_root() != each.root for each in held
+    )
+    assert back.core.is_disk_reverted or not (is_known or back.warned)
     proved = [
-        {member_of(shown.certificate.node) for _, shown in proofs_of_two_histories(each.core)}
+        {get_member_id(shown.certificate.node) for _, shown in list_log_fork_proofs(each.core)}
         for each in here.members
     ]
     assert all(each == proved[0] for each in proved)
     assert {here.liar.name} <= proved[0] <= forked
-    running = [each for each in here.members if not each.core.is_set_back]
+    running = [each for each in here.members if not each.core.is_disk_reverted]
     for member in running:
-        assert not member.core.holdings.accused.discounted(member.core.holdings.epoch)
+        assert not member.core.holdings.accused.find_double_voters(member.core.holdings.epoch)
         check_cosigned_whole(member, [each for each in running if each is not member])
-    here.counts["stopped"] += back.core.is_set_back
+    here.counts["stopped"] += back.core.is_disk_reverted
     here.counts["forked"] += back.name in forked
-    here.counts["lost"] += bool(controls(here.restored.store, "records_lost"))
+    here.counts["lost"] += bool(list_control_records(here.restored.store, "records_lost"))
 
 
 async def weather(seed: int) -> Counter[str]:

@@ -94,10 +94,10 @@ def planted_no_margin(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_vote_before_storing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A vote that is sent and never stored."""
-    original = CoalitionCore._carry_out
+    original = CoalitionCore._apply_voter_effects
     monkeypatch.setattr(
         CoalitionCore,
-        "_carry_out",
+        "_apply_voter_effects",
         lambda core, effects: original(core, tuple(e for e in effects if not isinstance(e, StoreVote))),
     )
 

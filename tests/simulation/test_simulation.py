@@ -13,11 +13,11 @@ import pytest
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.attestation.evaluation import tally as tally_module
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.tally import full_extents
+from comity.attestation.evaluation.tally import compute_full_extents
 from comity.attestation.state_machines import requester as requester_module
 from comity.attestation.state_machines import voter as voter_module
 from comity.protocol.bodies import outcome as outcome_module
-from comity.protocol.bodies.outcome import Extent, Outcome, OutcomeKind, execute
+from comity.protocol.bodies.outcome import Extent, Outcome, OutcomeKind, build_execute_outcome
 from comity.protocol.serialization.envelope import SignedRecord
 from simulation import LIARS, Faults, Simulation
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
@@ -125,40 +125,42 @@ def test_no_quorum_is_held_and_goes_on_by_itself() -> None:
 
 def planted_double_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tally that takes one vote too few."""
-    original = tally_module._best_claim
+    original = tally_module._find_best_permit
     monkeypatch.setattr(
-        tally_module, "_best_claim", lambda v, i, q, *rest, **named: original(v, i, q - 1, *rest, **named)
+        tally_module,
+        "_find_best_permit",
+        lambda v, i, q, *rest, **named: original(v, i, q - 1, *rest, **named),
     )
 
 
 def planted_generous_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     """A claim that takes the highest mode instead of the meet."""
-    original = outcome_module.meet
+    original = outcome_module.combine_outcomes
 
     def join(left: Outcome, right: Outcome, full: Extent) -> Outcome:
         return left if left.mode.rank >= right.mode.rank else original(left, right, full)
 
-    monkeypatch.setattr(tally_module, "meet", join)
+    monkeypatch.setattr(tally_module, "combine_outcomes", join)
     # A requester that waits for votes which agree would hardly ever meet two different ones.
-    monkeypatch.setattr(requester_module, "contradicted", lambda *_: frozenset())
+    monkeypatch.setattr(requester_module, "find_contradicted_voters", lambda *_: frozenset())
 
 
 def planted_deaf_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Voters that execute whatever is asked."""
-    original = judgement_module.judge
+    original = judgement_module.evaluate_vote_request
 
     def lenient(case: EvaluationContext) -> Evaluation | EvaluationFault:
         judgement = original(case)
         if isinstance(judgement, EvaluationFault):
             return judgement
-        fulls = full_extents(case.intent.body)
+        fulls = compute_full_extents(case.intent.body)
         classes = tuple(
-            msgspec.structs.replace(c, outcome=execute(f))
+            msgspec.structs.replace(c, outcome=build_execute_outcome(f))
             for c, f in zip(judgement.classes, fulls, strict=True)
         )
         return dataclasses.replace(judgement, classes=classes)
 
-    monkeypatch.setattr(voter_module, "judge", lenient)
+    monkeypatch.setattr(voter_module, "evaluate_vote_request", lenient)
 
 
 @pytest.mark.parametrize("plant", [planted_double_count, planted_generous_claim, planted_deaf_judgement])

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from comity.attestation.evaluation.tally import PermitTally, RefusalTally, tally
+from comity.attestation.evaluation.tally import PermitTally, RefusalTally, tally_votes
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
 from next_epochs import commits, successor
@@ -44,7 +44,7 @@ def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
     held.admit(simulation.votes)
     votes = [held.get(vote.id) for vote in simulation.votes if sent.ask.id in vote.body_bytes]
     sides = ([v for v in votes if v.body.judgements[0].outcome.mode is mode] for mode in OutcomeKind)
-    return {type(tally(side, held.get(sent.ask.id), held.get(intent.id), held.epoch)) for side in sides}
+    return {type(tally_votes(side, held.get(sent.ask.id), held.get(intent.id), held.epoch)) for side in sides}
 
 
 def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> bool:
@@ -58,7 +58,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
     simulation = Simulation(world, seed, Faults(duplicate=0.2), dict.fromkeys(members[:liars], two_faced))
     decisions = ask_every_node(simulation, requester)
     simulation.check_safety()
-    accused = {one.member for one, _ in world[requester].holdings.take_contradictions()}
+    accused = {one.member for one, _ in world[requester].holdings.drain_contradictions()}
     assert accused <= set(members[:liars]), "an honest member is accused"
     return {PermitTally, RefusalTally} <= decisions
 

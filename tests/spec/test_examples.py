@@ -15,12 +15,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.epochs import faults_tolerated, quorum_of, verify_genesis
-from comity.attestation.bundles.offline import case_of, read_unpinned
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.authority.epochs import compute_fault_tolerance, compute_quorum_size, verify_genesis
+from comity.attestation.bundles.offline import build_vote_context, read_bundle_without_roots
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.logs.notes import COSIGNS, SIGNS, Verifier, cosign
 from comity.attestation.logs.witness import AddCheckpointRequest
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
+from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate_rules
 from comity.attestation.policy.rules import compile_rules
 from comity.gossip import framing
 from comity.protocol.bodies.outcome import Outcome
@@ -33,8 +33,8 @@ from comity.protocol.serialization.identifiers import (
     MemberId,
     Realm,
     SpiffeId,
-    member_of,
-    pattern_matches,
+    get_member_id,
+    matches_pattern,
 )
 from comity.protocol.serialization.kinds import KINDS
 from made_logs import KEY, ORIGIN, OTHER_KEY, rfc_proof, rfc_root, signed
@@ -61,7 +61,7 @@ def story() -> Pooled:
 @cache
 def released() -> dict[str, Any]:
     """The bodies of the decision on the first clinic's `released`, by their kinds; of the votes the requester's."""
-    held, _ = read_unpinned(story().bundle().encoded())
+    held, _ = read_bundle_without_roots(story().bundle().to_bytes())
     records: dict[str, Any] = {}
     for record in held.values():
         intent = held.get(getattr(record.body, "intent", b""))
@@ -126,9 +126,11 @@ def test_the_example_of_a_vote_is_what_was_voted() -> None:
 
 
 def test_the_example_of_a_working_is_that_of_the_vote() -> None:
-    held, governances = read_unpinned(story().bundle().encoded())
+    held, governances = read_bundle_without_roots(story().bundle().to_bytes())
     vote = released()["vote"]
-    working = plain(judge(case_of(vote, held, governances[vote.body.epoch])).working)
+    working = plain(
+        evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).working
+    )
     example = shown(example_of("judgement"))
     causes = working["classes"][0]["judgement"]["outcome"].pop("causes")
     said = example["classes"][0]["judgement"]["outcome"].pop("causes")
@@ -211,10 +213,11 @@ def test_the_example_of_an_epoch_is_the_golden_one() -> None:
     assert differs(example, body) is None
     state = verify_genesis(record)
     n = len(state.members)
-    assert (n, state.quorum, faults_tolerated(n), quorum_of(n)) == (2, 2, 0, 2)
+    assert (n, state.quorum, compute_fault_tolerance(n), compute_quorum_size(n)) == (2, 2, 0, 2)
     assert len(record.signatures) == n
     assert (
-        f"n = {n}, every decision needs q = {state.quorum} votes and f = {faults_tolerated(n)} faults" in text
+        f"n = {n}, every decision needs q = {state.quorum} votes and f = {compute_fault_tolerance(n)} faults"
+        in text
     )
 
 
@@ -253,8 +256,8 @@ def test_the_example_of_a_kind_is_in_the_table() -> None:
     row = KINDS[kind]
     assert f"number {row.number}." in text
     assert outcome in row.adverse_outcomes
-    assert row.log_of(outcome) == "governance"
-    assert row.log_of("passed") == "execution"
+    assert row.select_log(outcome) == "governance"
+    assert row.select_log("passed") == "execution"
 
 
 def test_the_example_of_names_is_what_it_says() -> None:
@@ -271,10 +274,10 @@ def test_the_example_of_names_is_what_it_says() -> None:
     for name, what in rows:
         msgspec.convert(name, is_a[what])
     member, person, asset, anybodys, whole = (name for name, _ in rows[:5])
-    assert {member_of(person), member_of(asset)} == {member}
-    assert pattern_matches(anybodys, asset)
-    assert pattern_matches(whole, asset)
-    assert not pattern_matches(anybodys, f"{member}/other")
+    assert {get_member_id(person), get_member_id(asset)} == {member}
+    assert matches_pattern(anybodys, asset)
+    assert matches_pattern(whole, asset)
+    assert not matches_pattern(anybodys, f"{member}/other")
 
 
 def policy_request(**changes: Any) -> PolicyRequest:
@@ -303,7 +306,7 @@ def test_the_example_of_a_policy_gives_the_outcome_of_the_page() -> None:
     text = (SPEC / "policy.md").read_text(encoding="utf-8").partition("### Example\n")[2]
     rules = compile_rules(text.partition("```\n")[2].partition("```")[0])
     table = dict(re.findall(r"^\| (mode|extent|obligations|needs|causes) \| (.+) \|$", text, re.MULTILINE))
-    found = evaluate(rules, policy_request())
+    found = evaluate_rules(rules, policy_request())
     assert isinstance(found, Outcome)
     assert table["mode"] == f"*{found.mode}*"
     assert "columns 1 and 3 (`time`, `status`)" in table["extent"]
@@ -322,14 +325,14 @@ def test_the_example_of_a_policy_gives_the_outcome_of_the_page() -> None:
         "`small_groups`, rule `small-groups`; `column_not_needed`, rule `minimisation`, `columns` = `inst,age`"
     )
     context = ContextFacts(purpose="study", tier=0, fresh=False, weight=0, ticket=True)
-    unapproved = evaluate(rules, policy_request(context=context))
+    unapproved = evaluate_rules(rules, policy_request(context=context))
     assert isinstance(unapproved, Outcome)
     assert (unapproved.mode, [plain(n) for n in unapproved.needs]) == (
         "defer",
         [{"code": "approval", "parameters": {"class": "health/dpo"}}],
     )
     assert len(unapproved.causes) == len(found.causes) + 1
-    stranger = evaluate(rules, policy_request(classes=("other",)))
+    stranger = evaluate_rules(rules, policy_request(classes=("other",)))
     assert isinstance(stranger, Outcome)
     assert stranger.mode == "refuse"
     assert "no_authority" in {cause.code for cause in stranger.causes}
@@ -358,7 +361,7 @@ def test_the_examples_of_answers_are_what_is_sent() -> None:
     assert records == frames.encode_frame(frames.RecordsFrame())
     assert page == frames.encode_frame(frames.PageFrame(incarnation=bytes(range(8)), position=41))
     for data in (decline, records, page):
-        assert frames.encode_frame(frames.decode_answer(data)) == data
+        assert frames.encode_frame(frames.decode_response(data)) == data
         assert framing.FrameReader().feed(
             framing.encode_frame(framing.Frame(framing.FrameKind.RESPONSE, 1, data))
         )
@@ -368,8 +371,8 @@ def test_the_example_of_a_log_is_what_is_signed() -> None:
     leaves, witness = [bytes([number]) * 32 for number in (1, 2, 3)], "south.example/node/n1"
     note = signed(3, rfc_root(leaves)).note
     for block in (
-        AddCheckpointRequest(2, tuple(rfc_proof(2, leaves)), note.encoded()).encoded().decode(),
+        AddCheckpointRequest(2, tuple(rfc_proof(2, leaves)), note.to_bytes()).to_bytes().decode(),
         str(cosign(note, witness, OTHER_KEY, 1_800_000_000)),
-        f"{Verifier(ORIGIN, SIGNS, KEY.public)}\n{Verifier(witness, COSIGNS, OTHER_KEY.public)}\n",
+        f"{Verifier(ORIGIN, SIGNS, KEY.public_key)}\n{Verifier(witness, COSIGNS, OTHER_KEY.public_key)}\n",
     ):
         assert textwrap.indent(block, "    ") in example_of("logs")

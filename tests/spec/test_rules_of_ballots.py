@@ -68,8 +68,8 @@ class Watched(MemoryStore):
         self.flushed: set[bytes] = set()
 
     @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None]:
-        with super().batch(durable=durable):
+    def open_batch(self, *, durable: bool = False) -> Generator[None]:
+        with super().open_batch(durable=durable):
             yield
         if durable:
             self.flushed |= self._records.keys()
@@ -80,22 +80,24 @@ class Voice:
 
     def __init__(self, restored_at: int = 0) -> None:
         self.world, self.clock, self.store = World(ballots=True), ManualClock(START), Watched()
-        self.store.take_for_copy(restored_at)
+        self.store.mark_as_copy(restored_at)
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]
         self.core = CoalitionCore(
             identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
         )
-        self.core.admit(self.world.common)
-        self.core.choosing.take(successor(self.world, START, signers=THREE, certificate="ballot"))
+        self.core.admit_records(self.world.common)
+        self.core.choosing.add_draft(successor(self.world, START, signers=THREE, certificate="ballot"))
 
     def says(self) -> list[SignedRecord]:
         """All that it says in ballots during a turn of every member."""
         said: list[Any] = []
         for _ in self.world.members:
-            self.clock.set_now(int(self.clock.seconds()) + 5)
-            self.core.tick()
-            frames = [decode_request(e.frame) for e in self.core.drain() if isinstance(e, OutgoingRecords)]
+            self.clock.set_now(int(self.clock.get_precise_time()) + 5)
+            self.core.process_timers()
+            frames = [
+                decode_request(e.frame) for e in self.core.drain_outbox() if isinstance(e, OutgoingRecords)
+            ]
             offered = [r for frame in frames if isinstance(frame, OfferFrame) for r in frame.records]
             said += [record for data in offered if (record := decode_record(data)).header.kind == "prepare"]
             assert {record.id for record in said} <= self.store.flushed
@@ -110,5 +112,5 @@ def test_a_restored_node_is_silent_until_it_has_read_what_all_others_hold() -> N
     voice = Voice(restored_at=START)
     for other in sorted(voice.world.members.keys() - {NORTH}):
         assert not voice.says()
-        voice.core.voter.caught_up_with(other)
+        voice.core.voter.mark_synced(other)
     assert voice.says()

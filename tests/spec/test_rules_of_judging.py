@@ -9,11 +9,15 @@ import msgspec
 import pytest
 
 from comity.attestation.bundles import engine_ids as engine_module
-from comity.attestation.bundles.engine_ids import results_digest, vectors
+from comity.attestation.bundles.engine_ids import compute_results_digest, read_conformance_vectors
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.bundles.offline import case_of, differences, read_unpinned
+from comity.attestation.bundles.offline import (
+    build_vote_context,
+    list_differing_vote_fields,
+    read_bundle_without_roots,
+)
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.requester import (
     IntentFiled,
@@ -40,7 +44,7 @@ def lacking(record: SignedRecord) -> RecordSet:
     """All that the story's bundle holds but one record, which nobody vouches for a key by."""
     holdings = RecordSet(ENGINES)
     for epoch in WHOLE.epochs:
-        holdings.adopt(epoch)
+        holdings.adopt_epoch(epoch)
     admission = holdings.admit(other for other in WHOLE.records if other.id != record.id)
     assert not admission.rejected
     return holdings
@@ -98,9 +102,11 @@ def test_a_vote_that_nobody_could_read_is_not_cast(monkeypatch: pytest.MonkeyPat
 
 def test_an_engine_that_cannot_judge_the_vectors_has_no_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without an id it names itself in no vote: a node does not begin."""
-    monkeypatch.setattr(engine_module, "judge", lambda _: EvaluationFault("policy_fault", "planted"))
+    monkeypatch.setattr(
+        engine_module, "evaluate_vote_request", lambda _: EvaluationFault("policy_fault", "planted")
+    )
     with pytest.raises(LocalProtocolError, match="policy_fault"):
-        results_digest(vectors())
+        compute_results_digest(read_conformance_vectors())
 
 
 @pytest.mark.slow
@@ -128,7 +134,7 @@ def _inputs_turned(intent: SignedRecord, author: Any) -> SignedRecord:
     assert isinstance(body, Intent)
     (group,) = body.classes
     turned = msgspec.structs.replace(group, inputs=tuple(sorted(group.inputs, reverse=True)))
-    return author.write(
+    return author.create_record(
         "intent", msgspec.structs.replace(body, classes=(turned,)), intent.header.at, realm="production"
     )
 
@@ -183,13 +189,13 @@ def test_sets_of_governance_are_read_in_any_order() -> None:
 )
 def test_a_vote_is_judged_again_in_every_field(field: str, value: Any) -> None:
     """Whatever one field says otherwise than the rules give is found, and nothing else is blamed."""
-    held, governances = read_unpinned(WHOLE.encoded())
+    held, governances = read_bundle_without_roots(WHOLE.to_bytes())
     vote = next(record for record in held.values() if record.header.kind == "vote")
     # The world of the tests judges by an engine of its own, which the bundle's epoch names.
     governance = dataclasses.replace(governances[vote.body.epoch], engine=ENGINE)
-    case = case_of(vote, held, governance)
-    judgement = judge(case)
+    case = build_vote_context(vote, held, governance)
+    judgement = evaluate_vote_request(case)
     assert not isinstance(judgement, EvaluationFault)
-    assert differences(case, judgement, vote) == ()
+    assert list_differing_vote_fields(case, judgement, vote) == ()
     bent = dataclasses.replace(vote, body=msgspec.structs.replace(vote.body, **{field: value}))
-    assert differences(case, judgement, bent) == (field,)
+    assert list_differing_vote_fields(case, judgement, bent) == (field,)

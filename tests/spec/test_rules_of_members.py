@@ -18,13 +18,13 @@ from comity.attestation.state_machines.record_set import RecordSet
 from comity.dagster_bridge import govern
 from comity.node.cli.membership import coalition_sign
 from comity.node.coalition import coalition_file, signed_successors
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.epoch_signing import certify
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.serialization.envelope import assemble
+from comity.protocol.serialization.envelope import assemble_record
 from comity.steps.evidence import measurement
 from comity.steps.evidence.measurement import measure_code, measure_context
 from command_line import comity
@@ -96,17 +96,17 @@ def in_the_name_of(
     place: Path, author: NodeDirectory, signer: NodeDirectory, name: str, *, author_signs: bool
 ) -> Path:
     """A draft of the next epoch whose header names one home as its author. It leaves no note there."""
-    held = read_coalition(author.coalition)
+    held = read_coalition_file(author.coalition)
     card = card_of(make_member(place, name))
-    hand = hand_of(author).organization(None, held.coalition)
-    file = draft_successor(held, hand, now(), cards=[card])
+    hand = hand_of(author).load_organization_identity(None, held.coalition)
+    file = draft_next_epoch(held, hand, now(), cards=[card])
     assert file.draft is not None
-    draft = add_signature(file.draft, hand_of(signer).organization(None, held.coalition).signer)
+    draft = add_signature(file.draft, hand_of(signer).load_organization_identity(None, held.coalition).signer)
     if not author_signs:
         others = tuple(each for each in draft.signatures if each.key != hand.signer.key_id)
-        draft = assemble(draft.header_bytes, draft.body_bytes, others)
+        draft = assemble_record(draft.header_bytes, draft.body_bytes, others)
     out = place / f"by-{name}.toml"
-    write_coalition(out, dataclasses.replace(file, draft=draft))
+    write_coalition_file(out, dataclasses.replace(file, draft=draft))
     return out
 
 
@@ -155,7 +155,7 @@ def test_the_note_is_on_disk_before_a_signature_leaves(
         assert value.draft is not None
         assert value.draft.id.hex() in south.signed_successors.read_text()
         written.append(file)
-        write_coalition(file, value, replace=replace)
+        write_coalition_file(file, value, replace=replace)
 
     for module in (coalition_file, coalition_sign):
         monkeypatch.setattr(module, "write_coalition", write)
@@ -181,7 +181,7 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
 @pytest.mark.slow
 def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     north = found(place, (NORTH, SOUTH))[NORTH]
-    file = read_coalition(admitted(place, north.path, INSTITUTE))
+    file = read_coalition_file(admitted(place, north.path, INSTITUTE))
     free: list[bool] = []
 
     def writing(path: Path, data: bytes) -> None:
@@ -195,7 +195,7 @@ def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pyt
                 free.append(True)
 
     monkeypatch.setattr(signed_successors, "write_file", writing)
-    signed_successors.keep_to_successor(north, NORTH, file.draft)
+    signed_successors.record_signed_draft(north, NORTH, file.draft)
     assert free == [False]
 
 
@@ -205,31 +205,33 @@ def test_of_two_successors_the_one_that_was_taken_stays(order: tuple[int, int]) 
     world = World((NORTH, SOUTH))
     both = [successor(world, START + number) for number in (0, 1)]
     holdings = RecordSet(ENGINES)
-    holdings.adopt(world.genesis)
+    holdings.adopt_epoch(world.genesis)
     taken, other = (both[number] for number in order)
-    assert holdings.adopt(taken).number == 1
+    assert holdings.adopt_epoch(taken).number == 1
     with pytest.raises(VerificationError):
-        holdings.adopt(other)
-    assert [record.id for record in holdings.epoch_records()] == [world.genesis.id, taken.id]
-    assert not holdings.knows_epoch(other.id)
+        holdings.adopt_epoch(other)
+    assert [record.id for record in holdings.list_epoch_records()] == [world.genesis.id, taken.id]
+    assert not holdings.has_epoch(other.id)
 
 
 def test_no_certificate_has_one_key_for_records_and_connections(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     card = card_of(homes[NORTH])
     assert card.transport_key != card.node_key.value
-    author = hand_of(homes[NORTH]).organization(None, read_coalition(homes[NORTH].coalition).coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(
+        None, read_coalition_file(homes[NORTH].coalition).coalition
+    )
     one = dataclasses.replace(card, transport_key=card.node_key.value)
     with pytest.raises(ConfigError, match="same key for network transport and for signing"):
-        certify(author, one, START, days=1, number=9)
+        sign_node_certificate(author, one, START, days=1, number=9)
 
 
 def test_what_is_installed_is_measured_when_definitions_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a process that has loaded nothing yet.
-    anew = functools.cache(measurement.own_distributions.__wrapped__)
-    monkeypatch.setattr(measurement, "own_distributions", anew)
+    anew = functools.cache(measurement.get_process_distributions.__wrapped__)
+    monkeypatch.setattr(measurement, "get_process_distributions", anew)
     (tmp_path / "definitions.py").write_text("a = 1\n")
     govern(dg.Definitions(), code_root=tmp_path)
     (tmp_path / "late-1.0.dist-info").mkdir()

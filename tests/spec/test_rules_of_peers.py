@@ -9,7 +9,7 @@ import trio
 from libp2p.pubsub.pb import rpc_pb2
 
 from comity.gossip.libp2p_admission import SEQUENCE_BYTES, SIGNATURE_BYTES
-from comity.gossip.libp2p_host import peer_id_of
+from comity.gossip.libp2p_host import derive_peer_id
 from comity.protocol.limits import NOTICE_BYTES_MAX
 from ears import TOPIC, echo, port
 from roads import DEADLINE_S, Road, key_of
@@ -36,7 +36,7 @@ async def admission_of_north(nursery: trio.Nursery) -> Any:
 
 def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
     return rpc_pb2.Message(
-        from_id=peer_id_of(key_of(author)).to_bytes(),
+        from_id=derive_peer_id(key_of(author)).to_bytes(),
         data=bytes(size),
         seqno=bytes(SEQUENCE_BYTES),
         signature=bytes(SIGNATURE_BYTES),
@@ -65,25 +65,25 @@ async def test_only_members_words_on_the_one_topic_are_taken(
 ) -> None:
     """What is not taken is neither verified, nor told to anybody, nor forwarded."""
     admission = await admission_of_north(nursery)
-    assert admission.well_formed(message_of(author, topics, size)) is taken
+    assert admission.is_well_formed(message_of(author, topics, size)) is taken
 
 
 @pytest.mark.slow
 async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
     """It is the author that is counted, whoever forwards its words."""
     admission = await admission_of_north(nursery)
-    flood = [admission.at_pace(message_of("south", [TOPIC], 10)) for _ in range(FLOOD)]
+    flood = [admission.try_acquire_author_quota(message_of("south", [TOPIC], 10)) for _ in range(FLOOD)]
     assert flood[0]
     assert sum(flood) < FLOOD / 2
-    assert admission.at_pace(message_of("east", [TOPIC], 10))
+    assert admission.try_acquire_author_quota(message_of("east", [TOPIC], 10))
 
 
 async def test_who_forwards_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
     """What is not signed by its author is counted against the forwarder, and against nobody else."""
     admission = await admission_of_north(nursery)
-    south, east = peer_id_of(key_of("south")), peer_id_of(key_of("east"))
-    flood = [admission.worth_verifying(south) for _ in range(FLOOD)]
+    south, east = derive_peer_id(key_of("south")), derive_peer_id(key_of("east"))
+    flood = [admission.try_acquire_forwarder_quota(south) for _ in range(FLOOD)]
     assert flood[0]
     assert sum(flood) < FLOOD / 2
-    assert admission.worth_verifying(east)
-    assert admission.at_pace(message_of("south", [TOPIC], 10))
+    assert admission.try_acquire_forwarder_quota(east)
+    assert admission.try_acquire_author_quota(message_of("south", [TOPIC], 10))

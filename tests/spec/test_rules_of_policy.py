@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from comity.attestation.policy import engine as policy_engine
-from comity.attestation.policy.engine import PolicyFault, evaluate
-from comity.attestation.policy.lint import lint
-from comity.attestation.policy.nesting_guard import STACK_BYTES, read_statements
+from comity.attestation.policy.engine import PolicyFault, evaluate_rules
+from comity.attestation.policy.lint import lint_rules
+from comity.attestation.policy.nesting_guard import STACK_BYTES, split_rule_statements
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind
@@ -37,7 +37,7 @@ def forbidden_ranges() -> list[tuple[int, int]]:
 
 
 def codes_of(text: str) -> set[str]:
-    return {problem.code for problem in read_statements(text).problems}
+    return {problem.code for problem in split_rule_statements(text).problems}
 
 
 @pytest.mark.slow
@@ -93,7 +93,7 @@ def test_min_group_rows_has_rows_and_perhaps_a_column(parameters: str, sound: bo
         f'@obliges("min_group_rows({parameters})") '
         'forbid (principal, action == Action::"materialize", resource);'
     )
-    assert ("obligation_malformed" in {problem.code for problem in lint(text)}) is not sound
+    assert ("obligation_malformed" in {problem.code for problem in lint_rules(text)}) is not sound
 
 
 def test_rules_of_an_owner_are_looked_at_when_they_arrive() -> None:
@@ -120,11 +120,11 @@ def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
     tracked = world.decide(north.intent("plain/a"))
     assert tracked.standing == "permitted"
     for name in (NORTH, SOUTH):
-        world[name].holdings.adopt(successor(world, START, policies=(digest_of(bad),)))
-        assert world[name].holdings.governance() is None
+        world[name].holdings.adopt_epoch(successor(world, START, policies=(digest_of(bad),)))
+        assert world[name].holdings.get_governance() is None
     ask = north.holdings.get(tracked.ask.id)
     assert ask is not None
-    other = world[NORTH].node.write("ask", _at(ask.body, START + 1), START + 1)
+    other = world[NORTH].node.create_record("ask", _at(ask.body, START + 1), START + 1)
     effects = world[SOUTH].voter.handle(START + 1, VoteRequestArrived(other, (tracked.intent.record,)))
     assert [effect.code for effect in effects if isinstance(effect, SendDecline)] == ["governance_missing"]
 
@@ -182,12 +182,12 @@ def test_an_engine_that_decides_nothing_or_fails_gives_a_fault(
     rules = compile_rules(RULE)
 
     answer_with(monkeypatch, [answer])
-    assert evaluate(rules, REQUEST) == PolicyFault(code)
+    assert evaluate_rules(rules, REQUEST) == PolicyFault(code)
 
 
 def test_an_engine_that_answers_fewer_requests_gives_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     answer_with(monkeypatch, [])
-    assert evaluate(compile_rules(RULE), REQUEST) == PolicyFault("policy_no_decision")
+    assert evaluate_rules(compile_rules(RULE), REQUEST) == PolicyFault("policy_no_decision")
 
 
 def test_all_of_it_is_evaluated_also_when_it_is_refused_already() -> None:
@@ -202,7 +202,7 @@ def test_all_of_it_is_evaluated_also_when_it_is_refused_already() -> None:
         forbid (principal, action == Action::"include", resource);
         """
     )
-    found = evaluate(rules, REQUEST)
+    found = evaluate_rules(rules, REQUEST)
     assert isinstance(found, Outcome)
     assert REQUEST.columns
     assert (found.mode, {need.code for need in found.needs}) == (OutcomeKind.REFUSE, {"approval"})

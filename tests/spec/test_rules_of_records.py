@@ -17,7 +17,12 @@ from comity.protocol.limits import (
 )
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode, pack
-from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, encode_header
+from comity.protocol.serialization.envelope import (
+    SignedRecord,
+    assemble_record,
+    build_body_reference,
+    encode_header,
+)
 from specimens import key, specimens
 
 BOUNDS = {
@@ -36,9 +41,9 @@ def of_size(kind: str, size: int) -> SignedRecord:
     room = size - len(encode({**body, "zzz": bytes(70_000)})) + 70_000
     data = pack({**body, "zzz": bytes(room)}) if room > 65_535 else pack({**body, "zzz": bytes(room + 2)})
     assert len(data) == size
-    header = msgspec.structs.replace(record.header, body=body_reference(data))
+    header = msgspec.structs.replace(record.header, body=build_body_reference(data))
     header_bytes = encode_header(header)
-    return assemble(header_bytes, data, (sign_header(header_bytes, key(record.header.member)),))
+    return assemble_record(header_bytes, data, (sign_header(header_bytes, key(record.header.member)),))
 
 
 @pytest.mark.parametrize("kind", BOUNDS)

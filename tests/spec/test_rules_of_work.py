@@ -19,11 +19,11 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
-from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, decode_response, encode_frame
 from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
@@ -51,24 +51,24 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepResponse:
         outputs=[OutputSpec(asset="plain/a")],
     )
     answer = await node.service.call(
-        lambda: decisions.submit(
+        lambda: decisions.submit_step(
             node.core, form, credentials_and_tickets.StepDefaults(purpose="care", credential=credential)
         )
     )
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        tracked = node.core.requester.tracked(intent)
+        tracked = node.core.requester.get_tracked_intent(intent)
         return tracked is not None and tracked.standing == "permitted"
 
-    await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: decisions.answer(node.core, intent))
+    await node.service.wait_for_intent(intent, settled, 30)
+    return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))
 
 
 async def started(node: RunningNode, answer: StepResponse) -> Any:
     (output,) = answer.outputs
     return await node.service.call(
-        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
+        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))
     )
 
 
@@ -76,7 +76,7 @@ async def made(node: RunningNode, answer: StepResponse, start: str) -> Materiali
     form = MaterializationRequest(
         answer.intent, start, answer.outputs[0].asset, sha256(b"x").hex(), size=1, media_type="text/csv"
     )
-    return await node.service.call(lambda: materializations.actuate(node.core, form))
+    return await node.service.call(lambda: materializations.record_materialization(node.core, form))
 
 
 @pytest.mark.slow
@@ -85,10 +85,10 @@ async def test_a_start_is_on_disk_before_work_begins(
 ) -> None:
     """Whoever is told of a start has it in a durable transaction that has ended."""
     durably: set[bytes] = set()
-    original = MemoryStore.batch
+    original = MemoryStore.open_batch
 
     def ids(store: MemoryStore) -> set[bytes]:
-        return {record_id for record_id, _ in store.ids(bytes(32), b"\xff" * 32, 1_000_000)}
+        return {record_id for record_id, _ in store.list_ids_in_range(bytes(32), b"\xff" * 32, 1_000_000)}
 
     @contextmanager
     def watched(store: MemoryStore, *, durable: bool = False) -> Generator[None]:
@@ -100,7 +100,7 @@ async def test_a_start_is_on_disk_before_work_begins(
 
     async with north_of_four() as (world, north):
         answer = await permitted(north, world, "run-1")
-        monkeypatch.setattr(MemoryStore, "batch", watched)
+        monkeypatch.setattr(MemoryStore, "open_batch", watched)
         begun = await started(north, answer)
         assert bytes.fromhex(begun.start) in durably
 
@@ -136,8 +136,8 @@ def core_of(world: World, name: str) -> CoalitionCore:
     core = CoalitionCore(
         identity, MemoryStore(bytes(16)), clock, ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
-    core.admit(world.common)
-    core.drain()
+    core.admit_records(world.common)
+    core.drain_outbox()
     return core
 
 
@@ -148,10 +148,10 @@ def test_who_sent_a_request_changes_no_judgement(sender: str) -> None:
     world = World(FOUR)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     frame = encode_frame(
-        VoteRequestFrame(ask=tracked.ask.record.encoded(), records=(tracked.intent.record.encoded(),))
+        VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=(tracked.intent.record.to_bytes(),))
     )
-    expected = answer_peer(core_of(world, SOUTH), frame, f"spiffe://{NORTH}/node/n1")
-    answered = answer_peer(core_of(world, SOUTH), frame, sender)
+    expected = handle_peer_request(core_of(world, SOUTH), frame, f"spiffe://{NORTH}/node/n1")
+    answered = handle_peer_request(core_of(world, SOUTH), frame, sender)
     assert isinstance(answered, bytes)
-    assert isinstance(decode_answer(answered), VoteFrame)
+    assert isinstance(decode_response(answered), VoteFrame)
     assert answered == expected

@@ -22,7 +22,7 @@ from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.lifecycle import exports
-from comity.steps.node_access.node_location import project_policies
+from comity.steps.node_access.node_location import read_project_policies
 from command_line import comity as command
 from dagster_runs import failure
 from studies import INSTITUTE, NORTH, backup, eventually, founding_in, policy, restore, studies
@@ -107,13 +107,15 @@ def refusal(node, name, source, change=lambda table: table):
 
 
 def classes(node, asset, column):
-    origins = node.reader().why(asset, column)["intents"][0]["column_classes"]
+    origins = node.reader().get_explanation(asset, column)["intents"][0]["column_classes"]
     return sorted({origin["data_class"] for origin in origins})
 
 
 def states(node, asset, coalition=""):
     (export,) = (
-        export for export in node.reader(coalition).exports().exports if export.asset.endswith(f"/{asset}")
+        export
+        for export in node.reader(coalition).list_exports().exports
+        if export.asset.endswith(f"/{asset}")
     )
     return export.kind, {column.name: column.state for column in export.columns}
 
@@ -195,7 +197,7 @@ def test_a_table_of_withheld_columns_counts_no_request_that_stopped(node, tmp_pa
 
 def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
     def written(asset, label="Data written"):
-        facts = node.reader().intent(node.step(asset, "people").intent)["facts"]
+        facts = node.reader().get_intent(node.step(asset, "people").intent)["facts"]
         return str(next(fact["lines"] for fact in facts if fact["label"] == label))
 
     assert "only these columns" in written("long_list")
@@ -222,11 +224,11 @@ def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
 
 def test_the_note_has_shapes_sources_and_classes_and_no_value(node):
     refusal(node, "shipped/noted", "staged")
-    (export,) = (export for export in node.reader().exports().exports if export.asset.endswith("/noted"))
+    (export,) = (export for export in node.reader().list_exports().exports if export.asset.endswith("/noted"))
     columns = {column.name: column for column in export.columns}
     assert [name for name, column in columns.items() if column.is_personal] == ["email", "login"]
     assert columns["login"].sources == ["staged.login"]
-    assert columns["login"].shape.in_words() == "text, nearly all distinct"
+    assert columns["login"].shape.describe() == "text, nearly all distinct"
     assert "orb" not in repr(export)
 
 
@@ -313,12 +315,12 @@ def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatc
 def test_the_node_records_no_column_beyond_the_list(node):
     answer = node.step([OutputSpec("wards")])
     (output,) = answer.outputs
-    started = node.bridge.start(StartRequest(answer.intent, output.asset))
+    started = node.bridge.start_output(StartRequest(answer.intent, output.asset))
     form = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(b"").hex(), 0, "text/csv", columns=["x"]
     )
     with pytest.raises(NodeError, match="does not allow the column x"):
-        node.bridge.actuate(form)
+        node.bridge.record_materialization(form)
 
 
 def test_an_asset_that_seems_to_leave_needs_an_entry_of_its_own(node):
@@ -331,7 +333,7 @@ def test_an_asset_that_seems_to_leave_needs_an_entry_of_its_own(node):
 
 def test_an_asset_with_personal_columns_that_nothing_reads_is_listed(node):
     make(node, "forgotten", "people")
-    unread = node.reader().exports().unread
+    unread = node.reader().list_exports().unread
     assert unread[f"{NORTH}/forgotten"] == ["email", "holder"]
     assert f"{NORTH}/people" not in unread
 
@@ -428,7 +430,7 @@ def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_el
             purpose="study",
         )
         with dg.DagsterInstance.ephemeral() as instance, pytest.MonkeyPatch.context() as patched:
-            patched.setattr(exports, "project_policies", lambda _: project_policies(tmp_path))
+            patched.setattr(exports, "read_project_policies", lambda _: read_project_policies(tmp_path))
             result = dg.materialize(assets, resources=resources, instance=instance)
             lines = (entry.user_message for entry in instance.all_logs(result.run_id))
             return sorted(line for line in lines if "is not declared as an export" in line)
@@ -524,7 +526,7 @@ def test_audit_mode_notes_the_columns_and_withholds_nothing():
             return PEOPLE
 
         assert materialize(north, [out]).output_for_node("out").equals(PEOPLE)
-        (export,) = north.reader().exports().exports
+        (export,) = north.reader().list_exports().exports
         assert [column.shape.contact for column in export.columns] == ["", "e-mail addresses", "", ""]
 
 
@@ -567,7 +569,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
             "--coalition",
             "study",
         )
-        eventually(lambda: institute.reader().owner_policies())
+        eventually(lambda: institute.reader().list_owner_policies())
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id"]
 
 

@@ -18,7 +18,7 @@ import command_line
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.protocol.decision_inputs.editions import Edition
-from comity.steps.lifecycle.second_intent import _is_wider
+from comity.steps.lifecycle.second_intent import _is_less_restrictive
 from scripted import _CODE, NO_NAMES, copy, files, make
 from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
 
@@ -192,7 +192,7 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
         terms = [CodedReason("min_count", {"column": "n", "at_least": least})]
         return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
 
-    assert [_is_wider(permit(least), permit(5)) for least in (5, 2)] == [False, True]
+    assert [_is_less_restrictive(permit(least), permit(5)) for least in (5, 2)] == [False, True]
 
 
 def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
@@ -281,7 +281,7 @@ def test_why_has_the_last_intent_of_a_second(north):
     for _ in range(8):
         step = export("out/often")
         newest = north.bridge.submit_step(north.form("out/often", "patients")).intent
-        told = {row["intent"]["intent"] for row in north.reader().why("out/often")["intents"]}
+        told = {row["intent"]["intent"] for row in north.reader().get_explanation("out/often")["intents"]}
         assert {step.intent, newest} <= told
 
 
@@ -302,7 +302,7 @@ def test_a_rerun_continues_the_deferred_second_intent(north):
         errors.append(deferral.value)
         if len(errors) != 2:
             approve(deferral.value.intent)
-            assert north.bridge.step(deferral.value.intent, 30).permit
+            assert north.bridge.get_step(deferral.value.intent, 30).permit
     assert errors[0].intent != errors[1].intent == errors[2].intent
     assert (works, files("data/out")) == ([1], {})
     assert WORDS in str(errors[1])
@@ -503,7 +503,7 @@ def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
             assert ("contact" in export(asset).versions[0].columns) == (edition is Edition.FOURTH)
         assert ("comity coalition upgrade --coalition study" in caplog.text) == (edition is Edition.FOURTH)
         assert WORDS in north.says("why", "out/open")
-        assert not any(b"email" in record.encoded() for record in north.records("study", "intent"))
+        assert not any(b"email" in record.to_bytes() for record in north.records("study", "intent"))
         verified(north, "out/open", "--coalition", "study")
         with pytest.raises(comity.InputMissing, match="was materialized after the step read it"):
             export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))

@@ -13,7 +13,7 @@ import command_line
 from comity.dagster_bridge import govern
 from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.node.node_dir.config import read_config, write_config
-from comity.steps.node_access.node_location import project_policies
+from comity.steps.node_access.node_location import read_project_policies
 from scripted import copy, make
 from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
 
@@ -32,7 +32,7 @@ def edit(asset="partner_export", line=DROP):
 
 
 def ask(member, *assets, **changes):
-    return member.step(*assets, policies=project_policies(Path()), **changes)
+    return member.step(*assets, policies=read_project_policies(Path()), **changes)
 
 
 @pytest.fixture(scope="module")

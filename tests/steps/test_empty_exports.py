@@ -11,9 +11,9 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
-from comity.node.coalition.column_proposals import proposal_for
+from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
-from comity.steps.tables.column_shapes import shapes_in
+from comity.steps.tables.column_shapes import compute_column_shapes
 from dagster_runs import failure
 from studies import policy
 from warehouse_clinic import materialize, running_clinic, step
@@ -119,6 +119,7 @@ def test_empty_export_still_needs_an_allowlist(node):
 
 def test_review_does_not_keep_columns_without_values():
     table = pd.DataFrame({"a": [], "b": pd.array([], "int64"), "c": pd.to_datetime([])})
-    assert {proposal.decision for proposal in proposal_for("out", shapes_in(table), []).values()} == {
-        "undecided"
-    }
+    assert {
+        proposal.decision
+        for proposal in propose_column_decisions("out", compute_column_shapes(table), []).values()
+    } == {"undecided"}

@@ -15,7 +15,7 @@ from dagster._core.execution.api import execute_run
 import comity
 import dbt_locations
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
+from comity.dagster_bridge.projects.table_discovery import discover_tables, trace_columns
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from exec_runs import Bench
@@ -72,7 +72,7 @@ class Project:
         return self.node.says("policy", "publish", "--yes", "--policy", self.review[-1])
 
     def list_unclassified(self):
-        return [asset.partition("/")[2] for asset in self.node.reader().exports().unclassified]
+        return [asset.partition("/")[2] for asset in self.node.reader().list_exports().unclassified]
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_every_run_warns_and_the_check_fails_until_an_exact_entry_exists(project
     project.node.says(*project.review, "--yes")
     assert find_unclassified(project.node.says(*project.review, "--check", status=1)) == ["renamed"]
     for options in (CommonOptions, SigningOptions):
-        monkeypatch.setattr(options, "can_ask", True)
+        monkeypatch.setattr(options, "is_interactive", True)
     monkeypatch.setattr(typer, "prompt", lambda *_, **__: "internal")
     project.node.says(*project.review)
     caplog.clear()
@@ -187,7 +187,7 @@ def test_a_deliberate_exception_is_neither_reported_nor_exported(project):
     assert "shadow" not in project.publish({"*/out/learners": "internal/exception"})
     project.write("out/learners")
     assert "shadow" not in project.node.says(*lint) + project.node.says(*project.review, "--check")
-    assert not project.node.reader().exports().exports
+    assert not project.node.reader().list_exports().exports
 
 
 @pytest.mark.parametrize("old", ["partner_export", "out/wards"])
@@ -235,7 +235,7 @@ def test_a_multi_asset_lists_the_exports_that_need_another_run(project, is_audit
         project.node.comity("audit-mode", "start", "*/**")
     log = project.materialize([both], raise_on_error=False)
     assert ("before Comity could inspect the columns of out/b." in log) != is_audit_mode
-    assert len(project.node.reader().exports().exports) == (2 if is_audit_mode else 1)
+    assert len(project.node.reader().list_exports().exports) == (2 if is_audit_mode else 1)
 
 
 def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
@@ -267,7 +267,7 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     files["models/given.sql"] = "select 'ada@mail.example' as email, 'a' as ward"
     files["macros/dump.sql"] = f"{{% macro dump(t) %}} copy {{{{ t }}}} to '{out}/c.csv' {{% endmacro %}}"
     definitions = dbt_locations.definitions(dbt_locations.write_project(out / "dbt", files))
-    traced = trace_columns(definitions, tables_of(definitions))
+    traced = trace_columns(definitions, discover_tables(definitions))
     assert {tuple(table.selected) for table in traced} == {("email", "ward")}
     log = project.materialize(list(definitions.assets), definitions.resources)
     assert sorted(re.findall(r"(\w+) is not declared as an export, but it appears to write", log)) == [

@@ -14,14 +14,18 @@ import command_line
 from agents import agent, serving
 from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.coalition.cedar_patterns import _possibly, _surely
+from comity.node.coalition.cedar_patterns import _build_inclusive_match, _build_strict_match
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.initial_policy import ProjectAsset, proposed_files, write_missing
-from comity.node.coalition.scripted_tables import scripted_tables
+from comity.node.coalition.initial_policy import (
+    ProjectAsset,
+    generate_policy_files,
+    write_missing_policy_files,
+)
+from comity.node.coalition.scripted_tables import find_script_outputs
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 from scripted import _CODE, copy, make
 from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 
@@ -260,17 +264,17 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
 
 def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(north):
     columns = ("full_name", "postcode", "Straße", "PLZ *", "email", "segment")
-    files, notable = proposed_files(
+    files, notable = generate_policy_files(
         [ProjectAsset("patients", columns=columns), ProjectAsset("export", columns=("email",))], ()
     )
     assert list(notable[0].personal) == list(columns[:-1])
-    write_missing(
+    write_missing_policy_files(
         Path("proposed"), {name: text.replace("operations", "study") for name, text in files.items()}
     )
     north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--yes")
     make("patients", pd.DataFrame({name: [name] for name in columns}))
     assert exported("exports/later") == {"segment": ["segment"]}
-    assert "export will be refused" in notable[1].next_run()
+    assert "export will be refused" in notable[1].describe_next_run()
     with pytest.raises(comity.StepRefused):
         make(comity.Asset("export", columns=["email"]), pd.DataFrame({"email": ["a@mail.example"]}))
 
@@ -420,8 +424,10 @@ def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
     for domain, size, end in product(("*", "x.y"), range(4), ((), ("**",))):
         for parts, path in product(product("ab*", repeat=size), paths) if size or end else ():
             pattern, asset = "/".join((domain, *parts, *end)), "/".join(("x.y", *path))
-            surely, possibly = (holds(write(pattern, "n"), asset) for write in (_surely, _possibly))
-            assert surely <= pattern_matches(pattern, asset) <= possibly, (pattern, asset)
+            surely, possibly = (
+                holds(write(pattern, "n"), asset) for write in (_build_strict_match, _build_inclusive_match)
+            )
+            assert surely <= matches_pattern(pattern, asset) <= possibly, (pattern, asset)
             assert surely == possibly or (end and len(set(path)) < len(path)), (pattern, asset)
 
 
@@ -442,7 +448,7 @@ def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(
         assert (proposal["missing"], proposal["policies"]) == ([INSTITUTE], ["more", "main"])
         (file,) = eventually(lambda: list(institute.home.glob("proposals/*.toml")))
         institute.says("coalition", "sign", file)
-        eventually(lambda: north.reader("study").status()["epoch"] == 1)
+        eventually(lambda: north.reader("study").get_status()["epoch"] == 1)
         make("patients", PEOPLE)
         assert exported() == USUAL
 
@@ -470,14 +476,14 @@ def test_the_commands_have_the_words_of_the_manual(north):
 
 @pytest.mark.quick
 def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables():
-    founding = NewCoalitionSpec.of("study", ["export"], "research", [], None)
-    founding.keep_files(SigningOptions())
+    founding = NewCoalitionSpec.from_options("study", ["export"], "research", [], None)
+    founding.save_generated_files(SigningOptions())
     assert not Path("comity/study").exists()
     write()
-    founding.keep_files(SigningOptions())
+    founding.save_generated_files(SigningOptions())
     assert read_policy(Path("comity/study/policy.toml")).policy.assets[0].pattern == "*/export"
     Path("job.py").write_text('out = comity.Asset("export")\nwith comity.step(outputs=[out]):\n    pass')
-    assert [table.asset for table in scripted_tables(Path())] == ["export"]
+    assert [table.asset for table in find_script_outputs(Path())] == ["export"]
 
 
 def test_a_flag_filters_although_its_column_is_dropped(north):

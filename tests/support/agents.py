@@ -17,7 +17,7 @@ from comity.node.cli.authority.mcp_server import ToolCaller
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import AgentClient
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.keystore import author_from_key
+from comity.node.node_dir.keystore import load_signing_identity
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -81,12 +81,16 @@ def put(member: Member, asset: str, columns: Any, *inputs: str, partition: str =
     table = table.select(output.columns)
     pq.write_table(table, sink)
     data = sink.getvalue()
-    start = member.bridge.start(StartRequest(answer.intent, asset, partition)).start
+    start = member.bridge.start_output(StartRequest(answer.intent, asset, partition)).start
     form = MaterializationRequest(
         answer.intent, start, asset, sha256(data).hex(), len(data), "parquet", partition
     )
-    made = member.bridge.actuate(replace(form, rows=table.num_rows, columns=table.column_names))
-    path = AssetFolder(member.home / "data", shared=False).path(asset.split("/"), partition, "parquet")
+    made = member.bridge.record_materialization(
+        replace(form, rows=table.num_rows, columns=table.column_names)
+    )
+    path = AssetFolder(member.home / "data", shared=False).resolve_path(
+        asset.split("/"), partition, "parquet"
+    )
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
     path.with_name(f"{path.name}.comity").write_bytes(base64.b64decode(made.sidecar))
@@ -122,7 +126,7 @@ class Holder:
 
     @property
     def caller(self) -> ToolCaller:
-        return ToolCaller(author_from_key(self.key, ""), lambda: AgentClient(self.member.bridge))
+        return ToolCaller(load_signing_identity(self.key, ""), lambda: AgentClient(self.member.bridge))
 
     def call(self, tool: str, **arguments: Any) -> dict[str, Any]:
         return self.caller.call(tool, arguments)

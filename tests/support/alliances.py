@@ -103,7 +103,9 @@ class Region:
         said = [agree(each, self.name, to, asset) for each in self.members[1:]]
         for member in self.members:
             eventually(
-                lambda peer=member: {*said} <= {t["transition"] for t in peer.reader(self.name).transitions()}
+                lambda peer=member: (
+                    {*said} <= {t["transition"] for t in peer.reader(self.name).list_transitions()}
+                )
             )
         return said
 

@@ -61,7 +61,7 @@ async def approver(house: RunningHouse, key: Path, *classes: str) -> str:
 
 
 async def submit_record(house: RunningHouse, record: SignedRecord) -> Any:
-    return await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
+    return await house.ask(lambda client: client.submit_record(record.to_bytes()), "operator")
 
 
 def step(output: str, *inputs: str, **changes: Any) -> StepRequest:
@@ -94,7 +94,7 @@ async def make(
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
     started = await house.ask(
-        lambda client: client.start(StartRequest(answer.intent, output.asset, copies=copies))
+        lambda client: client.start_output(StartRequest(answer.intent, output.asset, copies=copies))
     )
     form = MaterializationRequest(
         intent=answer.intent,
@@ -108,7 +108,7 @@ async def make(
         salted=output.asset in answer.salted,
         columns_withheld=withheld,
     )
-    made = await house.ask(lambda client: client.actuate(form))
+    made = await house.ask(lambda client: client.record_materialization(form))
     return made.sidecar
 
 
@@ -131,7 +131,7 @@ async def found_wrong(house: RunningHouse) -> list[StepResponse]:
         answers.append(await submit(house, step("plain/a", run=run, outputs=[output])))
         await make(house, answers[-1], run.encode())
     failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
-    assert (await house.ask(lambda client: client.verify_version(failed), "operator")).counts
+    assert (await house.ask(lambda client: client.publish_verification(failed), "operator")).counts
     return answers
 
 

@@ -13,7 +13,7 @@ from comity.attestation.evaluation.evaluation_context import (
     EvaluationFault,
     GroupTrace,
 )
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -39,7 +39,7 @@ class Asked:
             relied=(),
         )
         realm = self.intent.header.realm
-        self.ask = self.verified(self.institute.node.write("ask", body, START, realm=realm))
+        self.ask = self.verified(self.institute.node.create_record("ask", body, START, realm=realm))
 
     def verified(self, record: SignedRecord) -> VerifiedRecord[Any]:
         admission = self.institute.holdings.admit([record])
@@ -49,7 +49,7 @@ class Asked:
         return held
 
     def case(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> EvaluationContext:
-        governance = self.institute.holdings.governance()
+        governance = self.institute.holdings.get_governance()
         assert governance is not None
         case = EvaluationContext(
             governance=governance,
@@ -62,7 +62,7 @@ class Asked:
         return replace(case, **changes)
 
     def judged(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> Evaluation:
-        judgement = judge(self.case(candidates, **changes))
+        judgement = evaluate_vote_request(self.case(candidates, **changes))
         assert not isinstance(judgement, EvaluationFault)
         return judgement
 

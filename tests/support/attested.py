@@ -10,16 +10,16 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evidence.verdict import VerifierContext, platform_of
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verdict import VerifierContext, compute_platform_digest
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.evidence import (
     HardwareEvidence,
-    binding_of,
-    output_statement,
-    tpm_digest,
+    compute_evidence_binding,
+    compute_tpm_digest,
+    encode_output_statement,
 )
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
@@ -36,7 +36,7 @@ def recognising(publisher: Organization, **fields: Any) -> SignedRecord:
     software = (
         {} if "type" in fields else {"distributions": (CONTEXT.distributions,), "code": (CONTEXT.code,)}
     )
-    return publisher.owner.write(
+    return publisher.owner.create_record(
         "reference_values", ReferenceValues(NO_SALT, **software | fields), START - 60
     )
 
@@ -45,9 +45,11 @@ def challenges(
     world: World, members: Iterable[str], at: int = START, tpm: MadeTpm | None = None
 ) -> list[SignedRecord]:
     """Challenges of members. The secret of one for a TPM is the digest of the member's name."""
-    named = tpm_digest(*tpm.identity()) if tpm is not None else None
+    named = compute_tpm_digest(*tpm.get_identity()) if tpm is not None else None
     return [
-        world[name].node.write("challenge", Challenge(NO_SALT, sha256(sha256(name.encode())), named), at)
+        world[name].node.create_record(
+            "challenge", Challenge(NO_SALT, sha256(sha256(name.encode())), named), at
+        )
         for name in members
     ]
 
@@ -57,7 +59,7 @@ def of_tpm(tpm: MadeTpm, opened: Iterable[str]) -> Callable[[bytes], Made]:
     secrets = tuple(sha256(name.encode()) for name in opened)
 
     def quote(nonce: bytes) -> Made:
-        quoted = msgspec.structs.replace(tpm.quote(nonce), secrets=secrets)
+        quoted = msgspec.structs.replace(tpm.generate_quote(nonce), secrets=secrets)
         return Made("tpm2", quoted, (tpm.root.certificate,), tpm.root.digest, b"")
 
     return quote
@@ -83,11 +85,11 @@ def attested(
     device: Callable[[bytes], Made] | None,
     answered: Sequence[SignedRecord] = (),
     context: ContextMeasurement = CONTEXT,
-    context_key: bytes = CONTEXT_KEY.public.value,
+    context_key: bytes = CONTEXT_KEY.public_key.value,
 ) -> Attested:
     """Evidence of a device, which gets the binding. Without a device it is a software measurement."""
     ids = tuple(each.id for each in answered)
-    binding = binding_of(intent, by.node.signer.key_id, context_key, context, ids)
+    binding = compute_evidence_binding(intent, by.node.signer.key_id, context_key, context, ids)
     made = device(binding) if device is not None else Made("software", HardwareEvidence(b""), (), b"", b"")
     blob = encode(made.quoted) if device is not None else b""
     body = Attestation(NO_SALT, made.kind, intent, context, binding, context_key, ids, blob)
@@ -96,17 +98,21 @@ def attested(
     ]
     machines = {}
     if device is not None:
-        verdict = verify(
+        verdict = verify_evidence(
             made.kind, made.quoted, VerifierContext(START, None, made.endorsements, frozenset({made.root}))
         )
-        machines = {"type": made.kind, "platforms": (platform_of(made.kind, verdict),), "roots": (made.root,)}
-    endorsed = [by.owner.write("endorsement", each, START - 60) for each in files]
-    return Attested(by.node.write("attestation", body, START), answered, endorsed, machines)
+        machines = {
+            "type": made.kind,
+            "platforms": (compute_platform_digest(made.kind, verdict),),
+            "roots": (made.root,),
+        }
+    endorsed = [by.owner.create_record("endorsement", each, START - 60) for each in files]
+    return Attested(by.node.create_record("attestation", body, START), answered, endorsed, machines)
 
 
 def signed(asset: str, content: Content, by: Any = CONTEXT_KEY) -> dict[str, Any]:
     """The fields of an actuation whose content a context has signed."""
-    said = output_statement(asset, "", content.digest, content.size, content.bound_by)
+    said = encode_output_statement(asset, "", content.digest, content.size, content.bound_by)
     return {"content": content, "signature": by.sign(said)}
 
 

@@ -18,7 +18,7 @@ import trio
 
 from api_calls import approver, equip, found_wrong, make, released, step, submit
 from comity.node.audit import report_context
-from comity.node.audit.file_encoding import rows_in, sheet_head, sheet_line
+from comity.node.audit.file_encoding import encode_csv_header, encode_csv_row, read_report_rows
 from comity.node.audit.row_writing import ReportWriter
 from comity.node.audit.statement import ReportStatement
 from comity.node.client import ReleaseRequest, StepMeasurement, WithdrawalRequest
@@ -48,9 +48,9 @@ async def until(look):
 
 async def asked_again(house, service, intent: str) -> None:
     """Have the members vote again, as the node does for an agent, and wait for their votes."""
-    shown = partial(house.ask, lambda client: client.intent(intent), "reader")
+    shown = partial(house.ask, lambda client: client.get_intent(intent), "reader")
     asks = (await shown())["asks"]
-    await service.call(partial(service.core.ask_again, bytes.fromhex(intent)))
+    await service.call(partial(service.core.retry_vote_request, bytes.fromhex(intent)))
 
     async def is_voted_on() -> bool:
         said = await shown()
@@ -83,19 +83,19 @@ def sign_again(folder: Path, house, *, with_page: bool = False) -> Path:
     statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=ReportStatement)
     for path in folder.glob("statement.*"):
         path.unlink()
-    with report_context.sources(hand_of(house.home), names=False) as given:
+    with report_context.open_report_context(hand_of(house.home), names=False) as given:
         if with_page:
             writer, rows = (
                 ReportWriter(folder, statement, given.store, given.past, given.bundler),
-                list(rows_in(folder)),
+                list(read_report_rows(folder)),
             )
             for row in rows:
-                writer.tally.add(row)
-            lines = (sheet_line(statement, row) for row in rows)
-            (folder / "decisions.csv").write_bytes(sheet_head(statement) + b"".join(lines))
-            statement.totals = writer.tally.totals()
-            writer.conclude(lambda *_: None)
-        given.sign(folder, statement)
+                writer.tally.add_row(row)
+            lines = (encode_csv_row(statement, row) for row in rows)
+            (folder / "decisions.csv").write_bytes(encode_csv_header(statement) + b"".join(lines))
+            statement.totals = writer.tally.count_by_outcome()
+            writer.write_html_page(lambda *_: None)
+        given.sign_report(folder, statement)
     return folder
 
 
@@ -154,7 +154,7 @@ async def _work(made: Month) -> None:
     await make(north, answer, b"pooled")
     await run(north, "release", "approve", "released", "--to", SOUTH, *officer)
     version = (await run(north, "lineage", "show", "released", "--json")).json["target"]
-    await north.ask(lambda client: client.releasable(ReleaseRequest(version, SOUTH, copying=True)))
+    await north.ask(lambda client: client.check_release(ReleaseRequest(version, SOUTH, copying=True)))
     theirs = await submit(made.south, step("plain/theirs", f"{NORTH}/released", purpose="survival_study"))
     await make(made.south, theirs, b"theirs")
     await submit(made.south, step("plain/own", purpose="survival_study"))

@@ -16,13 +16,18 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.epochs import EpochState, faults_tolerated
-from comity.attestation.authority.signing import SigningKey, key_id
+from comity.attestation.authority.epochs import EpochState, compute_fault_tolerance
+from comity.attestation.authority.signing import SigningKey, compute_key_id
 from comity.attestation.state_machines.next_epoch import BALLOT_S, EpochDraft
 from comity.node.core.core import CoalitionCore
-from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
+from comity.node.core.feed_cursors import (
+    admit_next_batch,
+    advance_feed_cursor,
+    build_feed_request,
+    finish_pull_round,
+)
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare
 from comity.protocol.exchange.frames import PageFrame
 from comity.protocol.serialization.body_decoding import decode_body
@@ -70,12 +75,14 @@ def roll_of(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tup
     found: dict[str, tuple[bytes, int]] = {}
     for member, own in zip(epoch.members, epoch.ballot_keys, strict=True):
         known = before.get(member.id)
-        found[member.id] = known if known and known[0] == key_id(own) else (key_id(own), epoch.started)
+        found[member.id] = (
+            known if known and known[0] == compute_key_id(own) else (compute_key_id(own), epoch.started)
+        )
     return found
 
 
 def hand_over(draft: SignedRecord, core: CoalitionCore) -> None:
-    core.choosing.take(draft, offer=True)
+    core.choosing.add_draft(draft, offer=True)
 
 
 @dataclass
@@ -160,7 +167,7 @@ class Ballots(Town):
             author = replace(author, signer=key(f"{name}/other"))
         identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, earlier=tuple(earlier))
         clock = Clock(self.time, started, self._clocks[name])
-        epochs = sorted(self.stores[name].of_kind("epoch"), key=lambda record: record.header.number or 0)
+        epochs = sorted(self.stores[name].find_by_kind("epoch"), key=lambda record: record.header.number or 0)
         core = CoalitionCore(
             identity,
             self.stores[name],
@@ -171,7 +178,7 @@ class Ballots(Town):
             catches_up=True,
         )
         for draft in self._at_home.get(name, ()):
-            core.choosing.hear(draft.record)
+            core.choosing.receive_peer_draft(draft.record)
         return core
 
     def set_clock(self, name: str, ahead: int) -> None:
@@ -180,7 +187,7 @@ class Ballots(Town):
         self._clocks[name] = self._behind[name] = -ahead
         if core is not None and isinstance(core.clock, Clock):
             core.clock.behind = -ahead
-            self.at(name, CoalitionCore.tick)
+            self.at(name, CoalitionCore.process_timers)
 
     def back_up(self) -> None:
         for name in self.honest:
@@ -208,13 +215,13 @@ class Ballots(Town):
         self.count("restored")
         self._restored.add(name)
         self.stores[name] = self._backups[name].reborn("kill")
-        self.stores[name].take_for_copy(int(self.time[0]) - self._clocks[name])
+        self.stores[name].mark_as_copy(int(self.time[0]) - self._clocks[name])
         self.stores[name]._incarnation = self._lives[name].to_bytes(16)
 
     def come_back(self, name: str) -> None:
         super().come_back(name)
         certificate = self._certificates[self._signers[name][0].key_id]
-        self.at(name, lambda core: core.admit([certificate]))
+        self.at(name, lambda core: core.admit_records([certificate]))
 
     def renew(self, name: str, *, keeps: bool = True) -> None:
         """Give a node a new key. It keeps the old ones for the ballots that name them, unless they are lost."""
@@ -222,8 +229,8 @@ class Ballots(Town):
         own = key(f"{name}/node at {self.now}")
         self._signers[name] = (own, *kept)
         first = self.world[name].certificate
-        body = msgspec.structs.replace(decode_body(first), key=own.public)
-        said = self.world[name].owner.write(
+        body = msgspec.structs.replace(decode_body(first), key=own.public_key)
+        said = self.world[name].owner.create_record(
             "node_certificate", body, int(self.time[0]), name=first.header.name, number=int(self.now * 1_000)
         )
         self._certificates[own.key_id] = said
@@ -242,7 +249,12 @@ class Ballots(Town):
             self.come_back(name)
             for state in chains[0][1:]:
                 self.at(
-                    name, partial(CoalitionCore.adopt, record=state.verified.record, commits=state.commits)
+                    name,
+                    partial(
+                        CoalitionCore.receive_epoch_or_draft,
+                        record=state.verified.record,
+                        commits=state.commits,
+                    ),
                 )
 
     # Messages
@@ -252,7 +264,7 @@ class Ballots(Town):
         core = self.cores[member]
         if core is None or sender in core.holdings.epoch.members:
             return super().answer(member, frame, sender)
-        told = self.at(member, lambda core: answer_peer(core, frame, sender, only_epochs=True))
+        told = self.at(member, lambda core: handle_peer_request(core, frame, sender, only_epochs=True))
         return told if isinstance(told, bytes) else None
 
     def lives_on(self, name: str) -> bool:
@@ -284,7 +296,7 @@ class Ballots(Town):
         life, core = self._lives[name], self.cores[name]
         if core is None or source not in core.holdings.epoch.members:
             return
-        frame = self.at(name, lambda core: feed_request(core, source))
+        frame = self.at(name, lambda core: build_feed_request(core, source))
 
         def answer() -> None:
             told = self.answer(source, frame or b"", name)
@@ -296,13 +308,13 @@ class Ballots(Town):
 
     def read(self, name: str, source: str, payload: bytes) -> None:
         def take(core: CoalitionCore) -> bool:
-            page: PageFrame = core.open_page(payload)
+            page: PageFrame = core.decode_page_and_accept_epochs(payload)
             position = 0
             while position < len(page.records):
-                position = admit_few(core, page.records, position, source)
-            more = close_page(core, source, page)
+                position = admit_next_batch(core, page.records, position, source)
+            more = advance_feed_cursor(core, source, page)
             if not more:
-                end_round(core, source, page)
+                finish_pull_round(core, source, page)
             return more
 
         if self.at(name, take):
@@ -332,7 +344,7 @@ class Ballots(Town):
         """The statements of a member that others hold. It need not learn a statement again that reached nobody."""
         stores = [self.stores[other] for other in self.honest if other != name]
         kinds = itertools.product(stores, ("prepare", "commit"))
-        records = [record for store, kind in kinds for record in store.of_kind(kind, member=name)]
+        records = [record for store, kind in kinds for record in store.find_by_kind(kind, member=name)]
         heard: list[tuple[int, bool, bytes]] = []
         for record in records:
             body: Any = decode_body(record)
@@ -344,7 +356,7 @@ class Ballots(Town):
         """Whether a quorum has prepared an epoch in one of the ballots between another and the present one."""
         members: dict[int, set[str]] = defaultdict(set)
         for store in self.stores.values():
-            for record in store.about(prepare.epoch, "prepare"):
+            for record in store.find_by_subject(prepare.epoch, "prepare"):
                 if self._counts(record, prepare.previous):
                     body: Any = decode_body(record)
                     members[body.ballot].add(record.header.member)
@@ -374,16 +386,16 @@ class Ballots(Town):
             if name in self.honest and self._speaks(name, signer.key_id, previous):
                 # Nobody but the member speaks with this key, or the member would be a liar.
                 continue
-            certificate = self._certificates[signer.key_id].encoded()
+            certificate = self._certificates[signer.key_id].to_bytes()
             if (signer.key_id, previous, ballot, epoch) in self._lies:
                 continue
             self._lies.add((signer.key_id, previous, ballot, epoch))
             author = replace(self.world[name].node, signer=signer, authority=None)
             for kind, form in (("prepare", Prepare), ("commit", Commit)):
                 body = form(NO_SALT, previous, ballot, epoch, certificate)
-                lie = author.write(kind, body, int(self.time[0]), subject=(epoch,))
+                lie = author.create_record(kind, body, int(self.time[0]), subject=(epoch,))
                 self.count_commit(lie)
-                hear = partial(CoalitionCore.admit, records=[lie], source=name)
+                hear = partial(CoalitionCore.admit_records, records=[lie], source=name)
                 for other in self.honest:
                     if self._random.random() < 0.6:
                         self.send(name, other, partial(self.at, other, hear))
@@ -392,7 +404,7 @@ class Ballots(Town):
 
     def newest(self) -> EpochState:
         """The newest epoch that an honest organization has ever known."""
-        known = [core.holdings.newest for name in self.honest if (core := self.cores[name]) is not None]
+        known = [core.holdings.newest_epoch for name in self.honest if (core := self.cores[name]) is not None]
         self._newest = max([self._newest, *known], key=lambda state: state.number)
         return self._newest
 
@@ -405,7 +417,9 @@ class Ballots(Town):
     def _at(self, epoch: EpochState) -> list[str]:
         """The honest organizations whose newest epoch this is."""
         cores = ((name, self.cores[name]) for name in self.honest)
-        return [name for name, core in cores if core is not None and core.holdings.newest.id == epoch.id]
+        return [
+            name for name, core in cores if core is not None and core.holdings.newest_epoch.id == epoch.id
+        ]
 
     def propose(self, rivals: int = 1) -> None:
         """Quorums sign drafts of the next epoch, and hand each to one member."""
@@ -435,18 +449,20 @@ class Ballots(Town):
             names.add(self._random.choice(outside))
         if "dismiss" in change:
             names.remove(self._random.choice(sorted(before.members)))
-        if len(names) < SMALLEST or len(names - set(self.honest)) > faults_tolerated(len(names)):
+        if len(names) < SMALLEST or len(names - set(self.honest)) > compute_fault_tolerance(len(names)):
             names = set(before.members)
         listed = zip(before.members, before.body.ballot_keys, strict=True)
-        keys = {name: self._signers[name][0].public for name in sorted(names)}
+        keys = {name: self._signers[name][0].public_key for name in sorted(names)}
         keys |= {name: own for name, own in listed if name in names}
         if "renew" in change:
             name = self._random.choice(sorted(before.members.keys() & self._joined & set(self.honest)))
             self.renew(name)
             self.die(name, "kill")
             if name in names:
-                keys[name] = self._signers[name][0].public
-        changed = [name for name, own in keys.items() if before.ballot_key(name) != key_id(own)]
+                keys[name] = self._signers[name][0].public_key
+        changed = [
+            name for name, own in keys.items() if before.get_ballot_key_id(name) != compute_key_id(own)
+        ]
         signers = self._random.sample(sorted(before.members), before.quorum)
         started = max(int(self.time[0]) + self._random.randint(-2, 2), before.body.started)
         draft = successor(
@@ -456,7 +472,7 @@ class Ballots(Town):
             signers=tuple(dict.fromkeys([*signers, *changed])),
             certificate="ballot",
             coalition_name=f"draft {len(self.drafts[before.id])} after {before.number}",
-            members=tuple(Member(name, (key(name).public,), (name,)) for name in keys),
+            members=tuple(Member(name, (key(name).public_key,), (name,)) for name in keys),
             ballot_keys=tuple(keys.values()),
         )
         self.rolls[draft.id] = roll_of(decode_body(draft), self.rolls[before.id])
@@ -471,7 +487,7 @@ class Ballots(Town):
             core = self.cores[name]
             for state in core.holdings.chain if core is not None else ():
                 assert numbers.setdefault(state.number, state.id) == state.id, f"{name} has another epoch"
-            for record in self.stores[name].of_kind("commit"):
+            for record in self.stores[name].find_by_kind("commit"):
                 self.count_commit(record)
         chosen: dict[bytes, bytes] = {}
         for (previous, _, epoch), members in self.committed.items():

@@ -18,31 +18,31 @@ import comity
 from agents import Holder, serving
 from alliances import agree, recognising
 from comity.attestation.evaluation.lineage import VerifiedInput
-from comity.attestation.state_machines.releases import version_decline
-from comity.attestation.state_machines.voucher_signing import vouched_state
-from comity.node.access_checks.request import permits_of
+from comity.attestation.state_machines.releases import sign_version_release_decline
+from comity.attestation.state_machines.voucher_signing import build_vouched_state
+from comity.node.access_checks.request import list_step_permits
 from comity.node.api import key_routes, share_routes
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, ReadRequest, StartRequest
 from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import VerificationRequest
 from comity.node.core.service import CoalitionService
-from comity.node.data_subjects.subject_client import permit_values
+from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.signing.context import now
 from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherStatement
-from comity.protocol.exchange.file_ranges import FileRangeRequest, split_answer
+from comity.protocol.exchange.file_ranges import FileRangeRequest, parse_file_range_response
 from comity.protocol.exchange.frames import (
     ProblemFrame,
     RecordsFrame,
     VoucherRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.disk.asset_folder import read_sidecar
-from comity.steps.storage.disk.sealed_files import sealed_at
+from comity.steps.storage.disk.sealed_files import open_if_sealed
 from comity.steps.storage.interfaces import AssetPartition
 from command_line import comity as command
 from houses import hand_of
@@ -130,7 +130,7 @@ class ClearedClinic:
         return self
 
     def _watch(self, monkeypatch):
-        begin, ask = CoalitionService.__init__, key_routes._from_writer
+        begin, ask = CoalitionService.__init__, key_routes._fetch_keys_from_writer
 
         def begun(service, core, runner):
             begin(service, core, runner)
@@ -142,7 +142,7 @@ class ClearedClinic:
 
         self._ask_writer = ask
         monkeypatch.setattr(CoalitionService, "__init__", begun)
-        monkeypatch.setattr(key_routes, "_from_writer", asked)
+        monkeypatch.setattr(key_routes, "_fetch_keys_from_writer", asked)
 
     def run(self, function, *arguments):
         return trio.from_thread.run(function, *arguments, trio_token=self.here._token)
@@ -207,7 +207,7 @@ class ClearedClinic:
         own = self.services[NORTH, "home"].core.coalition.hex()
         return next(
             home
-            for home in NodeDirectory(self.north.home).coalitions()
+            for home in NodeDirectory(self.north.home).list_coalitions()
             if own.startswith(home.coalition.parent.name)
         )
 
@@ -219,15 +219,19 @@ class ClearedClinic:
     def decline(self, version):
         """The officer signs a decline. The command offers that only for a version that waits."""
         hand = hand_of(self.home)
-        author = hand.holder(self.officer.key, hand.credential(self.officer.credential))
-        record = version_decline(author, bytes.fromhex(self.at_home_id(version)), INSTITUTE, "no", now())
-        self.in_core(NORTH, "home", lambda core: core.admit([record]))
+        author = hand.load_holder_identity(self.officer.key, hand.load_credential(self.officer.credential))
+        record = sign_version_release_decline(
+            author, bytes.fromhex(self.at_home_id(version)), INSTITUTE, "no", now()
+        )
+        self.in_core(NORTH, "home", lambda core: core.admit_records([record]))
 
     def at_home_id(self, version):
         def twin(core):
             made = core.holdings.get(bytes.fromhex(version))
             return next(
-                one.id.hex() for other, one in core.coalitions.twins(core, made) if other.name == "home"
+                one.id.hex()
+                for other, one in core.coalitions.find_counterpart_records(core, made)
+                if other.name == "home"
             )
 
         return self.in_core(NORTH, "alliance", twin)
@@ -282,7 +286,7 @@ class ClearedClinic:
             self.frames[asset] = self.requests[-1]
         assert self.frames["result"].versions == (bytes.fromhex(results[0]),)
         self.ask_for_permits()
-        self.content = sealed_at(north.home / "data/regional.parquet")
+        self.content = open_if_sealed(north.home / "data/regional.parquet")
         self.crossed = self.in_core(NORTH, "region", self._crossing)
         assert self.agent.rows("SELECT ward FROM regional")
         self.extract_permits = self._extract_permits()
@@ -290,20 +294,20 @@ class ClearedClinic:
     def _drop_shared_file(self, version):
         """The node would release an approved result within a second, unless it lacks the file."""
         body = self.in_core(NORTH, "alliance", lambda core: core.holdings.get(bytes.fromhex(version)).body)
-        SharedFileStore(NodeDirectory(self.north.home).shared_files, 0).path_of(body).unlink()
+        SharedFileStore(NodeDirectory(self.north.home).shared_files, 0).get_version_path(body).unlink()
 
     def ask_for_permits(self):
         north = self.north
         self.permit = north.step([OutputSpec("summary", columns=["id"])], "regional")
         self.begun = north.step([OutputSpec("begun", columns=["id"])], "regional")
-        self.start_of_begun = north.bridge.start(StartRequest(self.begun.intent, "begun")).start
+        self.start_of_begun = north.bridge.start_output(StartRequest(self.begun.intent, "begun")).start
         self.values_under = self.permit
 
     def _crossing(self, core):
         (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
         made = core.holdings.get(head.actuation)
-        state = vouched_state(
-            core.holdings, core.holdings.governance(), VerifiedInput(made, made.header.governance)
+        state = build_vouched_state(
+            core.holdings, core.holdings.get_governance(), VerifiedInput(made, made.header.governance)
         )
         return VoucherCandidate((made.id,), state, f"{SOUTH}/above", "study")
 
@@ -317,22 +321,22 @@ class ClearedClinic:
             return False
 
     def read(self):
-        return self.north.bridge.read(
+        return self.north.bridge.verify_input(
             ReadRequest("", "regional", self.content.digest, self.content.size)
         ).admitted
 
     def check(self):
-        return self.north.bridge.keys(
+        return self.north.bridge.fetch_keys(
             KeysRequest(Recipient(KeyUnwrapper().public), to_check=self.versions.plain)
         ).wrapped
 
     def _copy(self, asset, version):
         file, copies = (
             self.here.place / f"shared/{NORTH}/{asset}.parquet",
-            self.store.copies(NORTH, AssetPartition((asset,))),
+            self.store.get_partner_copies(NORTH, AssetPartition((asset,))),
         )
         shutil.rmtree(file.parent, ignore_errors=True)
-        copies.make(self.north.bridge, version, None, read_sidecar(copies.own))
+        copies.write_copies(self.north.bridge, version, None, read_sidecar(copies.own))
         assert not file.exists() or file.read_bytes().startswith(MAGIC)
         return file.exists()
 
@@ -356,17 +360,17 @@ class ClearedClinic:
         """The institute's node asks for the file under the same permit. Only clearance may refuse it."""
         frame, service = self.frames[asset], self.services[INSTITUTE, "alliance"]
         ask = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
-        answer = self.run(share_routes._from_writer, service, NORTH, ask)
+        answer = self.run(share_routes._fetch_range_from_writer, service, NORTH, ask)
         if isinstance(answer, ProblemFrame):
             assert answer.code not in ("shared_file_missing", "version_replaced", "transfer_broken"), answer
             raise RequestRefusedError(answer.code, answer.detail)
-        return bytes(split_answer(answer, 0)[1]).startswith(MAGIC)
+        return bytes(parse_file_range_response(answer, 0)[1]).startswith(MAGIC)
 
     def result_fetch(self):
         return self.fetch("result")
 
     def values(self):
-        values = permit_values(self.north.bridge, self.values_under.intent)
+        values = fetch_permit_values(self.north.bridge, self.values_under.intent)
         return values.keys or values.lists
 
     def look(self):
@@ -375,8 +379,10 @@ class ClearedClinic:
 
     def _extract_permits(self):
         def newest(core):
-            (request,) = core.coalitions.agent_requests.opening(f"spiffe://{NORTH}/{self.agent.name}", 1)
-            return [held.permit.id for held in permits_of(core, bytes.fromhex(request.intents[0]))]
+            (request,) = core.coalitions.agent_requests.list_with_reusable_permits(
+                f"spiffe://{NORTH}/{self.agent.name}", 1
+            )
+            return [held.permit.id for held in list_step_permits(core, bytes.fromhex(request.intents[0]))]
 
         return self.in_core(NORTH, "alliance", newest)
 
@@ -393,23 +399,23 @@ class ClearedClinic:
         ends = service.core.clock.now() + 3_600
         statement = VoucherStatement(epoch.coalition, epoch.id, ELSEWHERE, SOUTH, entries, ends, ())
         answer = self.run(
-            service.answer_of, NORTH, encode_frame(VoucherRequestFrame(statement, (self.crossed,)))
+            service.request_from_member, NORTH, encode_frame(VoucherRequestFrame(statement, (self.crossed,)))
         )
-        return bool(answer) and isinstance(decode_answer(answer), RecordsFrame)
+        return bool(answer) and isinstance(decode_response(answer), RecordsFrame)
 
     def rollback(self):
         reader = self.north.reader("home")
-        reader.verify_version(VerificationRequest(self.versions.later, "failed"))
+        reader.publish_verification(VerificationRequest(self.versions.later, "failed"))
         state = eventually(
-            lambda: reader.said_of_version(self.versions.later)["state"].replace("promoted", "")
+            lambda: reader.list_version_reports(self.versions.later)["state"].replace("promoted", "")
         )
-        return state == "rolled_back" and reader.lineage("spare")["target"] == self.versions.earlier
+        return state == "rolled_back" and reader.get_lineage("spare")["target"] == self.versions.earlier
 
     def start(self):
-        return self.north.bridge.start(StartRequest(self.permit.intent, "summary")).start
+        return self.north.bridge.start_output(StartRequest(self.permit.intent, "summary")).start
 
     def finish(self):
         form = MaterializationRequest(
             self.begun.intent, self.start_of_begun, "begun", "0" * 64, 1, "text/csv", columns=["id"]
         )
-        return self.north.bridge.actuate(form).actuation
+        return self.north.bridge.record_materialization(form).actuation

@@ -15,7 +15,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
-from comity.protocol.bodies.contradictions import proof_of
+from comity.protocol.bodies.contradictions import build_misbehavior_proof
 from comity.protocol.bodies.execution import (
     ColumnAnnotation,
     Content,
@@ -26,9 +26,9 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
-from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, column_key
+from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, compute_column_key
 from comity.protocol.decision_inputs.editions import BOUNDS, Edition
-from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
@@ -448,7 +448,7 @@ def _contradictions(telling: _Telling) -> None:
     telling.ask(institute.intent("plain/proved", inputs=(made[1].id,)))
     tracked = world.decide(institute.intent("plain/asked", run="asked"))
     body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=())
-    second = institute.node.write("ask", body, START, subject=(tracked.intent.id,))
+    second = institute.node.create_record("ask", body, START, subject=(tracked.intent.id,))
     board = world[BOARD]
     board.holdings.admit([second])
     world.tell(_proof(world, tracked.ask, board.holdings.get(second.id)), only=[BOARD])
@@ -463,9 +463,9 @@ def _contradictions(telling: _Telling) -> None:
 
 
 def _proof(world: World, one: Any, other: Any) -> SignedRecord:
-    body = proof_of(one, other)
+    body = build_misbehavior_proof(one, other)
     assert body is not None
-    return world[NORTH].node.write("misbehaviour", body, START, subject=(one.id, other.id))
+    return world[NORTH].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
 
 
 def _owners_rules(telling: _Telling) -> None:
@@ -549,7 +549,7 @@ def _out_of_date(telling: _Telling) -> None:
     made = north.actuate(telling.ask(north.intent("plain/listed", run="listed")).permit.record).id
     body = Observation(salt=NO_SALT, claim=ANCESTOR_FAILED, parameters={"cause": OUT_OF_DATE})
     marks = [
-        world[each].node.write("observation", body, START, subject=(made,), outcome="disputed")
+        world[each].node.create_record("observation", body, START, subject=(made,), outcome="disputed")
         for each in (BOARD, NORTH)
     ]
     for number, observation in enumerate((*marks, north.verified(made, OUT_OF_DATE, outcome="failed"))):
@@ -653,7 +653,7 @@ def _followed(telling: _Telling) -> None:
 def _crossed(telling: _Telling) -> None:
     """Data that only another coalition of the writer has records of."""
     north = telling.world[NORTH]
-    quasi = (ClassifiedColumns("quasi_identifier", keys=column_key("inst")),)
+    quasi = (ClassifiedColumns("quasi_identifier", keys=compute_column_key("inst")),)
     small = (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
     crossings = {
         "plain": crossing(NORTH),
@@ -673,7 +673,7 @@ def _crossed(telling: _Telling) -> None:
 
 def _extracts(telling: _Telling) -> None:
     """An extract of a partner's asset, and tables that are made from an extract."""
-    north, name = telling.world[NORTH], extract_of(NORTH, f"{SOUTH}/classed")
+    north, name = telling.world[NORTH], build_extract_id(NORTH, f"{SOUTH}/classed")
     extract = PartitionGroup(name, (OutputPartition(generation=1),), ("inst", "time"))
     child = PartitionGroup(f"{NORTH}/plain/child", (OutputPartition(generation=1),), parents=(0,))
     telling.ask(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
@@ -772,8 +772,8 @@ def _vouched(telling: _Telling) -> None:
     institute = world[INSTITUTE]
     telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="pooled"))
     telling.ask(institute.intent("shared/of-nothing", run="of-nothing"))
-    newer = RecognizedEpoch(NO_SALT, successor(region, START - 10).encoded())
-    brought = world[BOARD].node.write("recognised_epoch", newer, START, subject=(region.genesis.id,))
+    newer = RecognizedEpoch(NO_SALT, successor(region, START - 10).to_bytes())
+    brought = world[BOARD].node.create_record("recognised_epoch", newer, START, subject=(region.genesis.id,))
     for name in world.members.keys() - {INSTITUTE}:
         world[name].holdings.admit([brought])
     telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="struck"), voucher)
@@ -786,7 +786,7 @@ def _epochs(telling: _Telling) -> None:
     institute = telling.world[INSTITUTE]
     late = institute.actuate(permit_of(world, institute.intent("plain/late")))
     for member in world.members.values():
-        member.holdings.adopt(successor(world, START - late_s - 1))
+        member.holdings.adopt_epoch(successor(world, START - late_s - 1))
     telling.ask(institute.intent("plain/superseded", inputs=(late.id,)))
 
 

@@ -25,7 +25,7 @@ from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
-from comity.node.core.peer_requests import answer_peer, head_records
+from comity.node.core.peer_requests import collect_head_records, handle_peer_request
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
@@ -34,8 +34,8 @@ from comity.protocol.exchange.frames import (
     OfferFrame,
     VoteFrame,
     VoteRequestFrame,
-    decode_answer,
     decode_request,
+    decode_response,
 )
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -74,9 +74,9 @@ class MortalStore(MemoryStore):
         }
 
     @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
         outermost = not self._depth
-        with super().batch(durable=durable):
+        with super().open_batch(durable=durable):
             yield
             if outermost:
                 # Inside: whatever dies here has its batch taken back.
@@ -108,9 +108,9 @@ class Clock:
     behind: int = 0
 
     def now(self) -> int:
-        return int(self.seconds())
+        return int(self.get_precise_time())
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         return self.seconds_[0] - self.behind
 
     def monotonic(self) -> float:
@@ -143,13 +143,13 @@ class Story:
 
     def __post_init__(self) -> None:
         self.auditor = RecordSet(ENGINES)
-        self.auditor.adopt(self.world.genesis)
+        self.auditor.adopt_epoch(self.world.genesis)
         self.auditor.admit(self.world.common)
         for name in self.world.members:
             self.stores[name] = MortalStore(lambda name=name: self.boundary(name))
             self.cores[name] = self.core(name, START - 3600)
-            self.cores[name].admit(self.world.common)
-            self.cores[name].drain()
+            self.cores[name].admit_records(self.world.common)
+            self.cores[name].drain_outbox()
         self.begun = True
 
     def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
@@ -177,7 +177,7 @@ class Story:
         """Call into a node and carry what it leaves; None where that killed it."""
         try:
             result = call(self.cores[name])
-            left = self.cores[name].drain()
+            left = self.cores[name].drain_outbox()
         except (Killed, StoreError):
             self.come_back(name)
             return None
@@ -197,8 +197,8 @@ class Story:
         behind = self.behind[name] = BACK_S if self.death == "set_back" else 0
         self.cores[name] = self.core(name, int(self.time[0]) - behind, behind)
         # The coalition's file and anti-entropy bring governance back.
-        self.at(name, lambda core: core.admit(self.world.common))
-        self.at(name, lambda core: core.resume())
+        self.at(name, lambda core: core.admit_records(self.world.common))
+        self.at(name, lambda core: core.resume_intents())
         if behind:
             self.time[0] += 3
         self.tempt(name)
@@ -212,8 +212,8 @@ class Story:
                 continue
             (intent,) = item.ask.header.subject
             disputed = self.world[asker].observe(intent, "disputed")
-            self.at(name, lambda core, record=disputed: core.admit([record]))
-            answer = self.request(name, item.frame(), asker)
+            self.at(name, lambda core, record=disputed: core.admit_records([record]))
+            answer = self.request(name, item.to_frame(), asker)
             if answer is not None:
                 self.hear_answer(answer)
 
@@ -229,7 +229,7 @@ class Story:
                 at, name = min(self.wakes)
                 self.wakes.remove((at, name))
                 self.time[0] = max(self.time[0], at)
-                self.at(name, lambda core: core.tick())
+                self.at(name, lambda core: core.process_timers())
             else:
                 self.time[0] += 1
         raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.dies_at}")
@@ -238,7 +238,7 @@ class Story:
         """One message to all that it is for, each answer back. The sender may die between two of them."""
         match item:
             case OutgoingVoteRequest():
-                self.hear(item.frame())
+                self.hear(item.to_frame())
                 self.asked.append(item)
                 for member in item.members:
                     if not self.lives(sender):
@@ -264,22 +264,22 @@ class Story:
 
     def ask(self, sender: str, member: str, item: OutgoingVoteRequest) -> None:
         if member == sender:
-            self.at(sender, lambda core: core.vote_for_self(item))
+            self.at(sender, lambda core: core.vote_on_own_request(item))
             return
-        answer = self.request(member, item.frame(), sender)
+        answer = self.request(member, item.to_frame(), sender)
         if answer is not None and self.lives(member):
             self.hear_answer(answer)
-            self.at(sender, lambda core: core.receive_answer(member, item.ask.id, answer))
+            self.at(sender, lambda core: core.receive_vote_response(member, item.ask.id, answer))
             self.lives(member)
 
     def request(self, member: str, frame: bytes, sender: str) -> bytes | None:
-        answer = self.at(member, lambda core: answer_peer(core, frame, sender))
+        answer = self.at(member, lambda core: handle_peer_request(core, frame, sender))
         if isinstance(answer, RequestWithRecords):
             brought = answer
-            self.at(member, lambda core: core.admit(map(decode_record, brought.records)))
+            self.at(member, lambda core: core.admit_records(map(decode_record, brought.records)))
             if brought.answer is not None:
                 return brought.answer
-            answer = self.at(member, lambda core: answer_peer(core, frame, sender, admitted=True))
+            answer = self.at(member, lambda core: handle_peer_request(core, frame, sender, admitted=True))
         return answer if isinstance(answer, bytes) else None
 
     def hear(self, frame: bytes) -> None:
@@ -290,7 +290,7 @@ class Story:
             self.auditor.admit(map(decode_record, request.records))
 
     def hear_answer(self, payload: bytes) -> None:
-        answer = decode_answer(payload)
+        answer = decode_response(payload)
         if isinstance(answer, VoteFrame):
             self.auditor.admit([decode_record(answer.vote)])
 
@@ -308,7 +308,7 @@ class Story:
             "care", self.world[name].credentials["automation/main"][1].id
         )
         for _ in range(20):
-            answer = self.at(name, lambda core: decisions.submit(core, form, defaults))
+            answer = self.at(name, lambda core: decisions.submit_step(core, form, defaults))
             if answer is None:
                 continue
             self.until(lambda answer=answer: self.stands(name, answer) != "asking")
@@ -320,18 +320,20 @@ class Story:
 
     def stands(self, name: str, answer: StepResponse) -> str:
         """Where an intent stands; empty where its node has forgotten it."""
-        tracked = self.cores[name].requester.tracked(bytes.fromhex(answer.intent))
+        tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(answer.intent))
         return tracked.standing if tracked is not None else ""
 
     def work(self, name: str, answer: StepResponse) -> bool:
         """Whether the output is made. What was forgotten, or is another's, is asked for again."""
         try:
-            current = self.at(name, lambda core: decisions.answer(core, bytes.fromhex(answer.intent)))
+            current = self.at(
+                name, lambda core: decisions.resolve_step_decision(core, bytes.fromhex(answer.intent))
+            )
             if current is None or not current.outputs:
                 return False
             output = current.outputs[0]
             begun = self.at(
-                name, lambda core: starts.start(core, StartRequest(answer.intent, output.asset, ""))
+                name, lambda core: starts.record_start(core, StartRequest(answer.intent, output.asset, ""))
             )
             if begun is None:
                 return False
@@ -345,13 +347,13 @@ class Story:
                 size=7,
                 media_type="text/csv",
             )
-            done = self.at(name, lambda core: materializations.actuate(core, form))
+            done = self.at(name, lambda core: materializations.record_materialization(core, form))
         except RequestRefusedError as exc:
             # Made before the crash, and recorded: the bridge finds that out at its next read.
             return exc.code in ("permit_used", "slot_taken")
         if done is None:
             return False
         # A partner sees it, and after that its writer may die.
-        self.auditor.admit(head_records(self.cores[name], output.asset, ""))
+        self.auditor.admit(collect_head_records(self.cores[name], output.asset, ""))
         self.lives(name)
         return True

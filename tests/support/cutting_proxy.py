@@ -35,7 +35,7 @@ class CuttingProxy:
     @contextmanager
     def running(self) -> Generator[WorkerAccess]:
         """The access of a worker that goes through the proxy."""
-        proxy, address = self, self.access.address()
+        proxy, address = self, self.access.parse_address()
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
@@ -52,7 +52,7 @@ class CuttingProxy:
                 self.close_connection = True
                 if cut == "before":
                     return
-                onward = address.connection(30.0)
+                onward = address.create_connection(30.0)
                 try:
                     onward.request(self.command, self.path, body or None, dict(self.headers))
                 except ConnectionRefusedError:

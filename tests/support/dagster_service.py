@@ -93,7 +93,7 @@ class Service:
         """Wait until a run is so, by its status and its tags."""
 
         def so() -> RunState | None:
-            state = self.web.state(run)
+            state = self.web.get_run_state(run)
             told = all(state.tags.get(f"comity/{name}") == value for name, value in tags.items())
             return state if state.status in statuses and told else None
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from comity.steps.dbt.__main__ import main
-from comity.steps.engines.connections import connected
-from comity.steps.engines.contents import measured
+from comity.steps.engines.connections import connect_engine
+from comity.steps.engines.contents import measure_rows
 from warehouses.spark import session
 
 if __name__ == "__main__":
@@ -25,6 +25,6 @@ if __name__ == "__main__":
             for _, name, is_temporary in spark.sql("show tables in shop").collect()
             if not is_temporary
         }
-        with connected(spark, "the test") as engine:
-            digest = measured(engine, "shop.visits", is_applied=True).digest
+        with connect_engine(spark, "the test") as engine:
+            digest = measure_rows(engine, "shop.visits", is_applied=True).digest
     Path("found.json").write_text(json.dumps([tables, digest]))

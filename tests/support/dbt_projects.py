@@ -53,7 +53,7 @@ class GovernedRun:
         )
         self.status = done.returncode
         self.output = done.stdout.decode()
-        self.built: dict[str, ModelResult] = ModelResultsFile(results).so_far()
+        self.built: dict[str, ModelResult] = ModelResultsFile(results).read_latest()
         self.results = self._results()
 
     def _results(self) -> dict[str, tuple[str, str]]:

@@ -43,7 +43,7 @@ from comity.node.coalition.cards import write_card
 from comity.node.node_dir import worker_tokens
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import NodeReadyInfo, read_home_contents, run_node
+from comity.node.run import NodeReadyInfo, read_node_directory, run_node
 from comity.node.store.agent_requests import AgentRequest, AgentRequestStore
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
@@ -104,7 +104,7 @@ def check_files(volume: Volume, home: NodeDirectory) -> None:
     before, after, data = (volume.path / name for name in ("before", "after", "data"))
     data.write_text("synced")
     before.touch()
-    worker_tokens.issue(home, "etl", ("*/**",), "production", 1, 2)
+    worker_tokens.issue_worker_token(home, "etl", ("*/**",), "production", 1, 2)
     with (
         closing(AgentRequestStore(home.agent_requests, 1)) as calls,
         closing(sqlite3.connect(volume.path / "table", isolation_level=None)) as table,
@@ -113,7 +113,7 @@ def check_files(volume: Volume, home: NodeDirectory) -> None:
         calls.save(AgentRequest("first", 1, "agent", "", "query", {}))
         subprocess.run(["sync", "--file-system", volume.path], check=True)
         calls.save(AgentRequest("second", 1, "agent", "", "query", {}))
-        worker_tokens.revoke(home, "etl")
+        worker_tokens.revoke_worker_token(home, "etl")
         table.execute("INSERT INTO t VALUES (1)")
         before.rename(after)
         with data.open("r+") as file:
@@ -142,7 +142,7 @@ def live(home: NodeDirectory, number: int, pipe: Connection) -> None:
     boot.write_text(str(uuid.UUID(int=number // 2)))
     assert libc.mount(bytes(boot), b"/proc/sys/kernel/random/boot_id", None, BIND, None) == 0
     configure_log("info", boot.with_name("log").open("a", encoding="utf-8"))
-    house = read_home_contents(home)
+    house = read_node_directory(home)
     trio.run(partial(run_node, house, ready=pipe.send, clock=EarlierClock()))
 
 
@@ -211,10 +211,10 @@ class Trial:
         assert answer.outcome == ("refuse" if is_refused else "execute"), answer
         told.add(bytes.fromhex(answer.intent))
         for output in answer.outputs:
-            started = client.start(StartRequest(answer.intent, output.asset)).start
+            started = client.start_output(StartRequest(answer.intent, output.asset)).start
             told.add(bytes.fromhex(started))
             digest = sha256(started.encode()).hex()
-            done = client.actuate(
+            done = client.record_materialization(
                 MaterializationRequest(answer.intent, started, output.asset, digest, 1, "text/csv")
             )
             told.add(bytes.fromhex(done.actuation))
@@ -267,7 +267,9 @@ class Trial:
         await house.meets(4)
         wait = Wait(PATIENCE_S)
         for node in self.partners.values():
-            while house.ready.addresses[0] not in str(await node.ask(lambda it: it.coalition(), "reader")):
+            while house.ready.addresses[0] not in str(
+                await node.ask(lambda it: it.get_coalition(), "reader")
+            ):
                 await wait.let_run("a partner has not learned the new address")
         report = self.volume.path.with_name("report")
         audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
@@ -277,7 +279,7 @@ class Trial:
         assert all(each.endswith(offline) for each in said["missing"]), said["missing"]
         assert not said["log"]["exceptions"], said["log"]
         for node in (house, *self.partners.values()):
-            status = await node.ask(lambda client: client.status(), "reader")
+            status = await node.ask(lambda client: client.get_status(), "reader")
             assert not status["log"]["set_back"]
             assert not [member for member in status["members"] if member["misbehaviour"]["count"]]
 
@@ -298,7 +300,7 @@ async def run_partner(home: NodeDirectory, *, task_status: trio.TaskStatus[Runni
         task_status.started(RunningHouse(home, readiness, stop, trio.Event()))
 
     stop = trio.Event()
-    await run_node(read_home_contents(home), ready=ready, clock=EarlierClock(), stop=stop)
+    await run_node(read_node_directory(home), ready=ready, clock=EarlierClock(), stop=stop)
 
 
 async def try_out(place: Path, seed: int, deaths: int, pipe: Connection) -> Counter[str]:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from comity.steps.engines.connections import opened
-from comity.steps.engines.publishing import PublishResult, publish
+from comity.steps.engines.connections import open_table
+from comity.steps.engines.publishing import PublishResult, publish_query
 from warehouses import Warehouse, in_engines
 
 
@@ -76,5 +76,5 @@ in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=Tr
 
 def published(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:
     """Publish a query, without a node. `table` is a `comity.Table`, or a name in the schema."""
-    with opened(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
-        return publish(target, warehouse.query(sql), permit, parts or {"": {}})
+    with open_table(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
+        return publish_query(target, warehouse.query(sql), permit, parts or {"": {}})

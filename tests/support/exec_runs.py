@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, sidecar_of
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, get_sidecar_path
 from comity_process import DEVNULL, PIPE, ComityProcess
 from fake_node import MEMBER, FakeNode
 from houses import environment
@@ -94,7 +94,7 @@ def vouch(node: FakeNode, file: Path, asset: str) -> None:
     actuation = "ac" * 32
     node.ledger[f"{MEMBER}/{asset}", ""] = (digest, actuation)
     said = {"asset": f"{MEMBER}/{asset}", "digest": digest, "actuation": actuation}
-    sidecar_of(file).write_text(json.dumps(said))
+    get_sidecar_path(file).write_text(json.dumps(said))
 
 
 def ended(process: ComityProcess) -> Done:

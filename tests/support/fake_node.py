@@ -54,7 +54,7 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
-from comity.node.intents.runs.launches import step_form
+from comity.node.intents.runs.launches import build_step_request
 
 MEMBER = "clinic-north.example"
 TOKEN = "bridge-token-of-the-fake"
@@ -280,9 +280,9 @@ class FakeNode:
         return answer
 
     def _launch(self, form: LaunchRequest) -> LaunchResponse:
-        now = [step_form(form, unit) for unit in form.steps]
+        now = [build_step_request(form, unit) for unit in form.steps]
         self.runs.setdefault(form.run, {}).update({each.step: each for each in now})
-        later = [self._explain(step_form(form, unit)) for unit in form.later]
+        later = [self._explain(build_step_request(form, unit)) for unit in form.later]
         held_already = self.held_already if form.recurring and form.run != self.held_already else ""
         return LaunchResponse([self._step(each) for each in now], later, held_already)
 

@@ -12,8 +12,8 @@ import trio
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.network.connection.raw_connection import RawConnection
 
-from comity.gossip.libp2p_host import BufferedSocket, foreign_errors, new_upgrader, peer_id_of
-from comity.gossip.libp2p_invitees import visit
+from comity.gossip.libp2p_host import BufferedSocket, build_upgrader, derive_peer_id, translate_libp2p_errors
+from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.protocol.errors import TransportError
 
 KINDS = ("connections", "garbage", "handshakes", "requests")
@@ -56,15 +56,15 @@ class Flood:
 
     async def run(self) -> None:
         """Flood until cancelled."""
-        sources, upgrader = itertools.cycle(self.sources), new_upgrader(create_new_key_pair(), "noise")
+        sources, upgrader = itertools.cycle(self.sources), build_upgrader(create_new_key_pair(), "noise")
 
         async def strange() -> None:
             async with await connect_from(next(sources), self.port) as stream:
                 self.tried += 1
                 if self.kind == "handshakes":
                     raw = RawConnection(BufferedSocket(stream), True)
-                    secured = await upgrader.upgrade_security(raw, True, peer_id_of(self.key))
-                    await upgrader.upgrade_connection(secured, peer_id_of(self.key))
+                    secured = await upgrader.upgrade_security(raw, True, derive_peer_id(self.key))
+                    await upgrader.upgrade_connection(secured, derive_peer_id(self.key))
                     self.served += 1
                 elif self.kind == "garbage":
                     await stream.send_all(_GARBAGE)
@@ -75,7 +75,7 @@ class Flood:
         async def invited() -> None:
             addresses = [f"/ip4/127.0.0.1/tcp/{self.port}"]
             self.tried += 1
-            async with visit(
+            async with connect_to_inviter(
                 self.seed, self.key, addresses, proxy=lambda _, port: connect_from(next(sources), port)
             ) as ask:
                 while True:
@@ -84,7 +84,7 @@ class Flood:
 
         async def again() -> None:
             while True:
-                with suppress(TransportError), foreign_errors("a flood"):
+                with suppress(TransportError), translate_libp2p_errors("a flood"):
                     await (invited if self.kind == "requests" else strange)()
 
         async with trio.open_nursery() as nursery:

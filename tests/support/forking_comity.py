@@ -156,10 +156,10 @@ def _go_on(words: Sequence[str], environment: Mapping[str, str]) -> None:
 def _know_engines() -> None:
     """Compute the ids of the engines, which every node needs. The thread has ended before anything is forked."""
     from comity.attestation.bundles.engine_ids import ENGINES
-    from comity.attestation.policy.nesting_guard import STACK_BYTES, adopt_deep_stack
+    from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_deep_stack
 
     def compute() -> None:
-        adopt_deep_stack()
+        mark_thread_as_deep_stack()
         list(ENGINES)
 
     threading.stack_size(STACK_BYTES)
@@ -175,7 +175,7 @@ def _prepare_for_tests() -> None:
     shortcuts = importlib.import_module("shortcuts")
     sys.path.pop()
     shortcuts.take_shortcuts()
-    shortcuts.measurement.measure_distributions(sys.path)
+    shortcuts.to_context_measurement.measure_distributions(sys.path)
 
 
 @functools.cache

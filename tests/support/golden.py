@@ -10,11 +10,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.roots import format_roots
 from comity.protocol.limits import BODY_BYTES_MAX, HEADER_BYTES_MAX
 from comity.protocol.serialization.encoding import decode_value
-from comity.protocol.serialization.envelope import PAYLOAD_TYPE, SignedRecord, pre_authentication_encoding
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, SignedRecord, encode_dsse_pae
 from next_epochs import after_two_ballots
 from specimens import NORTH, SOUTH, key, seed_of, specimens
 
@@ -43,21 +43,21 @@ def vector_of(record: SignedRecord) -> dict[str, Any]:
         "header_bytes": record.header_bytes.hex(),
         "body": readable(decode_value(body, BODY_BYTES_MAX)),
         "body_bytes": body.hex(),
-        "signed_bytes": pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes).hex(),
+        "signed_bytes": encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes).hex(),
         "id": record.id.hex(),
         "signatures": [_signature(s.key, s.suite, s.value) for s in record.signatures],
-        "record": record.encoded().hex(),
+        "record": record.to_bytes().hex(),
     }
 
 
 def _signature(signer: bytes, suite: str, value: bytes) -> dict[str, str]:
     name = _NAMES[signer]
-    public = key(name).public
+    public = key(name).public_key
     return {
         "test_only_seed": seed_of(name).hex(),
         "suite": suite,
         "public_key": public.value.hex(),
-        "key_id": key_id(public).hex(),
+        "key_id": compute_key_id(public).hex(),
         "value": value.hex(),
     }
 
@@ -65,7 +65,7 @@ def _signature(signer: bytes, suite: str, value: bytes) -> dict[str, str]:
 def ballots() -> dict[str, Any]:
     """A bundle whose epochs were chosen in ballots, with the roots that it verifies by."""
     bundle, roots = after_two_ballots()
-    return {"roots": format_roots(roots), "bundle": bundle.encoded().hex()}
+    return {"roots": format_roots(roots), "bundle": bundle.to_bytes().hex()}
 
 
 def files() -> dict[str, str]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
-from comity.node.retention_rules import TABLES, fate_of
+from comity.node.retention_rules import TABLES, find_file_retention_rule
 
 OF_TESTS = re.compile(
     r"(data|results|previews)/.+|[^/]+\.(pem|pub\.json|key|credential|env)|(next|old|webhook)\.[a-z]+"
@@ -34,4 +34,4 @@ def tables_in(home: Path) -> Iterator[tuple[str, str, sqlite3.Connection]]:
 
 def without_fate(home: Path) -> list[str]:
     tables = (f"{table} in {database}" for database, table, _ in tables_in(home) if table not in TABLES)
-    return sorted([*(name for name in files_in(home) if fate_of(name) is None), *tables])
+    return sorted([*(name for name in files_in(home) if find_file_retention_rule(name) is None), *tables])

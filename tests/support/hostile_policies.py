@@ -15,10 +15,10 @@ from comity.attestation.policy.engine import (
     ContextFacts,
     PolicyFault,
     PolicyRequest,
-    adopt_deep_stack,
-    evaluate,
+    evaluate_rules,
+    mark_thread_as_deep_stack,
 )
-from comity.attestation.policy.nesting_guard import TEXT_BYTES_MAX, on_deep_stack, read_statements
+from comity.attestation.policy.nesting_guard import TEXT_BYTES_MAX, run_on_deep_stack, split_rule_statements
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import encode
@@ -74,7 +74,7 @@ SHAPES: Final[tuple[Callable[[int], str], ...]] = (
 def deepest(shape: Callable[[int], str], name: str) -> str:
     """The deepest text of a shape that the guard lets through."""
     depth = 1
-    while not read_statements(rule(shape(depth + 1), name)).problems:
+    while not split_rule_statements(rule(shape(depth + 1), name)).problems:
         depth += 1
     return rule(shape(depth), name)
 
@@ -83,7 +83,7 @@ def verdicts(stack: str) -> list[bytes | str]:
     """What this thread finds of the deepest texts. A name of its own for each makes it parse for itself."""
     found: list[bytes | str] = []
     for number, shape in enumerate(SHAPES):
-        outcome = evaluate(compile_rules(deepest(shape, f"{stack}{number}")), REQUEST)
+        outcome = evaluate_rules(compile_rules(deepest(shape, f"{stack}{number}")), REQUEST)
         found.append(outcome.code if isinstance(outcome, PolicyFault) else encode(outcome))
     return found
 
@@ -92,7 +92,7 @@ def verdicts_on_a_stack_of(size: int) -> list[bytes | str]:
     found: list[bytes | str] = []
 
     def look() -> None:
-        adopt_deep_stack()
+        mark_thread_as_deep_stack()
         found.extend(verdicts(str(size)))
 
     threading.stack_size(size)
@@ -121,7 +121,7 @@ def main() -> None:
     # A fork has no thread with the deep stack; the child makes its own.
     child = os.fork()
     if child == 0:
-        os._exit(on_deep_stack(lambda: 7))
+        os._exit(run_on_deep_stack(lambda: 7))
     if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) != 7:
         raise SystemExit("the child of a fork has no deep stack")
     sys.stdout.write("survived\n")

@@ -26,16 +26,16 @@ from comity.gossip.transport import RequestHandler
 from comity.node.client import NodeClient
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import Card, read_card
-from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
 from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
 from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import PUBLIC, write_file
-from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_home_contents, run_node
-from comity.node.signing.context import SigningContext, passphrase_from
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_node_directory, run_node
+from comity.node.signing.context import SigningContext, make_passphrase_reader
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from memory_network import MemoryNetwork, MemoryTransport
 from waiting import Wait
@@ -76,7 +76,7 @@ def make_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
     """A home that belongs to no coalition yet."""
     home = NodeDirectory(place / member.partition(".")[0])
     wanted = NodeDirectoryOptions(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
-    make_home(home, NodeDirectoryOptions(**{**_fields(wanted), **changes}), no_passphrase)
+    create_node_directory(home, NodeDirectoryOptions(**{**_fields(wanted), **changes}), no_passphrase)
     return home
 
 
@@ -85,7 +85,7 @@ def _fields(wanted: NodeDirectoryOptions) -> dict[str, Any]:
 
 
 def hand_of(home: NodeDirectory) -> SigningContext:
-    return SigningContext(home, passphrase_from(None))
+    return SigningContext(home, make_passphrase_reader(None))
 
 
 def card_of(home: NodeDirectory) -> Card:
@@ -99,7 +99,7 @@ def draft(
     **options: Any,
 ) -> CoalitionFile:
     """A genesis, signed by its first member alone."""
-    author = hand_of(homes[0]).organization(None, None)
+    author = hand_of(homes[0]).load_organization_identity(None, None)
     return draft_genesis(
         "test coalition",
         [card_of(home) for home in homes],
@@ -112,14 +112,14 @@ def draft(
 
 
 def sign(file: CoalitionFile, home: NodeDirectory, now: int | None = None) -> CoalitionFile:
-    author = hand_of(home).organization(None, file.coalition)
+    author = hand_of(home).load_organization_identity(None, file.coalition)
     return sign_draft(file, author, card_of(home), int(time.time()) if now is None else now)
 
 
 def join(file: CoalitionFile, home: NodeDirectory) -> None:
     require_joinable(file, card_of(home), int(time.time()))
-    write_coalition(home.coalition, file)
-    write_file(home.roots, format_roots(file.roots()).encode(), mode=PUBLIC)
+    write_coalition_file(home.coalition, file)
+    write_file(home.roots, format_roots(file.build_roots()).encode(), mode=PUBLIC)
 
 
 def found(place: Path, members: Sequence[str] = FOUR, **options: Any) -> dict[str, NodeDirectory]:
@@ -151,7 +151,7 @@ class RunningHouse:
     ended: trio.Event
 
     def client(self, role: Any = "bridge") -> NodeClient:
-        return NodeClient.of_home(self.home.path, role)
+        return NodeClient.from_directory(self.home.path, role)
 
     async def ask(self, call: Callable[[NodeClient], T], role: Any = "bridge") -> T:
         """Call the node's API as a program does, beside this thread."""
@@ -161,7 +161,7 @@ class RunningHouse:
     async def until(self, condition: Callable[[Any], bool], role: Any = "reader") -> Any:
         """Ask how the node is until that is as expected."""
         wait = Wait(DEADLINE_S)
-        while not condition(said := await self.ask(lambda client: client.status(), role)):
+        while not condition(said := await self.ask(lambda client: client.get_status(), role)):
             await wait.let_run(said)
         return said
 
@@ -188,11 +188,11 @@ class Street:
 
     async def start(self, home: NodeDirectory, **options: Any) -> RunningHouse:
         """Run a node until it is stopped, or the street is left."""
-        house = read_home_contents(home)
+        house = read_node_directory(home)
         stop, ended = trio.Event(), trio.Event()
 
         def transport(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
-            key = SigningKey.from_seed(house.transport_seed).public.value
+            key = SigningKey.from_seed(house.transport_seed).public_key.value
             return LocalTransport(self.network, key, handler)
 
         async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:

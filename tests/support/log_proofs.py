@@ -7,9 +7,9 @@ from contextlib import closing
 
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.logs.notes import Checkpoint, sign_note
-from comity.attestation.logs.origins import origin_of, signed_checkpoint
-from comity.attestation.logs.witness import two_histories
-from comity.node.coalition.coalition_file import read_coalition
+from comity.attestation.logs.origins import build_log_origin, verify_checkpoint
+from comity.attestation.logs.witness import build_fork_proof
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.node_dir.keystore import load_key
 from comity.node.node_dir.node_directory import NODE_KEY
 from comity.node.store.queries import Store
@@ -19,24 +19,28 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 def _node_of(home, member):
     """The node's key as an author, and its certificate."""
-    file = read_coalition(home.coalition)
-    (certificate,) = (each for each in file.of_kind("node_certificate") if each.header.member == member)
-    author = SigningIdentity(member, load_key(home.key(NODE_KEY)), bytes(32), certificate.id, file.coalition)
+    file = read_coalition_file(home.coalition)
+    (certificate,) = (
+        each for each in file.get_records_by_kind("node_certificate") if each.header.member == member
+    )
+    author = SigningIdentity(
+        member, load_key(home.get_key_path(NODE_KEY)), bytes(32), certificate.id, file.coalition
+    )
     return author, decode_body(certificate, NodeCertificate)
 
 
 def proof_against(home, member):
     author, certificate = _node_of(home, member)
-    origin = origin_of(member, author.coalition, author.signer.public)
+    origin = build_log_origin(member, author.coalition, author.signer.public_key)
     notes = (
         sign_note(str(Checkpoint(origin, 99, root * 32)), origin, author.signer) for root in (b"a", b"b")
     )
-    return two_histories(*(signed_checkpoint(each.encoded(), [certificate]) for each in notes))
+    return build_fork_proof(*(verify_checkpoint(each.to_bytes(), [certificate]) for each in notes))
 
 
 def stored(home, member, proof, *subject):
     """Sign a proof with the key of a stopped node, and put it into its store. Returns its id."""
-    record = _node_of(home, member)[0].write("misbehaviour", proof, int(time.time()), subject=subject)
+    record = _node_of(home, member)[0].create_record("misbehaviour", proof, int(time.time()), subject=subject)
     with closing(Store(home.store)) as store:
         store.put([record], own=True)
     return record.id.hex()

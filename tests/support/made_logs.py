@@ -9,14 +9,14 @@ from random import Random
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Checkpoint, sign_note
-from comity.attestation.logs.origins import SignedCheckpoint, origin_of
+from comity.attestation.logs.origins import SignedCheckpoint, build_log_origin
 from comity.attestation.logs.tree import RangeHasher
 from comity.protocol.bodies.governance import NodeCertificate
 
 MEMBER = "north.example"
 COALITION = sha256(b"coalition").digest()
 KEY, OTHER_KEY = (SigningKey.from_seed(sha256(name).digest()) for name in (b"north", b"south"))
-ORIGIN = origin_of(MEMBER, COALITION, KEY.public)
+ORIGIN = build_log_origin(MEMBER, COALITION, KEY.public_key)
 
 
 def ids(count: int, seed: int = 0) -> list[bytes]:
@@ -77,7 +77,7 @@ def wrong_proofs(proof: Sequence[bytes]) -> list[list[bytes]]:
 
 
 def certificate(key: SigningKey = KEY, member: str = MEMBER) -> NodeCertificate:
-    return NodeCertificate(NO_SALT, f"spiffe://{member}/node/n1", key.public, bytes(32), 1, 2)
+    return NodeCertificate(NO_SALT, f"spiffe://{member}/node/n1", key.public_key, bytes(32), 1, 2)
 
 
 def signed(size: int, root: bytes, origin: str = ORIGIN, key: SigningKey = KEY) -> SignedCheckpoint:

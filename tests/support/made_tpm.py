@@ -114,14 +114,14 @@ class MadeTpm:
     def extend(self, register: int, digest: bytes) -> None:
         self.pcrs[register] = sha256(self.pcrs[register] + digest)
 
-    def identity(self) -> tuple[bytes, bytes]:
+    def get_identity(self) -> tuple[bytes, bytes]:
         certificate = self.root.endorsing(key_of(f"{self.name} ek").public_key(), self.maker, self.model)
         point = point_of(f"{self.name} ak")
         head = struct.pack(">HHI6H", 0x23, 0xB, self.attributes, 0, 0x10, 0x18, 0xB, 3, 0x10)
         return certificate, head + sized(point[:32]) + sized(point[32:])
 
-    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
-        certificate, key = self.identity()
+    def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
+        certificate, key = self.get_identity()
         name = b"\0\x0b" + sha256(key)
         registers = b"".join(self.pcrs[number] for number in sorted(self.pcrs))
         report = (

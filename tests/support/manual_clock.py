@@ -20,7 +20,7 @@ class ManualClock:
     def now(self) -> int:
         return self._now + int(self._elapsed)
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         return self._now + self._elapsed
 
     def monotonic(self) -> float:

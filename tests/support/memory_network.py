@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, pace_taken
+from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, compute_accepted_message_rate
 from comity.gossip.invitees import InviteeHandler
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
@@ -27,8 +27,8 @@ from comity.gossip.transport import (
     RequestError,
     RequestFailureReason,
     RequestHandler,
-    check_peers,
-    no_files,
+    reject_file_request,
+    validate_peers,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX
@@ -135,8 +135,8 @@ class MemoryGossip:
             )
         self._transport.spread(payload)
 
-    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
-        return self.listener.heard()
+    def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+        return self.listener.subscribe_to_messages()
 
 
 class MemoryTransport:
@@ -153,7 +153,7 @@ class MemoryTransport:
         self.key = key
         self._network = network
         self._handler = handler
-        self._files_handler: RequestHandler = no_files
+        self._files_handler: RequestHandler = reject_file_request
         self.unwilling: dict[PeerName, PeerName] = {}
         """A test may name peers here that are behind a relay that does not carry files, each with that relay."""
         self._bounds = bounds if bounds is not None else ConnectionLimits()
@@ -202,12 +202,12 @@ class MemoryTransport:
 
         Nobody forwards here, and nobody can name another as the author: there is nothing else to count.
         """
-        pace = pace_taken(1 + len(self._peers))
+        pace = compute_accepted_message_rate(1 + len(self._peers))
         for name, peer in self._peers.items():
-            if peer.transport_key == author and self._authors.take(name, pace):
-                self.gossip.listener.tell(name, payload)
+            if peer.transport_key == author and self._authors.try_acquire(name, pace):
+                self.gossip.listener.deliver_message(name, payload)
 
-    async def receive(
+    async def serve_invitee(
         self,
         guest_key: bytes,
         handler: InviteeHandler,
@@ -220,26 +220,26 @@ class MemoryTransport:
         task_status.started(True)
         await trio.sleep_forever()
 
-    def connected(self) -> frozenset[PeerName]:
-        return self._presence.connected()
+    def get_connected_peers(self) -> frozenset[PeerName]:
+        return self._presence.get_connected_peers()
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         return self._presence.subscribe()
 
-    def faults(self) -> dict[PeerName, PeerFault]:
+    def get_peer_faults(self) -> dict[PeerName, PeerFault]:
         return {}
 
-    def relayed(self) -> dict[PeerName, PeerName]:
+    def get_relayed_peers(self) -> dict[PeerName, PeerName]:
         return {}
 
-    def dialled(self) -> frozenset[PeerName]:
+    def get_dialed_peers(self) -> frozenset[PeerName]:
         return frozenset(name for name in self._links if self._peers[name].addresses)
 
-    def has_twin(self) -> bool:
+    def has_duplicate_key(self) -> bool:
         return False
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
-        self._peers = check_peers(peers, self.key)
+        self._peers = validate_peers(peers, self.key)
         self._network.settle()
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
@@ -250,10 +250,10 @@ class MemoryTransport:
             raise RequestError(RequestFailureReason.RELAY_UNWILLING, peer, relay=self.unwilling[peer])
         return await self._ask(peer, payload, timeout_s, _Call(is_for_files=True))
 
-    def serve_files(self, handler: RequestHandler) -> None:
+    def set_file_handler(self, handler: RequestHandler) -> None:
         self._files_handler = handler
 
-    def unwilling_relays(self) -> dict[PeerName, PeerName]:
+    def get_peers_without_file_relay(self) -> dict[PeerName, PeerName]:
         return dict(self.unwilling)
 
     async def _ask(self, peer: PeerName, payload: bytes, timeout_s: float, call: _Call) -> bytes:
@@ -301,10 +301,10 @@ class MemoryTransport:
             if links.get(name) is not remote:
                 for call in self._calls.pop(name, set()):
                     call.end(None)
-                self._presence.set(name, up=False)
+                self._presence.set_peer_connected(name, up=False)
         self._links = links
         for name in self._links:
-            self._presence.set(name, up=True)
+            self._presence.set_peer_connected(name, up=True)
 
     def knows(self, key: bytes) -> bool:
         return any(peer.transport_key == key for peer in self._peers.values())

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import astuple
 
-from comity.node.store.asset_index import InputRow, OutputRow, VersionRow, rows_of
+from comity.node.store.asset_index import InputRow, OutputRow, VersionRow, derive_index_rows
 from comity.node.store.rows import (
     DAY_S,
     INCARNATION_BYTES,
@@ -29,17 +29,17 @@ from comity.node.store.rows import (
     RecordRow,
     RunRow,
     WithheldRow,
-    coalition_of,
-    cut_page,
-    filed_of,
+    build_feed_page,
+    build_record_row,
+    compute_round_key,
+    compute_start_key,
+    encode_signatures,
+    encode_withheld_values,
+    get_coalition_id,
+    get_record_log,
     is_logged,
-    log_of,
+    normalize_status_filter,
     require_kind,
-    round_slot,
-    signature_bytes,
-    start_slot,
-    wanted_statuses,
-    withheld_bytes,
 )
 from comity.node.store.state_rows import DatasetRow, TableRow
 from comity.protocol.errors import LocalProtocolError, StoreError
@@ -65,7 +65,7 @@ class MemoryStore:
         self._records: dict[bytes, SignedRecord] = {}
         self._places: dict[bytes, int] = {}
         self._ids: dict[int, bytes] = {}
-        self._rows: dict[tuple[type, object], dict[TableRow, None]] = {}
+        self._fetch_rows: dict[tuple[type, object], dict[TableRow, None]] = {}
         """By their form and their first field, the last saved at the end."""
         self._about: dict[bytes, dict[bytes, None]] = {}
         self._kinds: dict[str, dict[bytes, None]] = {}
@@ -89,14 +89,14 @@ class MemoryStore:
         return self._incarnation
 
     @property
-    def copied(self) -> int:
+    def copied_at(self) -> int:
         return self._copied
 
-    def take_for_copy(self, at: int) -> None:
+    def mark_as_copy(self, at: int) -> None:
         self._copied = at
 
     @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
         with self._lock:
             self._require_open()
             if self._depth and durable and not self._durable:
@@ -147,17 +147,17 @@ class MemoryStore:
     def put(
         self, records: Iterable[SignedRecord], *, durable: bool = False, own: bool = False
     ) -> tuple[bytes, ...]:
-        with self.batch(durable=durable):
-            return tuple([record.id for record in records if self._put(record, own=own)])
+        with self.open_batch(durable=durable):
+            return tuple([record.id for record in records if self._put_record(record, own=own)])
 
-    def _put(self, record: SignedRecord, *, own: bool) -> bool:
-        coalition, log = coalition_of(record), log_of(record)
+    def _put_record(self, record: SignedRecord, *, own: bool) -> bool:
+        coalition, log = get_coalition_id(record), get_record_log(record)
         held = self._records.get(record.id)
         if held is None:
             self._set(self._records, record.id, record)
             self._set(self._places, record.id, len(self._places) + 1)
             self._set(self._ids, len(self._places), record.id)
-            self._file_by_asset(record)
+            self._index_by_asset(record)
             for subject in record.header.subject:
                 self._set(self._about.setdefault(subject, {}), record.id, None)
             self._set(self._kinds.setdefault(record.header.kind, {}), record.id, None)
@@ -165,7 +165,7 @@ class MemoryStore:
                 self._set(self._feeds, (coalition, 1 + self._count("feed", coalition)), record.id)
         elif held.body_bytes is None and record.body_bytes is not None:
             self._set(self._records, record.id, dataclasses.replace(held, body_bytes=record.body_bytes))
-            self._file_by_asset(record)
+            self._index_by_asset(record)
         is_new_own = own and record.id not in self._logged
         if held is None if is_logged(record, self.node_keys) else is_new_own:
             self._set(self._leaves, len(self._leaves), record.id)
@@ -175,8 +175,8 @@ class MemoryStore:
             self._set(self._logged, record.id, index)
         return held is None
 
-    def _file_by_asset(self, record: SignedRecord) -> None:
-        for row in rows_of(filed_of(record, self._places[record.id])):
+    def _index_by_asset(self, record: SignedRecord) -> None:
+        for row in derive_index_rows(build_record_row(record, self._places[record.id])):
             self.save(row)
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
@@ -184,18 +184,18 @@ class MemoryStore:
             self._require_open()
             return [self._records[i] for i in ids if i in self._records]
 
-    def holds(self, ids: Iterable[bytes]) -> frozenset[bytes]:
+    def find_existing_ids(self, ids: Iterable[bytes]) -> frozenset[bytes]:
         with self._lock:
             self._require_open()
             return frozenset(i for i in ids if i in self._records)
 
-    def ids(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
+    def list_ids_in_range(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
         with self._lock:
             self._require_open()
             found = sorted(i for i in self._records if first <= i <= last)
             return [(i, self._records[i].header.kind) for i in found[:limit]]
 
-    def about(
+    def find_by_subject(
         self,
         subject: bytes,
         kind: str | None = None,
@@ -212,23 +212,25 @@ class MemoryStore:
             for record in found
             if kind in (None, record.header.kind)
             and member in (None, record.header.member)
-            and not (execution and log_of(record) == "governance")
+            and not (execution and get_record_log(record) == "governance")
         ][:limit]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[RecordRow]:
+    def list_rows_by_subject(
+        self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
+    ) -> list[RecordRow]:
         with self._lock:
             return self._after((self._places[i] for i in self._about.get(subject, ())), after)[:limit]
 
     def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[RecordRow]:
-        found = self.at_places(sorted(place for place in places if place > after))
-        return [each for each in found if coalition in (None, coalition_of(self._records[each.id]))]
+        found = self.get_by_row_numbers(sorted(place for place in places if place > after))
+        return [each for each in found if coalition in (None, get_coalition_id(self._records[each.id]))]
 
-    def file_under(self, subject: bytes, record: bytes) -> None:
-        with self.batch():
+    def index_under_subject(self, subject: bytes, record: bytes) -> None:
+        with self.open_batch():
             if record in self._records:
                 self._set(self._about.setdefault(subject, {}), record, None)
 
-    def of_kind(
+    def find_by_kind(
         self,
         kind: str,
         *,
@@ -244,7 +246,7 @@ class MemoryStore:
         wanted = [
             record
             for record in found
-            if coalition in (None, coalition_of(record))
+            if coalition in (None, get_coalition_id(record))
             and record.header.at >= since
             and member in (None, record.header.member)
             and name in (None, record.header.name)
@@ -253,17 +255,19 @@ class MemoryStore:
         return sorted(wanted, key=lambda record: (record.header.at, record.id), reverse=True)[:limit]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
-        found = self.of_kind(kind, before=before, limit=len(self._records))
+        found = self.find_by_kind(kind, before=before, limit=len(self._records))
         return min(limit, sum(record.header.at >= since for record in found))
 
-    def places(self, kind: str, since: int, after: int) -> list[int]:
-        found = (self._places[each.id] for each in self.of_kind(kind, since=since, limit=len(self._records)))
+    def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
+        found = (
+            self._places[each.id] for each in self.find_by_kind(kind, since=since, limit=len(self._records))
+        )
         return sorted(place for place in found if place > after)
 
     def lose_body(self, record: bytes) -> None:
         self._records[record] = dataclasses.replace(self._records[record], body_bytes=None)
 
-    def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
+    def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         with self._lock:
             self._require_open()
             end = self._counts.get(("feed", coalition), 0)
@@ -271,18 +275,20 @@ class MemoryStore:
                 (position, self._records[self._feeds[coalition, position]])
                 for position in range(after + 1, min(after + records_max, end) + 1)
             ]
-        return cut_page(found, after, end, bytes_max)
+        return build_feed_page(found, after, end, bytes_max)
 
-    def headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
-        page = self.feed(coalition, 0, records_max=count, bytes_max=2**40)
-        return [(record.id, record.header_bytes, signature_bytes(record)) for record in page.records]
+    def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
+        page = self.read_feed_page(coalition, 0, records_max=count, bytes_max=2**40)
+        return [(record.id, record.header_bytes, encode_signatures(record)) for record in page.records]
 
-    def own_log(self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX) -> list[bytes]:
+    def list_own_record_ids(
+        self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX
+    ) -> list[bytes]:
         with self._lock:
-            size = self.own_log_size(coalition, log)
+            size = self.get_own_log_size(coalition, log)
             return [self._logs[coalition, log, index] for index in range(first, min(first + limit, size))]
 
-    def own_log_size(self, coalition: bytes, log: Log) -> int:
+    def get_own_log_size(self, coalition: bytes, log: Log) -> int:
         with self._lock:
             self._require_open()
             return self._counts.get((log, coalition), 0)
@@ -293,10 +299,10 @@ class MemoryStore:
         with self._lock:
             self._require_open()
             if first is not None:
-                return list(self._rows.get((form, first), ()))
-            return [row for (kind, _), rows in self._rows.items() if kind is form for row in rows]
+                return list(self._fetch_rows.get((form, first), ()))
+            return [row for (kind, _), rows in self._fetch_rows.items() if kind is form for row in rows]
 
-    def asking(
+    def find_intent_ids(
         self,
         coalition: bytes,
         *,
@@ -319,58 +325,64 @@ class MemoryStore:
         pairs = sorted(pairs, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
         return [pair[1] for pair in pairs if before is None or pair < before][: None if limit < 0 else limit]
 
-    def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+    def find_runs_by_prefix(self, coalition: bytes, beginning: str) -> list[str]:
         rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))
         return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
+    def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
         return self._after((row.row for row in self._of(VersionRow, asset)), after, coalition)[:limit]
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
+    def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
         return self._after((row.row for row in self._of(VersionRow) if row.has_subjects), after, coalition)[
             :limit
         ]
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
+    def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
         places = sorted(row.row for row in self._of(InputRow, version) if row.promoted and row.row > after)
-        return self.at_places(places[:limit])
+        return self.get_by_row_numbers(places[:limit])
 
     def add_input(self, version: bytes, made: bytes) -> None:
         if made in self._places:
             self.save(InputRow(version, promoted=True, row=self._places[made]))
 
-    def readers(self, versions: Iterable[bytes]) -> set[int]:
+    def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
         return {row.row for version in versions for row in self._of(InputRow, version)}
 
-    def at_places(self, places: Iterable[int]) -> list[RecordRow]:
+    def get_by_row_numbers(self, places: Iterable[int]) -> list[RecordRow]:
         with self._lock:
             self._require_open()
             return [
-                filed_of(self._records[self._ids[place]], place) for place in places if place in self._ids
+                build_record_row(self._records[self._ids[place]], place)
+                for place in places
+                if place in self._ids
             ]
 
     # The feeds of peers
 
-    def cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
+    def get_cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
         with self._lock:
             self._require_open()
             return self._cursors.get((peer, coalition))
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: FeedCursor) -> None:
-        with self.batch():
+        with self.open_batch():
             self._set(self._cursors, (peer, coalition), cursor)
 
     # What is said once
 
-    def vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+    def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         require_kind(record, "vote")
-        return self._once([round_slot("vote", coalition_of(record), intent, t)], record, durable=False)
+        return self._once(
+            [compute_round_key("vote", get_coalition_id(record), intent, t)], record, durable=False
+        )
 
-    def ask_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+    def put_vote_request_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         require_kind(record, "ask")
-        return self._once([round_slot("ask", coalition_of(record), intent, t)], record, durable=False)
+        return self._once(
+            [compute_round_key("ask", get_coalition_id(record), intent, t)], record, durable=False
+        )
 
-    def start_once(
+    def put_start_once(
         self,
         permit: bytes,
         asset: str,
@@ -380,17 +392,17 @@ class MemoryStore:
         also: Sequence[str] = (),
     ) -> SignedRecord:
         require_kind(record, "start")
-        coalition = coalition_of(record)
-        slots = [start_slot(coalition, permit, asset, each, attempt) for each in (partition, *also)]
+        coalition = get_coalition_id(record)
+        slots = [compute_start_key(coalition, permit, asset, each, attempt) for each in (partition, *also)]
         return self._once(slots, record, durable=True)
 
     def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
-        with self.batch(durable=durable):
+        with self.open_batch(durable=durable):
             for slot in slots:
                 held = self._once_by_slot.get(slot)
                 if held is not None:
                     return self._records[held]
-            self._put(record, own=True)
+            self._put_record(record, own=True)
             for slot in slots:
                 self._set(self._once_by_slot, slot, record.id)
             return record
@@ -398,8 +410,8 @@ class MemoryStore:
     # What this node knows for itself
 
     def save(self, row: TableRow) -> None:
-        with self.batch():
-            rows = self._rows.setdefault((type(row), astuple(row)[0]), {})
+        with self.open_batch():
+            rows = self._fetch_rows.setdefault((type(row), astuple(row)[0]), {})
             if row in rows:
                 self._undo.append((rows, row, rows.pop(row)))
             self._set(rows, row, None)
@@ -409,41 +421,41 @@ class MemoryStore:
             (row for row in reversed(self._of(form, key[0])) if astuple(row)[: len(key)] == key), None
         )
 
-    def every(self, form: type, key: object, *, last: int = -1) -> list[Any]:
+    def find_all(self, form: type, key: object, *, last: int = -1) -> list[Any]:
         newest = {astuple(row)[1]: row for row in self._of(form, key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
-    def assets_at(self, namespace: str, name: str) -> list[str]:
+    def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
         newest = {astuple(row)[:3]: row for row in self._of(DatasetRow)}
         return sorted(
             {row.asset for row in newest.values() if (row.namespace, row.name) == (namespace, name)}
         )
 
-    def leaves(self, first: int, end: int) -> list[bytes]:
+    def read_leaves(self, first: int, end: int) -> list[bytes]:
         return [self._leaves[position] for position in range(first, min(end, len(self._leaves)))]
 
-    def leaf_count(self) -> int:
+    def count_leaves(self) -> int:
         return len(self._leaves)
 
-    def pruned_before(self) -> int:
+    def read_prune_cutoff(self) -> int:
         return 0
 
-    def forget(self, form: type, *key: object) -> None:
-        with self.batch():
+    def delete(self, form: type, *key: object) -> None:
+        with self.open_batch():
             while (row := self.find(form, *key)) is not None:
-                rows = self._rows[form, key[0]]
+                rows = self._fetch_rows[form, key[0]]
                 self._undo.append((rows, row, rows.pop(row)))
 
     def save_intent(self, row: IntentRow) -> None:
-        with self.batch():
+        with self.open_batch():
             self._set(self._intents, row.intent, row)
 
-    def intent(self, intent: bytes) -> IntentRow | None:
+    def get_intent(self, intent: bytes) -> IntentRow | None:
         with self._lock:
             self._require_open()
             return self._intents.get(intent)
 
-    def intents(
+    def list_intents(
         self,
         *,
         status: Collection[str] | None = None,
@@ -452,7 +464,7 @@ class MemoryStore:
         step: str | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[IntentRow]:
-        wanted = wanted_statuses(status)
+        wanted = normalize_status_filter(status)
         with self._lock:
             self._require_open()
             found = [
@@ -465,12 +477,12 @@ class MemoryStore:
             ]
         return sorted(found, key=lambda row: (-row.updated, row.intent))[:limit]
 
-    def standings(self) -> dict[str, int]:
+    def count_intents_by_status(self) -> dict[str, int]:
         with self._lock:
             self._require_open()
             return dict(Counter(row.status for row in self._intents.values()))
 
-    def decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
+    def count_decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
         with self._lock:
             self._require_open()
             ids = [i for kind in ("permit", "refusal") for i in self._kinds.get(kind, ())]
@@ -478,39 +490,39 @@ class MemoryStore:
         return dict(Counter((each.at // DAY_S, each.kind) for each in held if begin <= each.at < end))
 
     def save_run(self, row: RunRow) -> None:
-        with self.batch():
+        with self.open_batch():
             self._set(self._runs, (row.run, row.intent), row)
 
-    def run(self, run: str) -> RunRow | None:
-        return next((row for row in self.of_run(run) if not row.intent), None)
+    def get_run(self, run: str) -> RunRow | None:
+        return next((row for row in self.list_run_rows(run) if not row.intent), None)
 
-    def of_run(self, run: str) -> list[RunRow]:
+    def list_run_rows(self, run: str) -> list[RunRow]:
         with self._lock:
             self._require_open()
             found = [row for row in self._runs.values() if row.run == run]
         return sorted(found, key=lambda row: row.intent)[:QUERY_ROWS_MAX]
 
-    def runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
+    def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
         with self._lock:
             self._require_open()
             found = [row for row in self._runs.values() if not row.intent and same in (None, row.same)]
         return sorted(found, key=lambda row: (-row.updated, row.run))[:limit]
 
-    def forget_run(self, run: str) -> None:
-        with self.batch():
+    def delete_run(self, run: str) -> None:
+        with self.open_batch():
             if (run, b"") in self._runs:
                 self._undo.append((self._runs, (run, b""), self._runs.pop((run, b""))))
 
-    def raise_head(self, head: Head) -> Head:
+    def advance_head(self, head: Head) -> Head:
         key = (head.asset, head.coalition, head.partition)
-        with self.batch():
+        with self.open_batch():
             held = self._heads.get(key)
             if held is not None and held.generation >= head.generation:
                 return held
             self._set(self._heads, key, head)
         return head
 
-    def heads(
+    def list_heads(
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
         with self._lock:
@@ -524,10 +536,10 @@ class MemoryStore:
             ]
         return [head for _, head in sorted(found, key=lambda pair: pair[0])[: None if limit < 0 else limit]]
 
-    def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
-        return [head for head in self.heads(asset, coalition=coalition) if head.partition in partitions]
+    def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
+        return [head for head in self.list_heads(asset, coalition=coalition) if head.partition in partitions]
 
-    def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
+    def list_domain_heads(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
         with self._lock:
             self._require_open()
             found = [
@@ -538,13 +550,15 @@ class MemoryStore:
         return sorted(found, key=lambda head: (head.asset, head.partition))[:limit]
 
     def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
-        with self.batch():
+        with self.open_batch():
             for row in rows:
-                withheld_bytes(row)
+                encode_withheld_values(row)
                 key = (row.intent, row.asset, row.partition, row.obligation, row.column)
                 self._set(self._withheld, key, row)
 
-    def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, WithheldRow]]:
+    def list_withheld(
+        self, asset: str | None = None, *, skip: int, limit: int
+    ) -> list[tuple[int, WithheldRow]]:
         with self._lock:
             self._require_open()
             found = [
@@ -558,29 +572,29 @@ class MemoryStore:
         row = self._intents.get(intent)
         return row.updated if row is not None else 0
 
-    def forget_withheld(self, before: int) -> None:
-        with self.batch():
+    def erase_withheld_values(self, before: int) -> None:
+        with self.open_batch():
             for key, row in self._withheld.items():
                 if self._changed(row.intent) < before:
                     self._set(self._withheld, key, dataclasses.replace(row, values=()))
 
     def save_observation(self, row: ObservationRow) -> None:
-        with self.batch():
+        with self.open_batch():
             self._set(self._observations, (row.asset, row.reason), row)
 
-    def observations(self, asset: str | None = None) -> list[ObservationRow]:
+    def list_observations(self, asset: str | None = None) -> list[ObservationRow]:
         with self._lock:
             self._require_open()
             found = [row for row in self._observations.values() if asset in (None, row.asset)]
         return sorted(found, key=lambda row: (-row.updated, row.asset, row.reason))[:OBSERVATIONS_MAX]
 
-    def forget_observations(self, before: int) -> None:
-        newest = {(row.asset, row.reason) for row in self.observations() if row.updated >= before}
-        with self.batch():
+    def delete_old_observations(self, before: int) -> None:
+        newest = {(row.asset, row.reason) for row in self.list_observations() if row.updated >= before}
+        with self.open_batch():
             for key in self._observations.keys() - newest:
                 self._undo.append((self._observations, key, self._observations.pop(key)))
 
-    def maintain(self) -> None:
+    def checkpoint_wal(self) -> None:
         self._require_open()
 
     def close(self) -> None:

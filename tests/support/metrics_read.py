@@ -35,7 +35,7 @@ def http_get(address: str | tuple[str, int], request: str) -> tuple[int, str]:
 
 async def scraped(home: NodeDirectory) -> Series:
     """All series of a node that runs, read with the reader's token."""
-    token = home.token("reader").read_text().strip()
+    token = home.get_token_path("reader").read_text().strip()
     lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
     status, text = await trio.to_thread.run_sync(http_get, str(home.socket), "\r\n".join([*lines, "", ""]))
     assert status == 200

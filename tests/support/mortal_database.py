@@ -23,7 +23,12 @@ import pyarrow as pa
 
 from comity.node.client import NodeClient, PermittedOutput, StartRequest, StepResponse
 from comity.steps.lifecycle.starts import StartedOutput
-from comity.steps.lifecycle.versions import NewVersion, commit, read_back, stage
+from comity.steps.lifecycle.versions import (
+    NewVersion,
+    record_and_commit,
+    stage_versions,
+    verify_staged_versions,
+)
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import storage as duckdb_storage
 from comity.steps.storage.interfaces import AssetPartition
@@ -81,10 +86,10 @@ class Death:
 
 
 def do(path: Path, home: str, request: dict[str, Any]) -> None:
-    client = NodeClient.of_home(home)
+    client = NodeClient.from_directory(home)
     at, when = int(request["at"]), str(request["when"])
     connect = duckdb_connection._connect
-    actuate: Any = client.actuate
+    actuate: Any = client.record_materialization
     # Until the first of several partitions is recorded it is as with one.
     death = Death(at, when, actuate if len(request["partitions"]) > 1 else None)
 
@@ -104,11 +109,11 @@ def do(path: Path, home: str, request: dict[str, Any]) -> None:
         actuate = death.mortal(actuate)
     storage = duckdb_storage.DuckDBStorage(path, 2)
     answer = StepResponse("ab" * 32, "execute")
-    dying: Any = SimpleNamespace(actuate=actuate, discard=client.discard)
+    dying: Any = SimpleNamespace(actuate=actuate, discard=client.record_discard)
 
     def begun(output: PermittedOutput) -> StartedOutput:
         form = StartRequest(answer.intent, output.asset, output.partition)
-        return StartedOutput(dying, answer, output, client.start(form))
+        return StartedOutput(dying, answer, output, client.start_output(form))
 
     table = pa.table({"n": pa.array([request["number"]] * request["rows"], pa.int64())})
     versions = [
@@ -119,9 +124,9 @@ def do(path: Path, home: str, request: dict[str, Any]) -> None:
         )
         for each in request["partitions"]
     ]
-    stage(storage, versions)
-    read_back(storage, versions)
-    commit(storage, versions, 0, lambda _: None)
+    stage_versions(storage, versions)
+    verify_staged_versions(storage, versions)
+    record_and_commit(storage, versions, 0, lambda _: None)
 
 
 def in_child(path: Path, home: str, request: dict[str, Any]) -> int:

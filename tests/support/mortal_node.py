@@ -29,7 +29,7 @@ import trio
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import RequestHandler
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_home_contents, run_node
+from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_node_directory, run_node
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
 from comity.protocol.errors import DecodeError
@@ -71,11 +71,11 @@ class MortalStore(Store):
         super().__init__(path)
 
     @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
         outermost = not self._depth_of_batches
         self._depth_of_batches += 1
         try:
-            with super().batch(durable=durable):
+            with super().open_batch(durable=durable):
                 yield
                 if outermost:
                     self._pass("before")
@@ -90,10 +90,10 @@ class MortalStore(Store):
             if kind in self._kinds:
                 self._fate.at(f"{when} the commit of {kind}")
 
-    def _put(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
+    def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
         if own or record.header.kind == "vote":
             self._kinds.add(record.header.kind)
-        return super()._put(record, own=own)
+        return super()._put_record(record, own=own)
 
 
 class MortalTransport(Libp2pTransport):
@@ -150,7 +150,7 @@ def live(home: Path) -> None:
     def ready(readiness: NodeReadyInfo) -> None:
         say(ready=os.getpid(), **{k: str(v) for k, v in asdict(readiness).items()})
 
-    house = read_home_contents(NodeDirectory(home))
+    house = read_node_directory(NodeDirectory(home))
     configure_log(house.config.log_level, (home / "log").open("a", encoding="utf-8"))
 
     async def run() -> None:

@@ -41,7 +41,7 @@ def successor(
         genesis.body, **{"previous": before.id, "started": started, "members": members, **changes}
     )
     author = (signers or (NORTH,))[0]
-    record = world[author].owner.write("epoch", body, started, number=before.header.number + 1)
+    record = world[author].owner.create_record("epoch", body, started, number=before.header.number + 1)
     for name in sorted(signers or {*world.members, *(member.id for member in body.members)}):
         record = add_signature(record, key(name))
     return record
@@ -52,7 +52,7 @@ def commits(world: World, epoch: SignedRecord, members: Iterable[str], ballot: i
     successor_body: Any = decode_body(epoch)
     body = Commit(salt=NO_SALT, previous=successor_body.previous, ballot=ballot, epoch=epoch.id)
     authors = [replace(world[name].node, signer=key(f"{name}/node/n1"), authority=None) for name in members]
-    return [author.write("commit", body, START, subject=(epoch.id,)) for author in authors]
+    return [author.create_record("commit", body, START, subject=(epoch.id,)) for author in authors]
 
 
 def after_a_ballot() -> World:
@@ -61,7 +61,7 @@ def after_a_ballot() -> World:
     epoch = successor(world, START - 1, signers=three, certificate="ballot")
     for name, organization in world.members.items():
         if name != BOARD:
-            organization.holdings.adopt(epoch, commits=commits(world, epoch, three))
+            organization.holdings.adopt_epoch(epoch, commits=commits(world, epoch, three))
     return world
 
 
@@ -74,7 +74,7 @@ def after_two_ballots() -> tuple[Bundle, Roots]:
     world.members[EAST] = Organization(EAST, world.genesis.id, world.genesis)
     holdings = world[NORTH].holdings
     names = sorted((NORTH, SOUTH, INSTITUTE, EAST))
-    members = tuple(Member(name, (key(name).public,), (name,)) for name in names)
+    members = tuple(Member(name, (key(name).public_key,), (name,)) for name in names)
     nodes = {name: f"{name}/node/n1" for name in names}
     for started, signers, committing in (
         (START - 2_000, (NORTH, SOUTH, INSTITUTE, EAST), (NORTH, SOUTH, INSTITUTE)),
@@ -87,9 +87,9 @@ def after_two_ballots() -> tuple[Bundle, Roots]:
             signers=signers,
             certificate="ballot",
             members=members,
-            ballot_keys=tuple(key(nodes[name]).public for name in names),
+            ballot_keys=tuple(key(nodes[name]).public_key for name in names),
         )
-        holdings.adopt(epoch, commits=commits(world, epoch, committing, ballot=7))
+        holdings.adopt_epoch(epoch, commits=commits(world, epoch, committing, ballot=7))
         nodes[SOUTH] = f"{SOUTH}/node/n2"
     target = world[EAST].owner_policy(any_=("standing", START + YEAR))
     holdings.admit([target])

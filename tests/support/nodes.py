@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import trio
 
 from comity.gossip.transport import Peer
-from comity.node.access_checks.authorization import may_roll_back_to
+from comity.node.access_checks.authorization import can_roll_back_to
 from comity.node.core.core import CoalitionCore
 from comity.node.core.gossip_task import GossipTask
 from comity.node.core.identity import NodeIdentity
@@ -28,7 +28,7 @@ GOSSIP = True
 CATCH_UP_S = 30.0
 """Where messages are lost, it may take some rounds; a test that is about this looks for itself."""
 
-CALLBACKS = replace(DENY_ALL, can_roll_back_to=may_roll_back_to)
+CALLBACKS = replace(DENY_ALL, can_roll_back_to=can_roll_back_to)
 
 
 class TrioClock:
@@ -44,9 +44,9 @@ class TrioClock:
         return self._started
 
     def now(self) -> int:
-        return int(self.seconds())
+        return int(self.get_precise_time())
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         return START + self.monotonic()
 
     def monotonic(self) -> float:
@@ -129,8 +129,8 @@ async def running(
     nodes = {name: RunningNode(member, network, clock) for name, member in world.members.items()}
     for name, node in nodes.items():
         if knows is None or name in knows:
-            node.core.admit(world.common)
-            node.core.drain()
+            node.core.admit_records(world.common)
+            node.core.drain_outbox()
     for node in nodes.values():
         node.transport.set_peers([other.peer for other in nodes.values() if other is not node])
     async with trio.open_nursery() as nursery:
@@ -138,7 +138,7 @@ async def running(
             await nursery.start(node.run)
         # As an operator waits after a start: `comity node status --until quorum`.
         with trio.move_on_after(CATCH_UP_S):
-            await until(lambda: all(node.core.voter.votes(clock.now()) for node in nodes.values()))
+            await until(lambda: all(node.core.voter.is_ready_to_vote(clock.now()) for node in nodes.values()))
         yield nodes
         nursery.cancel_scope.cancel()
 
@@ -158,8 +158,8 @@ def still(world: World, name: str, store: MemoryStore | None = None) -> Coalitio
     core = CoalitionCore(
         identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
-    core.admit(world.common)
-    core.drain()
+    core.admit_records(world.common)
+    core.drain_outbox()
     return core
 
 
@@ -172,7 +172,7 @@ class Still:
     def now(self) -> int:
         return START
 
-    def seconds(self) -> float:
+    def get_precise_time(self) -> float:
         return float(START)
 
     def monotonic(self) -> float:

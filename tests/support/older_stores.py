@@ -8,14 +8,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from comity.node.store.tables import definitions
-from comity.protocol.bodies.control_changes import control_subject
+from comity.node.store.tables import iter_schema_statements
+from comity.protocol.bodies.control_changes import compute_control_subject
 
 
 def make_older(store: Path, schema: int) -> None:
     """Remove the tables that an older schema lacks from a closed store, and the beginnings of its logs."""
     with closing(sqlite3.connect(store)) as connection, connection:
-        begins = "FROM subjects WHERE subject = ?", (control_subject("log_begins"),)
+        begins = "FROM subjects WHERE subject = ?", (compute_control_subject("log_begins"),)
         for (row,) in connection.execute(f"SELECT row {begins[0]}", begins[1]).fetchall():
             ((index,),) = connection.execute(
                 "DELETE FROM records WHERE row = ? RETURNING own_index", (row,)
@@ -26,7 +26,7 @@ def make_older(store: Path, schema: int) -> None:
             )
             connection.execute("UPDATE records SET own_index = -own_index - 1 WHERE own_index < 0")
         connection.execute(f"DELETE {begins[0]}", begins[1])
-        for table in re.findall(r"CREATE TABLE (\w+)", "".join(definitions(schema))):
+        for table in re.findall(r"CREATE TABLE (\w+)", "".join(iter_schema_statements(schema))):
             connection.execute(f"DROP TABLE {table}")
         connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (str(schema),))
 

@@ -22,7 +22,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
@@ -118,16 +118,16 @@ class Organization:
             context=CONTEXT,
             wait_s=wait_s,
         )
-        return NodeClient.of_home(self.home).submit_step(form)
+        return NodeClient.from_directory(self.home).submit_step(form)
 
     def make(self, answer: StepResponse, subjects: SubjectSet | None = None) -> None:
         (output,) = answer.outputs
-        client = NodeClient.of_home(self.home)
-        started = client.start(StartRequest(answer.intent, output.asset))
+        client = NodeClient.from_directory(self.home)
+        started = client.start_output(StartRequest(answer.intent, output.asset))
         content = output.asset.encode()
-        index = send_index(client, started.start, "", subjects) if subjects is not None else ""
+        index = upload_subject_index(client, started.start, "", subjects) if subjects is not None else ""
         described = sha256(content).hex(), len(content), "text/csv"
-        client.actuate(
+        client.record_materialization(
             MaterializationRequest(answer.intent, started.start, output.asset, *described, subjects=index)
         )
 

@@ -69,7 +69,7 @@ async def ask_for_pooled(north: RunningHouse, **changes: Any) -> StepResponse:
 
 async def enter(screen: Screen, house: RunningHouse, role: Any = "operator") -> str:
     """Come in by a link, and open *Waiting*. Answers with the page's address."""
-    made = await house.ask(lambda client: client.page_link(), role)
+    made = await house.ask(lambda client: client.create_web_ui_link(), role)
     link = str(made["link"])
     await screen.do(lambda page: page.goto(link))
     # A tab that has the page already loads it again.

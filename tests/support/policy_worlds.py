@@ -17,7 +17,7 @@ from comity.attestation.policy.engine import (
     ContextFacts,
     PolicyFault,
     PolicyRequest,
-    evaluate,
+    evaluate_rules,
 )
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.outcome import Outcome
@@ -55,7 +55,7 @@ def with_context(**facts: Any) -> PolicyRequest:
 
 def outcome(rules: str, request: PolicyRequest = REQUEST) -> Outcome:
     """What a text says. A fault fails the test."""
-    said = evaluate(compile_rules(rules), request)
+    said = evaluate_rules(compile_rules(rules), request)
     assert isinstance(said, Outcome), said
     return said
 
@@ -178,7 +178,7 @@ def digest_of_many() -> str:
         for _ in range(6)
     ]
     for number in range(240):
-        said = evaluate(bundles[number % len(bundles)], any_request(source))
+        said = evaluate_rules(bundles[number % len(bundles)], any_request(source))
         assert not isinstance(said, PolicyFault), said
         total.update(encode(said))
     return total.hexdigest()

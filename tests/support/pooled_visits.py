@@ -2,7 +2,7 @@
 
 from comity.protocol.pooling.aggregates import AggregateRow, Count, SiteResponse
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.steps.pooling.compiler import compile_question
+from comity.steps.pooling.compiler import compile_pooled_query
 
 VISITS = TableTerms(
     "visits",
@@ -24,7 +24,7 @@ VISITS = TableTerms(
 
 
 def compiled(sql):
-    return compile_question(sql, [VISITS])
+    return compile_pooled_query(sql, [VISITS])
 
 
 def answers(question, *sites):

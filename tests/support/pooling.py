@@ -82,4 +82,4 @@ def asked(site: Member, table: str) -> dict:
 
 
 def roots(member: Member) -> Path:
-    return NodeDirectory(member.home).coalitions()[-1].roots
+    return NodeDirectory(member.home).list_coalitions()[-1].roots

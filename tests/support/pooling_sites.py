@@ -11,10 +11,10 @@ import msgspec
 import numpy as np
 
 from comity.protocol.pooling.aggregates import Bins, Cell, Count, SiteResponse, Sum
-from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
+from comity.protocol.pooling.response_validation import decode_site_response, require_poolable_response
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.steps.pooling.compiler import compile_question
-from comity.steps.pooling.disclosure_checks import ResponseDraft, draft_answer
+from comity.steps.pooling.compiler import compile_pooled_query
+from comity.steps.pooling.disclosure_checks import ResponseDraft, draft_response
 from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import DataCut, SiteTable
 from comity.steps.tables.pandas_types import pa
@@ -98,18 +98,18 @@ class Site:
 
     def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> ResponseDraft:
         terms = self.table.terms
-        plan = compile_question(sql, [terms]).plan
-        draft = draft_answer(
+        plan = compile_pooled_query(sql, [terms]).plan
+        draft = draft_response(
             self.table, plan, terms.least_group, None if lost else self.memory, let_go=let_go
         )
-        require_fitting(terms, plan, decode_answer_file(msgspec.json.encode(draft.answer)))
+        require_poolable_response(terms, plan, decode_site_response(msgspec.json.encode(draft.answer)))
         return draft
 
     def answer(self, sql: str, **options: bool) -> SiteResponse:
         draft = self.draft(sql, **options)
         self.asked += 1
-        self.memory.hold(str(self.asked), draft.entry)
-        assert self.memory.commit(str(self.asked))
+        self.memory.save_draft(str(self.asked), draft.entry)
+        assert self.memory.commit_draft(str(self.asked))
         return draft.answer
 
     def ask(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:

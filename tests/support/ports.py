@@ -6,7 +6,7 @@ import itertools
 import os
 import secrets
 
-from comity.node.node_dir.address import bind_problem
+from comity.node.node_dir.address import find_bind_problem
 
 PORTS = range(10_000, 14_000)
 """Below the ports that Comity chooses, and those that the system assigns to any program at any time."""
@@ -20,6 +20,8 @@ _numbers = itertools.count(secrets.randbelow(len(_own)))
 def free_ports(count: int) -> list[int]:
     """Ports that nobody listens on at this moment. No other worker gets them, and no call that follows soon."""
     tried = (_own[number % len(_own)] for number in itertools.islice(_numbers, len(_own)))
-    ports = list(itertools.islice((port for port in tried if not bind_problem("127.0.0.1", port)), count))
+    ports = list(
+        itertools.islice((port for port in tried if not find_bind_problem("127.0.0.1", port)), count)
+    )
     assert len(ports) == count, "too few ports are free"
     return ports

@@ -9,8 +9,8 @@ import pytest
 import comity
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.steps.engines.connections import opened
-from comity.steps.engines.publishing import PublishResult, publish, require_publishable
+from comity.steps.engines.connections import open_table
+from comity.steps.engines.publishing import PublishResult, publish_query, require_publishable
 from comity.steps.tables.formats import UnwritableError
 from warehouses import Warehouse
 
@@ -30,9 +30,9 @@ def pseudonyms(column: str) -> PermittedOutput:
 def written(warehouse: Warehouse, sql: str, permit=WHOLE, *, name: Any = "t", parts=None) -> PublishResult:
     """Do what a step does before and after its work."""
     table = warehouse.table(name) if isinstance(name, str) else comity.Table(name, warehouse.connection)
-    with opened(table, "out") as target:
+    with open_table(table, "out") as target:
         require_publishable(target, permit, parts or {"": {}})
-        return publish(target, warehouse.query(sql), permit, parts or {"": {}})
+        return publish_query(target, warehouse.query(sql), permit, parts or {"": {}})
 
 
 def refusal(warehouse: Warehouse, sql: str, permit=WHOLE, **options: Any) -> str:

@@ -7,10 +7,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from comity.attestation.evaluation.lineage import VerifiedInput
-from comity.attestation.evaluation.recognition import translated
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.evaluation.recognition import translate_state
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.attestation.state_machines.voucher_planning import PendingVoucher, VoucherPlanner
-from comity.attestation.state_machines.voucher_signing import decline_of, vouched_state, word_on
+from comity.attestation.state_machines.voucher_signing import (
+    build_vouched_state,
+    find_reason_to_decline,
+    sign_voucher_statement,
+)
 from comity.protocol.bodies.execution import (
     Crossing,
     MaterializationRecord,
@@ -20,7 +24,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import AssetRule, Recognition
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.vouchers import VoucherCandidate, origin_of
+from comity.protocol.decision_inputs.vouchers import VoucherCandidate, compute_origin_digest
 from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from world import RULES, START, Organization, World, policy_body
@@ -55,13 +59,13 @@ def answer_of(member: Organization, request: VoucherRequestFrame, now: int) -> P
     """What a member's node answers a carrier."""
     member.holdings.admit(map(decode_record, request.records))
     count = sum(len(crossing.versions) for crossing in request.crossings)
-    reply = decline_of(member.holdings, request.statement, request.crossings, now) or word_on(
-        member.node, request.statement, count, now
-    )
+    reply = find_reason_to_decline(
+        member.holdings, request.statement, request.crossings, now
+    ) or sign_voucher_statement(member.node, request.statement, count, now)
     return (
         reply
         if isinstance(reply, DeclineFrame)
-        else RecordsFrame((reply.encoded(), member.certificate.encoded()))
+        else RecordsFrame((reply.to_bytes(), member.certificate.to_bytes()))
     )
 
 
@@ -84,12 +88,20 @@ class Border:
         """Versions that are alike, as they cross into an asset of the carrier."""
         holdings, above = self.lower[self.name].holdings, self.upper[self.name].holdings
         for version in versions:
-            holdings.admit(certificate_records(self.lower[version.header.member].holdings, version.id))
+            holdings.admit(
+                collect_verification_records(self.lower[version.header.member].holdings, version.id)
+            )
         made = holdings.get(versions[0].id, MaterializationRecord)
-        state = vouched_state(holdings, holdings.governance(), VerifiedInput(made, made.header.governance))
+        state = build_vouched_state(
+            holdings, holdings.get_governance(), VerifiedInput(made, made.header.governance)
+        )
         ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
-        here = translated(state, above.governance().recognitions(START)[lower], above.epoch.members)
-        crossing = Crossing(origin_of(self.upper.genesis.id, ids), here, vouched=VouchedState(lower, state))
+        here = translate_state(
+            state, above.get_governance().get_active_recognitions(START)[lower], above.epoch.members
+        )
+        crossing = Crossing(
+            compute_origin_digest(self.upper.genesis.id, ids), here, vouched=VouchedState(lower, state)
+        )
         return crossing, VoucherCandidate(ids, state, f"{self.name}/{asset}", "care")
 
     def intent(self, *crossings: Crossing, asset: str = "shared/regional", **changes: Any) -> SignedRecord:
@@ -110,7 +122,7 @@ class Border:
         for member in sorted(self.lower.members.keys() - set(down)):
             request = collection.request
             while request is not None and not collection.is_complete:
-                request = collection.take(member, answer_of(self.lower[member], request, now))
+                request = collection.handle_response(member, answer_of(self.lower[member], request, now))
         return collection
 
     def carry(
@@ -118,10 +130,12 @@ class Border:
     ) -> list[SignedRecord]:
         """One round of the carrier. Every member above gets what it publishes. Returns the new vouchers."""
         carrier, vouchers = self.carrier, []
-        looked = carrier.look(crossings, now)
-        self.upper.tell(*carrier.newer_epochs(now), *carrier.to_take_back(looked, now))
-        for collection in carrier.plan(looked, now):
+        looked = carrier.check_crossings(crossings, now)
+        self.upper.tell(
+            *carrier.list_unpublished_epochs(now), *carrier.build_voucher_revocations(looked, now)
+        )
+        for collection in carrier.plan_vouchers(looked, now):
             if self.fill(collection, now, down).is_complete:
-                self.upper.tell(*(said := carrier.voucher(collection, now)))
+                self.upper.tell(*(said := carrier.assemble_voucher(collection, now)))
                 vouchers.append(said[-1])
         return vouchers

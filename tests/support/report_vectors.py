@@ -12,7 +12,7 @@ import trio
 from structlog.testing import capture_logs
 
 from audited import month, rows_of, sign_again, signed_again
-from comity.attestation.bundles.roots import fingerprint, parse_roots
+from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
 from comity.node.audit.statement import FORM
 from comity.node.audit.wording import load_wording
 from command_line import comity
@@ -144,7 +144,7 @@ def write(out):
         with short_folder() as place, capture_logs():
             for name, change, folder, options in reports(place):
                 shutil.make_archive(str(out / name), "zip", folder)
-                pin = fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
+                pin = compute_roots_fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
                 vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
                 vectors.append(vector | {"result": result_of(out, vector)})
     for name, value in (("expected", vectors), ("wording", list_wording(FORM))):

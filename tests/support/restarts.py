@@ -22,19 +22,19 @@ from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.outgoing import OutgoingRecords, OutgoingVoteRequest, ScheduledWakeup
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
-from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.frames import (
     OfferFrame,
     VoteFrame,
     VoteRequestFrame,
-    decode_answer,
     decode_request,
+    decode_response,
 )
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
@@ -136,7 +136,7 @@ class Town:
         for name in self.world.members:
             self.stores[name] = MortalStore(lambda name=name: self.boundary(name))
             self.cores[name] = self.core(name, START - 3600)
-            self.at(name, lambda core: core.admit(self.world.common))
+            self.at(name, lambda core: core.admit_records(self.world.common))
         self._begun = True
         names = sorted(self.world.members)
         self._deaf: list[tuple[str, str, float, float]] = []
@@ -213,7 +213,7 @@ class Town:
             return None
         try:
             result = call(core)
-            left = core.drain()
+            left = core.drain_outbox()
         except Killed:
             self.count("killed")
             self.die(name, "power" if self._random.random() < self.storm.power else "kill")
@@ -247,8 +247,8 @@ class Town:
             self._behind[name] = BACK_S if not self._behind[name] else 0
         behind = self._behind[name]
         self.cores[name] = self.core(name, int(self.time[0]) - behind, behind)
-        self.at(name, lambda core: core.admit(self.world.common))
-        self.at(name, lambda core: core.resume())
+        self.at(name, lambda core: core.admit_records(self.world.common))
+        self.at(name, lambda core: core.resume_intents())
         if self.stormy:
             self.tempt(name)
 
@@ -258,14 +258,14 @@ class Town:
             asker, (intent,) = item.ask.header.member, item.ask.header.subject
             if self.time[0] - at <= REPLAY_S and asker != name and intent in self._disputed():
                 said = self.world[asker].observe(intent, "disputed")
-                self.at(name, lambda core, observation=said: core.admit([observation]))
-                self.replay(name, item.frame(), asker)
+                self.at(name, lambda core, observation=said: core.admit_records([observation]))
+                self.replay(name, item.to_frame(), asker)
 
     def _disputed(self) -> set[bytes]:
         """The intents that their own organization disputes, as far as anybody filed them."""
         found: set[bytes] = set()
         for store in self.stores.values():
-            for record in store.of_kind("intent"):
+            for record in store.find_by_kind("intent"):
                 body = decode_body(record)
                 if isinstance(body, Intent) and body.classes[0].asset.endswith("/disputed"):
                     found.add(record.id)
@@ -305,11 +305,11 @@ class Town:
 
                 def wake() -> None:
                     if life == self._lives[name]:
-                        self.at(name, lambda core: core.tick())
+                        self.at(name, lambda core: core.process_timers())
 
                 self.later(at + self._behind[name] - self.time[0], wake)
             case OutgoingVoteRequest():
-                self.hear(name, item.frame())
+                self.hear(name, item.to_frame())
                 self._asked.append((self.time[0], item))
                 for member in item.members:
                     if life == self._lives[name] and self.lives_on(name):
@@ -323,12 +323,12 @@ class Town:
                 pass
 
     def ask(self, name: str, member: str, item: OutgoingVoteRequest) -> None:
-        life, frame = self._lives[name], item.frame()
+        life, frame = self._lives[name], item.to_frame()
         if member == name:
 
             def own() -> None:
                 if life == self._lives[name]:
-                    self.at(name, lambda core: core.vote_for_self(item))
+                    self.at(name, lambda core: core.vote_on_own_request(item))
 
             self.later(0.0, own)
             return
@@ -337,7 +337,7 @@ class Town:
             answer = self.answer(member, frame, name)
             if answer is not None and self.lives_on(member):
                 self.hear_answer(member, answer)
-                receive = lambda core: core.receive_answer(member, item.ask.id, answer)  # noqa: E731
+                receive = lambda core: core.receive_vote_response(member, item.ask.id, answer)  # noqa: E731
                 self.send(member, name, lambda: self.at(name, receive), lives=life)
 
         self.send(name, member, arrive)
@@ -355,13 +355,13 @@ class Town:
         self.answer(member, frame, sender)
 
     def answer(self, member: str, frame: bytes, sender: str) -> bytes | None:
-        answer = self.at(member, lambda core: answer_peer(core, frame, sender))
+        answer = self.at(member, lambda core: handle_peer_request(core, frame, sender))
         if isinstance(answer, RequestWithRecords):
             brought = answer
-            self.at(member, lambda core: core.admit(map(decode_record, brought.records)))
+            self.at(member, lambda core: core.admit_records(map(decode_record, brought.records)))
             if brought.answer is not None:
                 return brought.answer
-            answer = self.at(member, lambda core: answer_peer(core, frame, sender, admitted=True))
+            answer = self.at(member, lambda core: handle_peer_request(core, frame, sender, admitted=True))
         return answer if isinstance(answer, bytes) else None
 
     def hear(self, name: str, frame: bytes) -> None:
@@ -373,7 +373,7 @@ class Town:
                 self.note(name, decode_record(data))
 
     def hear_answer(self, name: str, payload: bytes) -> None:
-        answer = decode_answer(payload)
+        answer = decode_response(payload)
         if isinstance(answer, VoteFrame):
             self.note(name, decode_record(answer.vote))
 
@@ -404,7 +404,7 @@ class Town:
             if (name, asset) in self.made or (name, asset) in self.refused:
                 return
             self.later(self._random.uniform(1.0, 3.0) * (1 if self.stormy else 5), look)
-            answer = self.at(name, lambda core: decisions.submit(core, form, defaults))
+            answer = self.at(name, lambda core: decisions.submit_step(core, form, defaults))
             if answer is not None and answer.outcome == "refuse":
                 self.refused.add((name, asset))
             elif answer is not None and answer.outputs:
@@ -414,13 +414,13 @@ class Town:
 
     def work(self, name: str, asset: str, intent: str) -> None:
         try:
-            begun = self.at(name, lambda core: starts.start(core, StartRequest(intent, asset, "")))
+            begun = self.at(name, lambda core: starts.record_start(core, StartRequest(intent, asset, "")))
             if begun is None:
                 return
             self.see_stored(name, bytes.fromhex(begun.start))
             content = sha256(f"{begun.start} at {self.time[0]}".encode()).hex()
             form = MaterializationRequest(intent, begun.start, asset, content, 7, "text/csv")
-            done = self.at(name, lambda core: materializations.actuate(core, form))
+            done = self.at(name, lambda core: materializations.record_materialization(core, form))
         except RequestRefusedError as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # Made, and the answer was lost as the node died.
@@ -444,7 +444,7 @@ class Town:
                 said = self.world[name].observe(intent, "disputed")
                 for member in sorted(self.world.members):
                     if self._random.random() < 0.5:
-                        self.at(member, lambda core, observation=said: core.admit([observation]))
+                        self.at(member, lambda core, observation=said: core.admit_records([observation]))
 
         self.later(at, look)
 
@@ -458,18 +458,18 @@ class Town:
             assert core is not None, f"{name} never came back"
             store = self.stores[name]
             for kept in (name, f"{name} for good"):
-                lost = self.onlooker.promised.get(kept, set()) - store.holds(
+                lost = self.onlooker.promised.get(kept, set()) - store.find_existing_ids(
                     self.onlooker.promised.get(kept, set())
                 )
                 assert not lost, f"{name} sent what it does not hold: {len(lost)} records"
             for kind in ("vote", "ask", "start", "actuation"):
-                for record in store.of_kind(kind):
+                for record in store.find_by_kind(kind):
                     self.onlooker.see(record)
-            assert core.holdings.state.of_kind("misbehaviour") == [], (
+            assert core.holdings.state.list_by_kind("misbehaviour") == [], (
                 "somebody was shown to contradict itself"
             )
             for kind, rounds in (("permit", permits), ("refusal", refusals)):
-                for record in store.of_kind(kind):
+                for record in store.find_by_kind(kind):
                     body: Any = decode_body(record)
                     rounds.add((body.intent, body.t))
                     if kind == "permit":
@@ -482,8 +482,8 @@ class Town:
         slots: dict[Any, bytes] = {}
         for core in self.cores.values():
             assert core is not None
-            for record in core.store.of_kind("actuation"):
+            for record in core.store.find_by_kind("actuation"):
                 held = core.holdings.get(record.id)
-                slot = slot_of(held) if held is not None else None
+                slot = get_version_slot(held) if held is not None else None
                 if slot is not None:
                     assert slots.setdefault(slot, record.id) == record.id, f"two actuations of {slot}"

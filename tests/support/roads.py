@@ -65,14 +65,14 @@ class Site:
         self._scope.cancel()
         await self._stopped.wait()
 
-    async def ask(self, other: Site, payload: bytes, timeout_s: float = DEADLINE_S) -> bytes:
+    async def request_cosignature(self, other: Site, payload: bytes, timeout_s: float = DEADLINE_S) -> bytes:
         return await self.transport.request(other.name, payload, timeout_s=timeout_s)
 
     async def sees(self, other: Site, *, up: bool = True) -> None:
         """Wait until the other is connected, or is not."""
         events = self.transport.subscribe()
         with trio.fail_after(DEADLINE_S):
-            while (other.name in self.transport.connected()) != up:
+            while (other.name in self.transport.get_connected_peers()) != up:
                 await events.receive()
         events.close()
 

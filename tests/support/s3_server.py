@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 import fsspec
 from moto.server import ThreadedMotoServer
 
-from comity.node.dev.processes import end_processes, environment, start_process
+from comity.node.dev.processes import build_child_env, start_process, stop_processes
 from ports import free_ports
 from waiting import Wait
 
@@ -68,13 +68,13 @@ def s3_process(folder: Path) -> Generator[dict[str, Any]]:
     """As `s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
     (port,), log, wait = free_ports(1), folder / "moto.log", Wait(60)
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
-    child = start_process("moto", command, log, environment())
+    child = start_process("moto", command, log, build_child_env())
     try:
         while "Running on" not in log.read_text():
             wait.pause(log.read_text())
         yield _options(port)
     finally:
-        end_processes([child])
+        stop_processes([child])
 
 
 def _options(port: int) -> dict[str, Any]:

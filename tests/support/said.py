@@ -8,7 +8,7 @@ from typing import Any
 from comity.attestation.authority.signing import SigningKey, sign_record
 from comity.protocol.bodies.governance import Epoch, Member
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import sha256
 
 MEMBER = "clinic-north.example"
@@ -33,7 +33,7 @@ def say(
             v=1,
             kind=kind,
             key=key.key_id,
-            body=body_reference(body),
+            body=build_body_reference(body),
             coalition=coalition,
             subject=tuple(sorted(subject)),
             **fields,
@@ -51,7 +51,7 @@ def epoch_body(members: Iterable[tuple[str, SigningKey]], *, previous: bytes | N
         started=1_000,
         certificate="unanimous",
         members=tuple(
-            Member(id=name, keys=(key.public,), namespaces=(name,)) for name, key in sorted(members)
+            Member(id=name, keys=(key.public_key,), namespaces=(name,)) for name, key in sorted(members)
         ),
         suites=("ed25519",),
         engines=(sha256(b"engine"),),
@@ -79,7 +79,7 @@ def say_epoch(
         key=key.key_id,
         at=1_000 + number,
         realm="production",
-        body=body_reference(body),
+        body=build_body_reference(body),
         coalition=coalition,
         number=number,
     )

@@ -82,6 +82,6 @@ def sealed_study(here: Studies, text: str = SEALED, rules: str = "", *others: Me
 def keys_for(member: Member, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
     """The keys that a program with the bridge's token gets under a permit."""
     own = KeyUnwrapper()
-    said = member.bridge.keys(KeysRequest(Recipient(own.public), answer.intent, [asset]))
+    said = member.bridge.fetch_keys(KeysRequest(Recipient(own.public), answer.intent, [asset]))
     assert not said.waits_for
     return {heading: key for each in said.wrapped for heading, key in own.unwrap(each).items()}

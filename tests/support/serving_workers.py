@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from api_calls import SOLO, equip
-from comity.node.client import WorkerAccess, worker_access
+from comity.node.client import WorkerAccess, read_worker_access
 from comity.node.node_dir.config import read_config, write_config
 from command_line import comity
 from houses import RunningHouse, found, street
@@ -31,7 +31,7 @@ class Served:
         words = ("worker", "issue", name, *patterns, *more, "--home", self.house.home.path, "--json")
         # The command asks the node, which runs in this thread.
         said = await trio.to_thread.run_sync(lambda: comity(*words))
-        access = worker_access(said.json["variables"])
+        access = read_worker_access(said.json["variables"])
         assert access is not None
         return access
 

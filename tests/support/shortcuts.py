@@ -34,7 +34,9 @@ def take_shortcuts() -> None:
     _read_records_once()
     _list_own_sources_once()
     # A node remembers two coalition files, and a test has many nodes in one process.
-    coalition_file._parsed = functools.lru_cache(32)(coalition_file._parsed.__wrapped__)
+    coalition_file._parse_coalition_file_cached = functools.lru_cache(32)(
+        coalition_file._parse_coalition_file_cached.__wrapped__
+    )
     cedarpy.policies_to_json_str = functools.lru_cache(1_024)(cedarpy.policies_to_json_str)
     # Ed25519 is deterministic, and all nodes of a test check the same records. A failed check is not remembered.
     for name in ("crypto_sign", "crypto_sign_open"):
@@ -42,9 +44,9 @@ def take_shortcuts() -> None:
 
 
 def _pass_over_loaded_modules() -> None:
-    loaded, is_installed = measurement.module_files(), loaded_files.is_installed
+    loaded, is_installed = measurement.get_loaded_module_files(), loaded_files.is_installed
     own = frozenset(itertools.filterfalse(is_installed, loaded))
-    own_names = [each for each in caller._loaded_names() if str(each.get("__file__")) in own]
+    own_names = [each for each in caller._list_loaded_module_globals() if str(each.get("__file__")) in own]
     # The table of modules keeps their order, so all that are loaded later follow this one.
     last = sys.modules[_LAST] = ModuleType(_LAST)
     with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
@@ -62,11 +64,11 @@ def _pass_over_loaded_modules() -> None:
             return files_until(len(sys.modules), next(reversed(sys.modules.values())))
         return files_until(0, object())
 
-    measurement.module_files = sources.module_files = lambda: with_own(later_files())
-    loaded_files.module_files = lambda: without(later_files(), loaded)
-    caller._loaded_names = lambda: own_names + later_names()
+    measurement.get_loaded_module_files = sources.get_loaded_module_files = lambda: with_own(later_files())
+    loaded_files.get_loaded_module_files = lambda: without(later_files(), loaded)
+    caller._list_loaded_module_globals = lambda: own_names + later_names()
     # Earlier tests have left their modules in the process.
-    caller._running_files = lambda _: set()
+    caller._list_running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
 
 
@@ -77,9 +79,12 @@ def _list_own_sources_once() -> None:
         remembered = functools.cache(read)
         return lambda path: (remembered if f"{path}/".startswith(_TESTS) else read)(path)
 
-    sources._entries, sources._below = once(sources._entries), once(sources._below)
-    imported_by, clone = loaded_files._imported_by, f"{Path(_TESTS).parent}/"
-    loaded_files._imported_by = once(
+    sources._list_folder, sources._list_code_files = (
+        once(sources._list_folder),
+        once(sources._list_code_files),
+    )
+    imported_by, clone = loaded_files._find_project_imports, f"{Path(_TESTS).parent}/"
+    loaded_files._find_project_imports = once(
         lambda path: {
             file for file in imported_by(path) if file.startswith(clone) or not path.startswith(_TESTS)
         }
@@ -90,7 +95,7 @@ def _list_own_sources_once() -> None:
 
 
 def _read_records_once() -> None:
-    record_digest, environment = measurement._record_digest, os.path.realpath(sys.prefix) + os.sep
+    record_digest, environment = measurement._hash_record_file, os.path.realpath(sys.prefix) + os.sep
 
     @functools.cache
     def read(record: Path, name: str, place: str) -> tuple[bytes, measurement._InstallDirectory]:
@@ -105,4 +110,4 @@ def _read_records_once() -> None:
         installed.doubted |= seen.doubted
         return digest
 
-    measurement._record_digest = remembered
+    measurement._hash_record_file = remembered

@@ -9,7 +9,7 @@ import msgspec
 from comity.protocol.exchange.sidecar import Sidecar
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import assemble, body_reference, encode_header
+from comity.protocol.serialization.envelope import assemble_record, build_body_reference, encode_header
 from comity.protocol.serialization.identifiers import sha256
 from specimens import digest, specimens
 
@@ -27,8 +27,8 @@ def sidecar(generation: int, content: bytes | None = None, *, coalition: str = "
         held = msgspec.structs.replace(body.content, digest=sha256(content), size=len(content), bound_by=None)
         body = msgspec.structs.replace(body, content=held)
     body_bytes = encode(msgspec.structs.replace(body, generation=generation))
-    header = msgspec.structs.replace(made.header, body=body_reference(body_bytes))
+    header = msgspec.structs.replace(made.header, body=build_body_reference(body_bytes))
     if coalition:
         header = msgspec.structs.replace(header, coalition=digest(coalition))
-    record = assemble(encode_header(header), body_bytes, made.signatures)
-    return encode(Sidecar(actuation=record.id, records=(specimens()["permit"].encoded(), record.encoded())))
+    record = assemble_record(encode_header(header), body_bytes, made.signatures)
+    return encode(Sidecar(actuation=record.id, records=(specimens()["permit"].to_bytes(), record.to_bytes())))

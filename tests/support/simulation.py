@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.tally import full_extents
+from comity.attestation.evaluation.tally import compute_full_extents
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.requester import (
     Event,
@@ -34,7 +34,13 @@ from comity.attestation.state_machines.requester import (
 )
 from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Permit, Refusal, Vote
-from comity.protocol.bodies.outcome import Outcome, OutcomeKind, execute, extent_within, supports
+from comity.protocol.bodies.outcome import (
+    Outcome,
+    OutcomeKind,
+    build_execute_outcome,
+    is_extent_within,
+    supports_claim,
+)
 from comity.protocol.serialization.envelope import SignedRecord
 from world import START, Organization, World
 
@@ -193,7 +199,7 @@ class Simulation:
         permits: dict[tuple[bytes, int], Permit] = {}
         refusals: dict[tuple[bytes, int], Refusal] = {}
         for organization in self.world.members.values():
-            for tracked in organization.requester.tracked_intents():
+            for tracked in organization.requester.list_tracked_intents():
                 if tracked.permit is not None:
                     permits[tracked.intent.id, tracked.permit.body.t] = tracked.permit.body
                     check_permit(tracked.permit.body, organization.holdings)
@@ -217,8 +223,8 @@ def check_permit(body: Permit, holdings: RecordSet) -> None:
         for vote_body in voters.values():
             own = vote_body.judgements[claim.index].outcome
             assert claim.mode.rank <= own.mode.rank, "a mode above a supporter's own"
-            assert extent_within(claim.extent, own.extent), "an extent beyond a supporter's own"
-            assert supports(own, claim.outcome())
+            assert is_extent_within(claim.extent, own.extent), "an extent beyond a supporter's own"
+            assert supports_claim(own, claim.to_outcome())
         assert set(claim.live) <= set(voters), "a live owner did not vote"
 
 
@@ -227,7 +233,7 @@ def check_permit(body: Permit, holdings: RecordSet) -> None:
 
 def yes_man(simulation: Simulation, organization: Organization, vote: SignedRecord) -> list[SignedRecord]:
     """Says execute to everything, whatever was judged."""
-    return [_rewrite(organization, vote, execute)]
+    return [_rewrite(organization, vote, build_execute_outcome)]
 
 
 def naysayer(simulation: Simulation, organization: Organization, vote: SignedRecord) -> list[SignedRecord]:
@@ -264,7 +270,7 @@ def _rewrite(
     assert intent is not None
     judgements = tuple(
         msgspec.structs.replace(judgement, outcome=outcome(full))
-        for judgement, full in zip(body.judgements, full_extents(intent.body), strict=True)
+        for judgement, full in zip(body.judgements, compute_full_extents(intent.body), strict=True)
     )
     bent = msgspec.structs.replace(body, judgements=judgements, salt=NO_SALT)
-    return organization.node.write("vote", bent, body.t, subject=(body.intent,))
+    return organization.node.create_record("vote", bent, body.t, subject=(body.intent,))

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comity.steps.evidence.tpm import ENDORSEMENT_KEYS, PASSWORD, connected, sized
+from comity.steps.evidence.tpm import ENDORSEMENT_KEYS, PASSWORD, connect_to_tpm, encode_sized_buffer
 from machine_tools import cannot
 from made_tpm import ROOT, Root
 
@@ -38,8 +38,8 @@ class SoftwareTpm:
         return f"tpm2:{self.path}"
 
     def extend(self, register: int, digest: bytes) -> None:
-        with connected(self.path) as tpm:
-            tpm.call(PCR_EXTEND, [register], struct.pack(">IH", 1, 0xB) + digest, PASSWORD)
+        with connect_to_tpm(self.path) as tpm:
+            tpm.execute_command(PCR_EXTEND, [register], struct.pack(">IH", 1, 0xB) + digest, PASSWORD)
 
 
 @contextmanager
@@ -102,22 +102,26 @@ def _certify(path: Path, maker: str, model: str, *, elliptic: bool, persistent: 
     """Do what a maker does: derive the endorsement key, and write its certificate, padded as on some chips."""
     index = ((0x1C00002, 0x1C0000A), (0x1C00012, 0x1C00014))[high][elliptic]
     stored, template, sizes = ENDORSEMENT_KEYS[index]
-    with connected(path) as tpm:
-        handle, public = tpm.primary(template + b"".join(sized(bytes(size)) for size in sizes))
+    with connect_to_tpm(path) as tpm:
+        handle, public = tpm.create_primary_key(
+            template + b"".join(encode_sized_buffer(bytes(size)) for size in sizes)
+        )
         if elliptic:
             point = b"\4" + public[-66:-34] + public[-32:]
             key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
         else:
             key = rsa.RSAPublicNumbers(65537, int.from_bytes(public[-256:])).public_key()
         if persistent:
-            tpm.call(EVICT_CONTROL, [OWNER, handle], stored.to_bytes(4), PASSWORD)
+            tpm.execute_command(EVICT_CONTROL, [OWNER, handle], stored.to_bytes(4), PASSWORD)
         certificate = ROOT.endorsing(key, maker, model)
     store(path, index, certificate.ljust(1000, b"\xff"))
     return certificate
 
 
 def store(path: Path, index: int, data: bytes) -> None:
-    with connected(path) as tpm:
+    with connect_to_tpm(path) as tpm:
         space = struct.pack(">IHIHH", index, 0xB, 0x42072001, 0, len(data))
-        tpm.call(NV_DEFINE_SPACE, [PLATFORM], sized(b"") + sized(space), PASSWORD)
-        tpm.call(NV_WRITE, [PLATFORM, index], sized(data) + bytes(2), PASSWORD)
+        tpm.execute_command(
+            NV_DEFINE_SPACE, [PLATFORM], encode_sized_buffer(b"") + encode_sized_buffer(space), PASSWORD
+        )
+        tpm.execute_command(NV_WRITE, [PLATFORM, index], encode_sized_buffer(data) + bytes(2), PASSWORD)

@@ -79,7 +79,7 @@ from comity.protocol.decision_inputs.vouchers import (
 )
 from comity.protocol.pooling.records import Offer, PooledQuery
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
-from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import sha256
 
 T0 = 1_800_000_000
@@ -125,7 +125,7 @@ class Pen:
             key=key(self.name).key_id,
             at=at,
             realm="production",
-            body=body_reference(body_bytes),
+            body=build_body_reference(body_bytes),
             authority=self.authority,
             coalition=self.coalition,
             scopes=(self.coalition,) if self.coalition is not None else (),
@@ -199,7 +199,7 @@ def genesis_body() -> Epoch:
         started=T0 - YEAR,
         certificate="unanimous",
         members=tuple(
-            Member(id=name, keys=(key(name).public,), namespaces=(name,)) for name in (NORTH, SOUTH)
+            Member(id=name, keys=(key(name).public_key,), namespaces=(name,)) for name in (NORTH, SOUTH)
         ),
         suites=("ed25519",),
         engines=(digest("engine"),),
@@ -238,7 +238,7 @@ def certificate(member: str, coalition: bytes) -> SignedRecord:
     body = NodeCertificate(
         salt=SALT,
         node=f"spiffe://{member}/node/n1",
-        key=key(f"{member}/node/n1").public,
+        key=key(f"{member}/node/n1").public_key,
         transport_key=digest(f"transport key {member}"),
         not_before=T0 - YEAR,
         not_after=T0 + YEAR,
@@ -258,7 +258,7 @@ def _governance(made: dict[str, SignedRecord], owner: Pen) -> None:
         salt=SALT,
         subject=f"spiffe://{NORTH}/operator/7f3a",
         subject_kind="person",
-        key=key(f"{NORTH}/operator/7f3a").public,
+        key=key(f"{NORTH}/operator/7f3a").public_key,
         classes=("health/data-steward",),
         actions=("approve", "materialize"),
         assets=("north.example/**",),
@@ -410,7 +410,7 @@ def _decided(made: dict[str, SignedRecord], nodes: Mapping[str, Pen]) -> None:
         MisbehaviorProof(
             salt=SALT,
             rule="two_votes",
-            records=tuple(r.encoded() for r in sorted((made["vote"], contrary), key=lambda r: r.id)),
+            records=tuple(r.to_bytes() for r in sorted((made["vote"], contrary), key=lambda r: r.id)),
         ),
         T0 + 12,
         subject=tuple(sorted((made["vote"].id, contrary.id))),

@@ -45,16 +45,18 @@ async def submit(node: RunningNode, world: World, form: StepRequest) -> StepResp
     for entry in form.inputs:
         if "/" in entry.asset:
             await node.service.fetch_head(entry.asset, entry.partition)
-    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
+    answer = await node.service.call(
+        lambda: decisions.submit_step(node.core, form, defaults(world, node.name))
+    )
     if answer.outcome == "ungoverned":
         return answer
     intent = bytes.fromhex(answer.intent)
-    await node.service.wait_for(intent, lambda: settled(node, intent), 30)
-    return await node.service.call(lambda: decisions.answer(node.core, intent))
+    await node.service.wait_for_intent(intent, lambda: settled(node, intent), 30)
+    return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))
 
 
 def settled(node: RunningNode, intent: bytes) -> bool:
-    tracked = node.core.requester.tracked(intent)
+    tracked = node.core.requester.get_tracked_intent(intent)
     return tracked is not None and tracked.standing != "asking"
 
 
@@ -62,10 +64,10 @@ async def make(node: RunningNode, answer: StepResponse, content: bytes, columns:
     """Do the work: start, then say what was made. Returns the sidecar."""
     output = answer.outputs[0]
     started = await node.service.call(
-        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
+        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))
     )
     made = await node.service.call(
-        lambda: materializations.actuate(
+        lambda: materializations.record_materialization(
             node.core,
             MaterializationRequest(
                 intent=answer.intent,

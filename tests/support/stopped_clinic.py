@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from api_calls import make
 from audited import month, until
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import COSIGNS, Verifier, checkpoint_of, cosign, parse_note
+from comity.attestation.logs.notes import COSIGNS, Verifier, cosign, parse_checkpoint, parse_note
 from comity.node.client.audit_client import AuditClient
 from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
@@ -41,7 +41,7 @@ DELETE FROM records WHERE row >= (SELECT row FROM records WHERE {REFUSAL}); DELE
 """
 UNSIGN = "DELETE FROM checkpoints; DELETE FROM witnessed;"
 OUTSIDER = SigningKey.from_seed(bytes(32))
-OUTSIDE = Verifier("witness.example", COSIGNS, OUTSIDER.public)
+OUTSIDE = Verifier("witness.example", COSIGNS, OUTSIDER.public_key)
 
 
 @dataclass
@@ -82,7 +82,7 @@ class Clinic:
         async def briefly() -> None:
             async with street() as here:
                 house = await here.start(self.home, **options)
-                await house.ask(lambda client: AuditClient(client).checkpoint(), "reader")
+                await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
                 await house.end()
 
         trio.run(briefly)
@@ -91,10 +91,10 @@ class Clinic:
         """Add the cosignature of an outside witness, by default on the newest checkpoint."""
         signed = parse_note(note or sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0])
         checkpoint, data = (
-            checkpoint_of(signed),
-            signed.with_lines(cosign(signed, OUTSIDE.name, OUTSIDER, at)),
+            parse_checkpoint(signed),
+            signed.with_signatures(cosign(signed, OUTSIDE.name, OUTSIDER, at)),
         )
-        row = (checkpoint.origin, OUTSIDE.name, str(OUTSIDE), checkpoint.size, at, data.encoded())
+        row = (checkpoint.origin, OUTSIDE.name, str(OUTSIDE), checkpoint.size, at, data.to_bytes())
         sql(self.home.store, "INSERT OR REPLACE INTO witnessed VALUES (?, ?, ?, ?, ?, ?)", *row)
 
 

@@ -14,7 +14,7 @@ import msgspec.inspect as mi
 from hypothesis import strategies as st
 
 from comity import protocol
-from comity.protocol.bodies.outcome import Extent, ranges_of
+from comity.protocol.bodies.outcome import Extent, convert_indices_to_ranges
 from comity.protocol.limits import INT_MAX, INT_MIN
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.encoding import CanonicalStruct
@@ -57,7 +57,11 @@ def of_form(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
     """Well-formed values of a form. Optional fields are absent half of the time."""
     if form is Extent:
         return st.builds(
-            lambda items, columns: Extent(ranges_of(items), ranges_of(columns)), _indices, _indices
+            lambda items, columns: Extent(
+                convert_indices_to_ranges(items), convert_indices_to_ranges(columns)
+            ),
+            _indices,
+            _indices,
         )
     fields: dict[str, st.SearchStrategy[Any]] = {}
     info = mi.type_info(form)

@@ -21,7 +21,7 @@ import trio
 from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import compute_engine_id, compute_vectors_digest
 from comity.gossip.transport import RequestHandler
 from comity.node.client import (
     InputSpec,
@@ -34,10 +34,10 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.coalition import epoch_signing
-from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import NodeDirectoryContents, read_home_contents, run_node
-from comity.node.store.snapshot import records_of_kind
+from comity.node.run import NodeDirectoryContents, read_node_directory, run_node
+from comity.node.store.snapshot import read_records_of_kind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import KINDS
@@ -87,7 +87,7 @@ class _Transport(LocalTransport):
         super().__init__(networks[coalition], key, handler)
         self._networks = networks
 
-    def for_coalition(self, coalition: bytes, handler: RequestHandler) -> _Transport:
+    def with_coalition(self, coalition: bytes, handler: RequestHandler) -> _Transport:
         return _Transport(self._networks, coalition, self.key, handler)
 
 
@@ -101,10 +101,10 @@ class Member:
 
     @property
     def bridge(self) -> NodeClient:
-        return NodeClient.of_home(self.home)
+        return NodeClient.from_directory(self.home)
 
     def reader(self, coalition: str = "") -> NodeClient:
-        return NodeClient.of_home(self.home, "operator").within(coalition)
+        return NodeClient.from_directory(self.home, "operator").with_coalition(coalition)
 
     def comity(self, *words: object, status: int = 0) -> Any:
         return comity(*words, "--home", self.home, "--json", status=status).json
@@ -129,14 +129,14 @@ class Member:
         assert answer.outcome in ("execute", "restrict"), answer
         made = {}
         for output in answer.outputs:
-            started = self.bridge.start(
+            started = self.bridge.start_output(
                 StartRequest(answer.intent, output.asset, output.partition, copies=True)
             )
             digest, size = sha256(content).hex(), len(content)
             form = MaterializationRequest(
                 answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
             )
-            made[output.asset.partition("/")[2]] = self.bridge.actuate(
+            made[output.asset.partition("/")[2]] = self.bridge.record_materialization(
                 replace(form, columns=output.columns, salted=output.asset in answer.salted)
             )
         return made
@@ -146,17 +146,17 @@ class Member:
         return self.work(self.step([output], *inputs, **changes))[asset]
 
     def read(self, asset: str, intent: str = "", content: bytes = b"rows") -> Any:
-        return self.bridge.read(ReadRequest(intent, asset, sha256(content).hex(), len(content)))
+        return self.bridge.verify_input(ReadRequest(intent, asset, sha256(content).hex(), len(content)))
 
     def version(self, asset: str, coalition: str = "") -> Any:
         """The newest version of an asset, as its lineage shows it."""
-        return self.reader(coalition).lineage(asset)["actuations"][0]
+        return self.reader(coalition).get_lineage(asset)["actuations"][0]
 
     def records(self, coalition: str, *kinds: str) -> list[Any]:
         """The records in the store of one coalition."""
         (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
         home = next(
-            each for each in NodeDirectory(self.home).coalitions() if str(each.coalition) == row["file"]
+            each for each in NodeDirectory(self.home).list_coalitions() if str(each.coalition) == row["file"]
         )
         held = bytes.fromhex(row["coalition"])
         members = row["members"]
@@ -164,7 +164,7 @@ class Member:
             record
             for kind in kinds or KINDS
             for member in members
-            for record in records_of_kind(home.store, kind, coalition=held, member=member)
+            for record in read_records_of_kind(home.store, kind, coalition=held, member=member)
         ]
 
 
@@ -220,7 +220,7 @@ class Studies:
 
     def until_all(self, member: Member, coalition: str) -> None:
         def is_ready() -> bool:
-            said = member.reader(coalition).status()
+            said = member.reader(coalition).get_status()
             return said["votes"] and said["reachable"] == len(said["members"])
 
         eventually(is_ready)
@@ -239,14 +239,14 @@ class Studies:
         stop, ended = trio.Event(), trio.Event()
 
         def transport(house: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
-            key = SigningKey.from_seed(house.transport_seed).public.value
+            key = SigningKey.from_seed(house.transport_seed).public_key.value
             return _Transport(self._networks, house.file.coalition, key, handler)
 
         async def run(*, task_status: trio.TaskStatus[Any]) -> None:
             try:
                 options = {"clock": EarlierClock(), "make_transport": transport, "stop": stop}
                 await run_node(
-                    read_home_contents(NodeDirectory(member.home)), ready=task_status.started, **options
+                    read_node_directory(NodeDirectory(member.home)), ready=task_status.started, **options
                 )
             finally:
                 ended.set()
@@ -308,8 +308,8 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
 def founding_in(edition: Edition) -> Generator[None]:
     """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(epoch_signing, "engine_id", lambda _: engine_id(edition))
-        patched.setattr(epoch_signing, "vectors_digest", lambda _: vectors_digest(edition))
+        patched.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
+        patched.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
         yield
 
 
@@ -323,10 +323,10 @@ def prune(here: Studies, member: Member) -> None:
     """Remove all decisions that a node no longer needs, however young they are."""
     member.stop()
     removed = 0
-    for coalition in NodeDirectory(member.home).coalitions():
+    for coalition in NodeDirectory(member.home).list_coalitions():
         with open_store(coalition.store) as store:
-            planned = plan(store, EarlierClock().now() + 60)
-            carry_out(store, planned, lambda _: None)
+            planned = plan_pruning(store, EarlierClock().now() + 60)
+            execute_pruning_plan(store, planned, lambda _: None)
             removed += planned.decisions
     assert removed
     here.start(member)

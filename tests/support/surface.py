@@ -239,7 +239,7 @@ def _kinds(schema: Any) -> set[str]:
 async def api_document(place: Path) -> Any:
     """The OpenAPI document of a node that runs in an empty folder."""
     async with solo(place) as house:
-        token = house.home.token("reader").read_text().strip()
+        token = house.home.get_token_path("reader").read_text().strip()
         session = unix_session(house.home.socket)
         session.headers["Authorization"] = f"Bearer {token}"
         answer = await trio.to_thread.run_sync(lambda: session.get("http://node/openapi.json", timeout=10))

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from api_calls import approver, make
 from audited import month, run
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from stopped_clinic import Clinic
 
 
@@ -28,7 +28,7 @@ def two_days(place, versions=24):
             move(86_400)
             days.earlier, _ = await m.audit()
             move(7_200)
-            days.since = date_of(int(time.time()) - 60)
+            days.since = format_utc_timestamp(int(time.time()) - 60)
             await run(m.north, "approve", waiting.intent, *officer, "--yes", "--decline", "too soon")
             await m.ask("refused", "forbidden/x")
             await make(m.north, await m.ask("later", "plain/b"), b"x")

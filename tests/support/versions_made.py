@@ -12,7 +12,7 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
-from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.automation_credentials import get_credential_environment
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.execution import materializations, starts
@@ -33,7 +33,7 @@ async def asked(
 ) -> StepResponse:
     credential = world[node.name].credentials[who][1]
     body: Any = decode_body(credential)
-    realm = realm_under(body)
+    realm = get_credential_environment(body)
     for name in inputs:
         await node.service.fetch_head(name, "", realm)
     form = StepRequest(
@@ -46,15 +46,15 @@ async def asked(
         inputs=[InputSpec(name) for name in inputs],
     )
     defaults = credentials_and_tickets.StepDefaults(purpose="care", credential=credential.id)
-    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
+    answer = await node.service.call(lambda: decisions.submit_step(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        tracked = node.core.requester.tracked(intent)
+        tracked = node.core.requester.get_tracked_intent(intent)
         return tracked is not None and tracked.standing != "asking"
 
-    await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: decisions.answer(node.core, intent))
+    await node.service.wait_for_intent(intent, settled, 30)
+    return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))
 
 
 async def made(node: RunningNode, answer: StepResponse, content: bytes) -> bytes:
@@ -62,7 +62,7 @@ async def made(node: RunningNode, answer: StepResponse, content: bytes) -> bytes
     assert answer.outcome == "execute", answer
     (output,) = answer.outputs
     started = await node.service.call(
-        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset))
+        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset))
     )
     form = MaterializationRequest(
         intent=answer.intent,
@@ -72,7 +72,7 @@ async def made(node: RunningNode, answer: StepResponse, content: bytes) -> bytes
         size=len(content),
         media_type="text/csv",
     )
-    done = await node.service.call(lambda: materializations.actuate(node.core, form))
+    done = await node.service.call(lambda: materializations.record_materialization(node.core, form))
     return bytes.fromhex(done.actuation)
 
 

@@ -6,12 +6,14 @@ from typing import Any
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import keyed
+from comity.node.data_subjects.subject_index import hash_subject
 from permits import permit_of
 
 Columns = dict[str, list[Any]]
 UUID = "0a1b2c3d-0000-4000-8000-00000000abcd"
-_VALUES = PermitValues({"own": b"o" * 32}, {"gone": FilterListValues(b"k", keyed(b"k", "q")[:LISTED_BYTES])})
+_VALUES = PermitValues(
+    {"own": b"o" * 32}, {"gone": FilterListValues(b"k", hash_subject(b"k", "q")[:LISTED_BYTES])}
+)
 
 
 def by_persons(column: str = "ward", rows: int = 2) -> CodedReason:

@@ -41,5 +41,5 @@ def submit_for_votes(client, form):
     ends = time.monotonic() + (LATE_VOTES_S if 0 < form.wait_s <= 1 else 0)
     while answer.outcome == "defer" and not answer.needs and time.monotonic() < ends:
         wait.pause()
-        answer = client.step(answer.intent)
+        answer = client.get_step(answer.intent)
     return answer

@@ -65,4 +65,4 @@ class Waiting:
         return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendVoteRequest)]
 
     def considered(self) -> list[frozenset[bytes]]:
-        return [each.considered for each in self.institute.requester.under_way()]
+        return [each.considered for each in self.institute.requester.list_active_intents()]

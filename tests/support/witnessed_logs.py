@@ -15,11 +15,11 @@ import trio
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.authority.signing import key_id
-from comity.attestation.logs.notes import Checkpoint, checkpoint_of, cosign, parse_note, sign_note
-from comity.attestation.logs.origins import origin_of
-from comity.attestation.logs.tree import IncrementalMerkleTree, consistency_proof
-from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
+from comity.attestation.authority.signing import compute_key_id
+from comity.attestation.logs.notes import Checkpoint, cosign, parse_checkpoint, parse_note, sign_note
+from comity.attestation.logs.origins import build_log_origin
+from comity.attestation.logs.tree import IncrementalMerkleTree, build_consistency_proof
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_add_checkpoint_request
 from comity.gossip.transport import Peer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
@@ -32,8 +32,8 @@ from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.frames import (
     CosignatureFrame,
     CosignFrame,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.serialization.body_decoding import decode_body
@@ -65,20 +65,21 @@ def shown(author: SigningIdentity, origin: str, leaves: Sequence[bytes], old: in
     """The request to cosign any leaves."""
 
     def hash_of(begin: int, end: int) -> bytes:
-        return IncrementalMerkleTree(leaves[begin:end]).root()
+        return IncrementalMerkleTree(leaves[begin:end]).compute_root()
 
     note = sign_note(str(Checkpoint(origin, len(leaves), hash_of(0, len(leaves)))), origin, author.signer)
-    proof = tuple(consistency_proof(old, len(leaves), hash_of))
-    return CosignFrame(AddCheckpointRequest(old, proof, note.encoded()).encoded(), hash_of(0, old))
+    proof = tuple(build_consistency_proof(old, len(leaves), hash_of))
+    return CosignFrame(AddCheckpointRequest(old, proof, note.to_bytes()).to_bytes(), hash_of(0, old))
 
 
 def add_records(core: CoalitionCore, count: int, random: Random) -> None:
-    if core.is_set_back:
+    if core.is_disk_reverted:
         return
     body, author = Observation(salt=NO_SALT, claim="check"), core.identity.author
     subjects = [(random.randbytes(32),) for _ in range(count)]
     made = [
-        author.write("observation", body, core.clock.now(), subject=s, outcome="passed") for s in subjects
+        author.create_record("observation", body, core.clock.now(), subject=s, outcome="passed")
+        for s in subjects
     ]
     core.store.put(made, own=True)
 
@@ -91,7 +92,7 @@ class Watched(MemoryTransport):
     async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
         frame = decode_request(payload)
         if isinstance(frame, CosignFrame) and frame.request:
-            self.member.see_request(parse_request(frame.request).note)
+            self.member.see_request(parse_add_checkpoint_request(frame.request).note)
         answer = await super().request(peer, payload, timeout_s=timeout_s)
         if isinstance(frame, CosignFrame) and peer != self.member.coalition.liar.peer.name:
             self.member.see_answer(answer)
@@ -140,10 +141,10 @@ class Member:
         clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
         identity = NodeIdentity(self.name, self.peer.name, self.author)
         bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
-        store.node_keys, self.warned = frozenset(key_id(each.key) for each in bodies), None
-        NodeLog(identity, store, clock).begin(bodies)
+        store.node_keys, self.warned = frozenset(compute_key_id(each.key) for each in bodies), None
+        NodeLog(identity, store, clock).start_or_verify(bodies)
         self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
-        self.core.admit([*world.common, *self.certificates])
+        self.core.admit_records([*world.common, *self.certificates])
         self.service = CoalitionService(self.core, Inline())
         witnessing = WitnessTask(self.service)
         self.transport = Watched(self.coalition.network, self.peer.transport_key, self._answer)
@@ -154,16 +155,16 @@ class Member:
             await nursery.start(self.service.run, self.transport)
             nursery.start_soon(witnessing.run)
             random = self.coalition.random
-            while self.coalition.is_stormy and not self.core.is_set_back:
+            while self.coalition.is_stormy and not self.core.is_disk_reverted:
                 await self.service.call(add_records, self.core, random.choice((1, 2, 30)), random)
                 if random.random() < 0.2:
-                    await witnessing.refresh()
+                    await witnessing.refresh_cosignatures()
                 await let_pass(random.uniform(1, 50))
 
     async def _answer(self, peer: str, payload: bytes) -> bytes:
         data = await self.service.handle_request(peer, payload)
         if self is self.coalition.liar and self.coalition.is_stormy:
-            answer = decode_answer(data)
+            answer = decode_response(data)
             return self._lie(answer) if isinstance(answer, CosignatureFrame) else data
         return data
 
@@ -173,12 +174,12 @@ class Member:
         if not heard:
             return b"\xff"
         note = parse_note(random.choice(answer.held or heard))
-        ahead = Checkpoint(checkpoint_of(note).origin, 2**40, bytes(32))
+        ahead = Checkpoint(parse_checkpoint(note).origin, 2**40, bytes(32))
         self.coalition.counts["lie"] += 1
         lies = (
             replace(answer, held=tuple(random.sample(heard, min(len(heard), 8)))),
-            CosignatureFrame(b"", (sign_note(str(ahead), ahead.origin, signer).encoded(),)),
-            CosignatureFrame(b"", (note.encoded().replace(note.text.encode(), str(ahead).encode()),)),
+            CosignatureFrame(b"", (sign_note(str(ahead), ahead.origin, signer).to_bytes(),)),
+            CosignatureFrame(b"", (note.to_bytes().replace(note.text.encode(), str(ahead).encode()),)),
             CosignatureFrame(str(cosign(note, name, signer, 2**40)).encode(), answer.held),
             CosignatureFrame(random.randbytes(90), (random.randbytes(90),)),
             CosignatureFrame(),
@@ -187,25 +188,27 @@ class Member:
 
     def leaves(self) -> list[bytes]:
         first = self.core.log.logs[-1].first
-        return self.store.leaves(first, self.store.leaf_count())
+        return self.store.read_leaves(first, self.store.count_leaves())
 
     def see_request(self, note: bytes) -> None:
-        said = checkpoint_of(parse_note(note))
+        said = parse_checkpoint(parse_note(note))
         leaves = self.leaves()[: said.size]
-        assert IncrementalMerkleTree(leaves).root() == said.root
+        assert IncrementalMerkleTree(leaves).compute_root() == said.root
         synced = self.store.reborn("power")
         kept = synced.find(CheckpointRow, said.origin, said.size)
-        newer = synced.every(CheckpointRow, said.origin, last=1)
+        newer = synced.find_all(CheckpointRow, said.origin, last=1)
         assert [each for each in newer if each.size >= said.size], "it left before it was synced"
         assert self.warned is None or kept is None or kept.at <= self.warned, "it signed after a warning"
         self.coalition.notes[note] = None
         self.coalition.histories[self.name, said.origin].add(tuple(leaves))
 
     def see_answer(self, data: bytes) -> None:
-        answer = decode_answer(data)
+        answer = decode_response(data)
         assert isinstance(answer, CosignatureFrame)
-        for checkpoint in (checkpoint_of(parse_note(each)) for each in answer.held):
-            is_lost = IncrementalMerkleTree(self.leaves()[: checkpoint.size]).root() != checkpoint.root
+        for checkpoint in (parse_checkpoint(parse_note(each)) for each in answer.held):
+            is_lost = (
+                IncrementalMerkleTree(self.leaves()[: checkpoint.size]).compute_root() != checkpoint.root
+            )
             if checkpoint.origin == self.core.log.origin and is_lost and self.warned is None:
                 self.warned = self.core.clock.now()
 
@@ -213,8 +216,10 @@ class Member:
         """End the process. The next one finds this store."""
         if with_new_key:
             signer, now = key(f"{self.name} {len(self.certificates)}"), self.coalition.clock.now()
-            body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public)
-            self.certificates.append(self.organization.owner.write("node_certificate", body, now, name="n1"))
+            body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public_key)
+            self.certificates.append(
+                self.organization.owner.create_record("node_certificate", body, now, name="n1")
+            )
             genesis = self.coalition.world.genesis.id
             self.author = SigningIdentity(
                 self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis
@@ -278,7 +283,7 @@ class Coalition:
     async def show_two_histories(self) -> None:
         """The liar shows two histories of a further log: to one witness or to two, at one size or at two."""
         liar, random = self.liar, self.random
-        origin = origin_of(liar.name, self.world.genesis.id, liar.author.signer.public, 1)
+        origin = build_log_origin(liar.name, self.world.genesis.id, liar.author.signer.public_key, 1)
         size = random.choice((1, 4, 7, 16, 33))
         if self.seed % 3:
             second, old, other = self.plain, size, size + random.choice((0, 1, size, 50))

@@ -64,9 +64,9 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.bodies.outcome import Cause
-from comity.protocol.decision_inputs.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES, build_review_parameters
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.evidence import binding_of
+from comity.protocol.decision_inputs.evidence import compute_evidence_binding
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 
@@ -193,7 +193,7 @@ class Organization:
     def reset(self, started: int = START - 3600) -> None:
         """Begin again with empty holdings."""
         self.holdings = RecordSet({ENGINE: self.edition})
-        self.holdings.adopt(self.epoch)
+        self.holdings.adopt_epoch(self.epoch)
         self.voter = Voter(self.node, self.holdings, started)
         self.requester = Requester(self.node, self.holdings, started)
 
@@ -201,12 +201,12 @@ class Organization:
         body = NodeCertificate(
             salt=NO_SALT,
             node=f"spiffe://{self.name}/node/{node}",
-            key=key(f"{self.name}/node/{node}").public,
+            key=key(f"{self.name}/node/{node}").public_key,
             transport_key=sha256(f"transport {self.name}".encode()),
             not_before=START - YEAR,
             not_after=START + YEAR,
         )
-        return self.owner.write(
+        return self.owner.create_record(
             "node_certificate", msgspec.structs.replace(body, **changes), START - YEAR, name=node
         )
 
@@ -237,7 +237,7 @@ class Organization:
             salt=NO_SALT,
             subject=subject,
             subject_kind=kind,
-            key=key(f"{self.name}/{held_by or who}").public,
+            key=key(f"{self.name}/{held_by or who}").public_key,
             classes=("data-steward",),
             actions=("materialize",),
             assets=(f"{self.name}/**",),
@@ -248,7 +248,7 @@ class Organization:
         )
         body = msgspec.structs.replace(body, **changes)
         issuer = self.owner if under is None else self.credentials[under][0]
-        record = issuer.write("credential", body, START - 500, name=who)
+        record = issuer.create_record("credential", body, START - 500, name=who)
         holder = SigningIdentity(
             self.name,
             key(f"{self.name}/{held_by or who}"),
@@ -266,7 +266,7 @@ class Organization:
             for name, (mode, until) in sorted(consents.items())
         )
         body = OwnerPolicy(salt=NO_SALT, consents=entries, rules=rules)
-        return self.owner.write("owner_policy", body, START - 400, name="owner", number=number)
+        return self.owner.create_record("owner_policy", body, START - 400, name="owner", number=number)
 
     def transition(self, asset: str, kind: str = "release", **changes: Any) -> SignedRecord:
         body = Transition(
@@ -276,18 +276,18 @@ class Organization:
             not_before=START - 1000,
             not_after=START + YEAR,
         )
-        return self.owner.write("transition", msgspec.structs.replace(body, **changes), START - 300)
+        return self.owner.create_record("transition", msgspec.structs.replace(body, **changes), START - 300)
 
     def revoke(
         self, subject: bytes, by: SigningIdentity | None = None, kind: str = "revocation"
     ) -> SignedRecord:
-        return (by or self.owner).write(
+        return (by or self.owner).create_record(
             kind, Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,)
         )
 
     def suspend(self, subject: bytes, until: int, by: SigningIdentity | None = None) -> SignedRecord:
         body = Suspension(salt=NO_SALT, reason="under_review", until=until)
-        return (by or self.owner).write("suspension", body, START, subject=(subject,))
+        return (by or self.owner).create_record("suspension", body, START, subject=(subject,))
 
     def intent(
         self,
@@ -327,7 +327,7 @@ class Organization:
             expires=START + 7 * 24 * 3600,
             attempts_max=3,
         )
-        return (author or self.node).write(
+        return (author or self.node).create_record(
             "intent",
             msgspec.structs.replace(body, **changes),
             at,
@@ -345,12 +345,12 @@ class Organization:
             not_before=START - 60,
             not_after=START + 3600,
         )
-        return holder.write("launch_ticket", msgspec.structs.replace(body, **changes), START)
+        return holder.create_record("launch_ticket", msgspec.structs.replace(body, **changes), START)
 
     def approve(self, who: str, intent: SignedRecord, **changes: Any) -> SignedRecord:
         holder, _ = self.credentials[who]
         body = Observation(salt=NO_SALT, claim="approval", shown=intent.header.body.digest)
-        return holder.write(
+        return holder.create_record(
             "observation",
             msgspec.structs.replace(body, **changes),
             START,
@@ -368,14 +368,16 @@ class Organization:
         not_after: int = START + 3_600,
     ) -> SignedRecord:
         """A holder's statement that it has written or reviewed some code."""
-        body = Observation(NO_SALT, claim, not_after=not_after, parameters=parameters_of(assets, authors))
+        body = Observation(
+            NO_SALT, claim, not_after=not_after, parameters=build_review_parameters(assets, authors)
+        )
         subject = tuple(sorted(sources))
-        return self.credentials[who][0].write(
+        return self.credentials[who][0].create_record(
             "observation", body, START, subject=subject, outcome=OUTCOMES[claim]
         )
 
     def observe(self, subject: bytes, outcome: str, claim: str = "check", weight: int = 0) -> SignedRecord:
-        return self.node.write(
+        return self.node.create_record(
             "observation",
             Observation(salt=NO_SALT, claim=claim, weight=weight),
             START,
@@ -387,16 +389,16 @@ class Organization:
         """What a check of an orchestrator found in a version, as a node says it."""
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters={"check": check, "severity": "error"})
         body = msgspec.structs.replace(body, **changes)
-        return self.node.write("observation", body, START, subject=(subject,), outcome=outcome)
+        return self.node.create_record("observation", body, START, subject=(subject,), outcome=outcome)
 
     def verified(self, subject: bytes, *checks: str, outcome: str = "passed") -> SignedRecord:
         body = Verification(salt=NO_SALT, checks=tuple(Cause(code=check) for check in checks))
-        return self.node.write("verification", body, START, subject=(subject,), outcome=outcome)
+        return self.node.create_record("verification", body, START, subject=(subject,), outcome=outcome)
 
     def evidence(self, intent: SignedRecord, context: ContextMeasurement = CONTEXT) -> SignedRecord:
-        binding = binding_of(intent.id, self.node.signer.key_id, b"", context, ())
+        binding = compute_evidence_binding(intent.id, self.node.signer.key_id, b"", context, ())
         body = Attestation(salt=NO_SALT, type="software", intent=intent.id, context=context, binding=binding)
-        return self.node.write("attestation", body, START)
+        return self.node.create_record("attestation", body, START)
 
     def actuate(
         self, permit: SignedRecord, index: int = 0, *, last: str = "", **changes: Any
@@ -413,7 +415,7 @@ class Organization:
         assert intent is not None
         group: PartitionGroup = intent.body.classes[claim.index]
         item = group.items[claim.extent.items[0][0]]
-        start = self.node.write(
+        start = self.node.create_record(
             "start",
             Start(
                 salt=NO_SALT,
@@ -430,7 +432,7 @@ class Organization:
         columns = tuple(
             group.columns[i] for first, last in claim.extent.columns for i in range(first, last + 1)
         )
-        from comity.attestation.evaluation.lineage import state_after
+        from comity.attestation.evaluation.lineage import compute_output_state
 
         actuation = MaterializationRecord(
             salt=NO_SALT,
@@ -448,8 +450,8 @@ class Organization:
             metering=Metering(authority=intent.body.credential, rows=10, bytes=100),
             inputs=group.inputs,
         )
-        state = changes.pop("governance", state_after(claim))
-        record = self.node.write(
+        state = changes.pop("governance", compute_output_state(claim))
+        record = self.node.create_record(
             "actuation",
             msgspec.structs.replace(actuation, **changes),
             START + 2,
@@ -483,7 +485,7 @@ class World:
             coalition_name="test coalition",
             started=START - YEAR,
             certificate="unanimous",
-            members=tuple(Member(name, (key(name).public,), (name,)) for name in names),
+            members=tuple(Member(name, (key(name).public_key,), (name,)) for name in names),
             suites=("ed25519",),
             engines=(ENGINE,),
             vectors=sha256(b"vectors"),
@@ -491,11 +493,11 @@ class World:
             policies=(digest_of(self.policy),),
             publishers=tuple(publishers),
             quorum=quorum,
-            ballot_keys=tuple(key(f"{name}/node/n1").public for name in names) if ballots else (),
+            ballot_keys=tuple(key(f"{name}/node/n1").public_key for name in names) if ballots else (),
             critical=("ballot_keys",) if ballots else (),
         )
         founder = SigningIdentity(names[0], key(names[0]), sha256(b"salt of the genesis"))
-        genesis = founder.write("epoch", body, START - YEAR)
+        genesis = founder.create_record("epoch", body, START - YEAR)
         for name in names[1:]:
             genesis = add_signature(genesis, key(name))
         self.genesis = genesis
@@ -538,7 +540,7 @@ class World:
             # The silent are waited for, and then counted as silent.
             later = now + VOTES_WAIT_S
             self.carry(requester, requester.handle(later, TimePassed()), later, frozenset(down))
-        return requester.tracked(intent.id)
+        return requester.get_tracked_intent(intent.id)
 
     def carry(
         self, requester: Requester, effects: tuple[Effect, ...], now: float, down: frozenset[str]
@@ -572,4 +574,4 @@ def digest_of(body: msgspec.Struct) -> bytes:
 
 def write_exact(author: SigningIdentity, kind: str, body: Any) -> SignedRecord:
     """Write a record whose body keeps its own salt, as taxonomy and policies do (the epoch names their digest)."""
-    return author.write_exact(kind, body, START - YEAR, name=kind)
+    return author.create_presalted_record(kind, body, START - YEAR, name=kind)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client.step_schemas import CodedReason, VerificationRequest
-from comity.node.core.heads import standing_heads
+from comity.node.core.heads import list_effective_heads
 from comity.node.intents.execution import verifications
 from comity.node.views import lineage as ancestry
-from comity.node.views.version_reports import reports_on
+from comity.node.views.version_reports import list_version_reports
 from nodes import RunningNode
 from versions_made import make
 from world import INSTITUTE, NORTH, SOUTH, World
@@ -16,27 +16,27 @@ from world import INSTITUTE, NORTH, SOUTH, World
 
 async def say(node: RunningNode, version: bytes, outcome: Any = "failed") -> Any:
     form = VerificationRequest(version.hex(), outcome, checks=[CodedReason("row_count_wrong")])
-    return await node.service.call(lambda: verifications.verify_version(node.core, form))
+    return await node.service.call(lambda: verifications.record_verification(node.core, form))
 
 
 def head(node: RunningNode, asset: str) -> bytes | None:
-    heads = standing_heads(node.core, asset, "")
+    heads = list_effective_heads(node.core, asset, "")
     return heads[0].actuation if heads else None
 
 
 def state(node: RunningNode, version: bytes) -> Any:
-    return reports_on(node.core, version)["state"]
+    return list_version_reports(node.core, version)["state"]
 
 
 def marks(node: RunningNode, version: bytes) -> list[Any]:
-    (row, *_) = ancestry.lineage(node.core, version)["actuations"]
+    (row, *_) = ancestry.build_lineage(node.core, version)["actuations"]
     found: list[Any] = row["marks"]
     return found
 
 
 def spoken_of(node: RunningNode, version: bytes) -> bool:
     """Whether a node has heard that a version was taken back."""
-    said = node.core.holdings.state.of_kind("actuation")
+    said = node.core.holdings.state.list_by_kind("actuation")
     return any(version in record.header.subject for record in said)
 
 

@@ -13,7 +13,7 @@ from comity.attestation.evaluation.approvals import DECLINED
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.rows import ReportRow
-from comity.node.audit.rows_from_records import IntentRowBuilder, RowSource, copy_row, in_order
+from comity.node.audit.rows_from_records import IntentRowBuilder, RowSource, build_copy_row, sort_unique
 from comity.node.store.history import StoredRecord
 
 NOTE: Final = (
@@ -23,15 +23,17 @@ NOTE: Final = (
 )
 
 
-def rows_of(matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
+def derive_v1_rows(
+    matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder
+) -> list[ReportRow]:
     if matter.root.header.kind == "intent":
-        return list(_V1IntentRowBuilder(matter, past, findings).rows())
-    row = copy_row(matter, past, _revocations(matter.root, matter))
+        return list(_V1IntentRowBuilder(matter, past, findings).iter_rows())
+    row = build_copy_row(matter, past, _find_revocations(matter.root, matter))
     row.rows_made = 0
     return [row]
 
 
-def is_hidden(row: ReportRow, shown: Sequence[ReportRow]) -> bool:
+def is_omitted_from_v1(row: ReportRow, shown: Sequence[ReportRow]) -> bool:
     """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
     if row.answer:
         return not any(
@@ -41,7 +43,7 @@ def is_hidden(row: ReportRow, shown: Sequence[ReportRow]) -> bool:
     return not any((old.decision, old.versions) == (row.decision, row.versions) for old in shown)
 
 
-def _revocations(record: StoredRecord, matter: RowSource) -> list[StoredRecord]:
+def _find_revocations(record: StoredRecord, matter: RowSource) -> list[StoredRecord]:
     """The revocations of a record by any key of its organization."""
     return [
         other
@@ -53,7 +55,7 @@ def _revocations(record: StoredRecord, matter: RowSource) -> list[StoredRecord]:
 
 
 class _V1IntentRowBuilder(IntentRowBuilder):
-    def rows(self) -> Iterator[ReportRow]:
+    def iter_rows(self) -> Iterator[ReportRow]:
         ordered = sorted(
             self.decisions,
             key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
@@ -62,25 +64,27 @@ class _V1IntentRowBuilder(IntentRowBuilder):
         claiming = {claim.index: permit for permit in permits for claim in permit.body.claims}
         for index, group in enumerate(self.intent.body.classes):
             decision = claiming.get(index) or (ordered[-1] if ordered else None)
-            row = self.judged(index, group, decision)
-            self._add_last_answers(row, decision)
+            row = self.build_base_row(index, group, decision)
+            self._add_latest_approver_responses(row, decision)
             row.orchestrator = ""
             if decision is None:
-                is_withdrawn = bool(_revocations(self.intent, self.matter))
-                row.outcome = self.standing(row, is_withdrawn=is_withdrawn, is_declined=bool(row.declined_by))
-            versions = self.add_results(row, self.results_of(group))
+                is_withdrawn = bool(_find_revocations(self.intent, self.matter))
+                row.outcome = self.get_undecided_outcome(
+                    row, is_withdrawn=is_withdrawn, is_declined=bool(row.declined_by)
+                )
+            versions = self.add_versions(row, self.list_materializations(group))
             row.rows_made = sum(version.body.content.rows for version in versions)
             yield row
 
-    def _add_last_answers(self, row: ReportRow, decision: StoredRecord | None) -> None:
-        relied = self.relied(decision)
+    def _add_latest_approver_responses(self, row: ReportRow, decision: StoredRecord | None) -> None:
+        relied = self.get_evidence_ids(decision)
         approved, declined = set[str](), dict[str, str]()
         for word in sorted(self.words, key=lambda answer: (answer.header.at, answer.id)):
-            who, stands = self.past.approver(word), not _revocations(word, self.matter)
+            who, stands = self.past.describe_approver(word), not _find_revocations(word, self.matter)
             if word.body.claim == DECLINED and stands:
-                declined[who] = self.reason(word)
+                declined[who] = self.format_decline_reason(word)
             elif word.header.outcome == "approved" and (stands if relied is None else word.id in relied):
                 approved.add(who)
                 declined.pop(who, None)
-        row.approved_by, row.declined_by = in_order(approved), in_order(declined)
+        row.approved_by, row.declined_by = sort_unique(approved), sort_unique(declined)
         row.text = " ".join(filter(None, (row.text, *declined.values())))

@@ -9,13 +9,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.authority.credential import RequestsOption, RowsOption, state_label
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.authority.credential import RequestsOption, RowsOption, get_state_label
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted, minute, short, when
-from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.cli.terminal.time_options import seconds_of
+from comity.node.cli.terminal.formatting import format_count, format_time, format_time_to_minute, shorten_id
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    SigningOptions,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import Console, print_output, show_lines, show_rows
+from comity.node.cli.terminal.time_options import parse_time_option
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -24,14 +31,14 @@ if TYPE_CHECKING:
     from comity.node.signing.agents import AgentController, DelegationLimits
     from comity.protocol.serialization.envelope import SignedRecord
 
-app = new_app("agent", "Monitor agents' requests, and suspend, resume, or restrict agents.")
+app = create_command_group("agent", "Monitor agents' requests, and suspend, resume, or restrict agents.")
 
 NameArgument = Annotated[
-    str, argument("NAME", "The agent's name, such as agent/a1, or just the last part, such as a1.")
+    str, declare_argument("NAME", "The agent's name, such as agent/a1, or just the last part, such as a1.")
 ]
 KeyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Private key of the person or agent who delegated authority to this agent. The command signs with"
         " this key instead of the organization key.",
@@ -41,7 +48,7 @@ KeyOption = Annotated[
 OptionalStrings = list[str] | None
 WaitOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         3_600,
         "Maximum time to wait for all members to acknowledge the change. Exits with status 1 if a quorum"
@@ -51,79 +58,98 @@ WaitOption = Annotated[
 ]
 
 
-def _client(at: CommonOptions) -> AgentClient:
+def _create_agent_client(at: CommonOptions) -> AgentClient:
     from comity.node.client.agent_client import AgentClient
 
-    return AgentClient(at.hand().reader())
+    return AgentClient(at.load_signing_context().create_reader_client())
 
 
-def _name(subject: str, member: str) -> str:
+def _shorten_subject(subject: str, member: str) -> str:
     return subject.removeprefix(f"spiffe://{member}/")
 
 
-@command(app, "list", "comity agent list", "comity agent list --json")
+@register_command(app, "list", "comity agent list", "comity agent list --json")
 def list_agents(at: CommonOptions) -> None:
     """List the agents in all coalitions, with their status and who delegated to them."""
-    own = at.hand().config().member
+    own = at.load_signing_context().read_config().member
 
-    def cells(row: Any) -> Sequence[object]:
+    def format_row(row: Any) -> Sequence[object]:
         in_force = (entry for entry in row["credentials"] if entry["state"] == "in force")
         newest = next(in_force, row["credentials"][0])
-        by = _name(newest["delegators"][0], own) if newest["delegators"] else row["member"]
+        by = _shorten_subject(newest["delegators"][0], own) if newest["delegators"] else row["member"]
         today = row["requests_today"] if row["member"] == own else "-"
-        return _name(row["agent"], own), _state(newest), by, minute(newest["not_after"]), today
+        return (
+            _shorten_subject(row["agent"], own),
+            _format_credential_state(newest),
+            by,
+            format_time_to_minute(newest["not_after"]),
+            today,
+        )
 
     columns = ("AGENT", "STATUS", "DELEGATED BY", "EXPIRES", "REQUESTS TODAY")
-    show_rows(_client(at).agents(), at.as_json, columns, cells, "No agents have credentials.")
+    show_rows(
+        _create_agent_client(at).list_agents(), at.as_json, columns, format_row, "No agents have credentials."
+    )
 
 
-def _state(row: AgentCredential) -> str:
+def _format_credential_state(row: AgentCredential) -> str:
     # A node of an earlier release does not say whether a credential waits.
     if row["state"] == "in force" and row.get("unconfirmed"):
         return "waiting for node restore --confirm"
     if row["suspended_until"]:
-        return f"suspended until {minute(row['suspended_until'])}"
-    return state_label(row["state"])
+        return f"suspended until {format_time_to_minute(row['suspended_until'])}"
+    return get_state_label(row["state"])
 
 
-@command(
+@register_command(
     app, "show", "comity agent show agent/a1", "comity agent show a1 --since 2026-01-31 --limit 500 --json"
 )
 def show_agent(
     at: CommonOptions,
     name: NameArgument,
     since: Annotated[
-        str, option("TIME", "Only show requests at or after this time (UTC), such as 2026-01-31.")
+        str, declare_option("TIME", "Only show requests at or after this time (UTC), such as 2026-01-31.")
     ] = "",
     before: Annotated[
         str,
-        option(
+        declare_option(
             "REQUEST", "Only show requests older than this one. Use the ID printed with the previous page."
         ),
     ] = "",
-    limit: Annotated[int, number(1, 1_000, "Maximum number of requests per page.")] = 50,
+    limit: Annotated[int, declare_number_option(1, 1_000, "Maximum number of requests per page.")] = 50,
 ) -> None:
     """Show an agent's delegations and everything it has requested, received, and materialized."""
-    agent = _client(at).agent(name, before, seconds_of("--since", since), limit)
-    show(agent, at.as_json, lambda out: _say_agent(out, agent, at.hand().config().member))
+    agent = _create_agent_client(at).get_agent(name, before, parse_time_option("--since", since), limit)
+    print_output(
+        agent,
+        at.as_json,
+        lambda out: _print_agent(out, agent, at.load_signing_context().read_config().member),
+    )
 
 
-def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
-    out.print(f"{agent['agent']}: {state_label(agent['state'])}")
+def _print_agent(out: Console, agent: AgentDetails, own: str) -> None:
+    out.print(f"{agent['agent']}: {get_state_label(agent['state'])}")
     for row in agent["credentials"]:
-        by = ", on behalf of ".join(_name(name, own) for name in row["delegators"]) or row["member"]
-        out.print(
-            f"  {short(row['credential'])} in {row['coalition_name']}: {_state(row)}; delegated by {by}"
+        by = (
+            ", on behalf of ".join(_shorten_subject(name, own) for name in row["delegators"]) or row["member"]
         )
-        out.print(f"    {_bounds_in_words(row)}")
+        out.print(
+            f"  {shorten_id(row['credential'])} in {row['coalition_name']}:"
+            f" {_format_credential_state(row)}; delegated by {by}"
+        )
+        out.print(f"    {_format_credential_scope(row)}")
     if agent["member"] != own:
         out.print("This agent belongs to a partner, so its queries are recorded only on the partner's node.")
     elif not agent["calls"]:
         out.print("This agent has not made any tool calls.")
     else:
-        out.print(f"Tool calls, newest first ({counted(agent['requests_today'], 'request')} counted today):")
+        out.print(
+            f"Tool calls, newest first ({format_count(agent['requests_today'], 'request')} counted today):"
+        )
     for call in agent["calls"]:
-        out.print(f"  {when(call['at'])} {call['tool']}: {_call_outcome(call)} ({call['request']})")
+        out.print(
+            f"  {format_time(call['at'])} {call['tool']}: {_format_call_outcome(call)} ({call['request']})"
+        )
         for argument_name, value in call["arguments"].items():
             for place, line in enumerate(str(value).splitlines()):
                 out.print(f"    {'' if place else argument_name:8}| {line}")
@@ -135,10 +161,12 @@ def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
         out.print(f"Other intents (for the full list, run `comity intent list --person {agent['agent']}`):")
     for intent in agent["intents"]:
         assets = ", ".join(output["asset"] for output in intent["assets"])
-        out.print(f"  {when(intent['at'])} {assets}: {intent['standing']} ({short(intent['intent'])})")
+        out.print(
+            f"  {format_time(intent['at'])} {assets}: {intent['standing']} ({shorten_id(intent['intent'])})"
+        )
 
 
-def _bounds_in_words(row: AgentCredential) -> str:
+def _format_credential_scope(row: AgentCredential) -> str:
     reads, makes = (
         ", ".join(pattern.removeprefix(f"{row['member']}/") for pattern in patterns) or "nothing"
         for patterns in (row["reads"], row["makes"])
@@ -147,48 +175,49 @@ def _bounds_in_words(row: AgentCredential) -> str:
     purposes = ", ".join(row["purposes"]) or "any purpose"
     return (
         f"can read {reads}; can materialize {makes}; acting as {', '.join(row['classes'])}, for"
-        f" {purposes}, in {', '.join(row['realms'])}, until {minute(row['not_after'])}"
-    ) + "".join(f"; {counted(most, noun)} {per}" for most, noun, per in limits if most)
+        f" {purposes}, in {', '.join(row['realms'])}, until {format_time_to_minute(row['not_after'])}"
+    ) + "".join(f"; {format_count(most, noun)} {per}" for most, noun, per in limits if most)
 
 
-def _call_outcome(call: AgentCall) -> str:
+def _format_call_outcome(call: AgentCall) -> str:
     if call["code"]:
         return f"{call['outcome']}, {call['code']}" + (f": {call['detail']}" if call["detail"] else "")
     if call["version"]:
         return (
-            f"{call['outcome']}, created version {short(call['version'])} with {counted(call['rows'], 'row')}"
+            f"{call['outcome']},"
+            f" created version {shorten_id(call['version'])} with {format_count(call['rows'], 'row')}"
         )
-    return call["outcome"] + (f", returned {counted(call['rows'], 'row')}" if call["rows"] else "")
+    return call["outcome"] + (f", returned {format_count(call['rows'], 'row')}" if call["rows"] else "")
 
 
-def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
+def _list_own_agent_credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     """The credentials of an own agent, or of all own agents, in the coalitions that are meant."""
-    hand, client = at.hand(), _client(at)
-    own = hand.config().member
-    agents = [client.agent(name, limit=1)] if name else client.agents()
+    hand, client = at.load_signing_context(), _create_agent_client(at)
+    own = hand.read_config().member
+    agents = [client.get_agent(name, limit=1)] if name else client.list_agents()
     if name and agents[0]["member"] != own:
         raise ConfigError(
             f"{agents[0]['agent']} belongs to a partner. Only that organization can suspend or restrict it."
         )
-    meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
+    meant = hand.read_coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
     rows = (row for agent in agents if agent["member"] == own for row in agent["credentials"])
     return [row for row in rows if meant in ("", row["coalition"])]
 
 
-def _owner(at: SigningOptions, key: Path | None) -> AgentController:
+def _build_agent_owner(at: SigningOptions, key: Path | None) -> AgentController:
     from comity.node.signing.agents import AgentController
 
-    return AgentController(at.hand(), key, at.organization_key)
+    return AgentController(at.load_signing_context(), key, at.organization_key)
 
 
-def _is_usable(row: AgentCredential) -> bool:
+def _is_or_will_be_active(row: AgentCredential) -> bool:
     """Whether a credential counts now, or will count by itself."""
     from comity.node.signing.agents import USABLE
 
     return row["state"] in USABLE or bool(row["suspended_until"])
 
 
-@command(
+@register_command(
     app,
     "suspend",
     "comity agent suspend agent/a1",
@@ -200,13 +229,13 @@ def suspend(
     name: NameArgument = "",
     every: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--all",
             "Suspend all of your organization's agents. With --key, suspend all agents whose authority was"
             " delegated from that key.",
         ),
     ] = False,
-    until: Annotated[str, option("TIME", "Time (UTC) at which the suspension expires.")] = "",
+    until: Annotated[str, declare_option("TIME", "Time (UTC) at which the suspension expires.")] = "",
     key: KeyOption = None,
     wait: WaitOption = 10,
 ) -> None:
@@ -220,49 +249,53 @@ def suspend(
 
     if bool(name) == every:
         raise ConfigError("Specify either one agent or --all.")
-    ends = seconds_of("--until", until)
+    ends = parse_time_option("--until", until)
     if until and ends <= now():
-        raise ConfigError(f"--until {until} is in the past. The current time is {when(now())}.")
-    owner = _owner(at, key)
+        raise ConfigError(f"--until {until} is in the past. The current time is {format_time(now())}.")
+    owner = _build_agent_owner(at, key)
     # An agent that is suspended only through its delegator would go on when that suspension ends.
     rows = [
         row
-        for row in _credentials(at, name)
-        if (_is_usable(row) or (row["state"] == "suspended" and not row["suspensions"]))
-        and (name or owner.author_above(row) is not None)
+        for row in _list_own_agent_credentials(at, name)
+        if (_is_or_will_be_active(row) or (row["state"] == "suspended" and not row["suspensions"]))
+        and (name or owner.find_suspending_identity(row) is not None)
     ]
-    verb = f"Suspended until {when(ends)}" if ends else "Suspended"
-    _publish(at, verb, rows, [owner.suspension(row, ends) for row in rows], wait)
+    verb = f"Suspended until {format_time(ends)}" if ends else "Suspended"
+    _publish_and_report(at, verb, rows, [owner.sign_suspension(row, ends) for row in rows], wait)
 
 
 def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
     """Add `resume` or `narrow`. They have the same options."""
 
-    def run(
+    def run_command(
         at: SigningOptions,
         name: NameArgument,
         key: KeyOption = None,
         read: Annotated[
             OptionalStrings,
-            option(
+            declare_option(
                 "PATTERN", "Only allow the agent to query assets that match this pattern. Can be repeated."
             ),
         ] = None,
         asset: Annotated[
             OptionalStrings,
-            option(
+            declare_option(
                 "PATTERN",
                 "Only allow the agent to materialize assets that match this pattern. Can be repeated.",
             ),
         ] = None,
         read_only: Annotated[
-            bool, flag("--read-only", "Do not allow the agent to materialize any assets.")
+            bool, declare_flag("--read-only", "Do not allow the agent to materialize any assets.")
         ] = False,
         purpose: Annotated[
-            OptionalStrings, option("NAME", "Only allow the agent to work for this purpose. Can be repeated.")
+            OptionalStrings,
+            declare_option("NAME", "Only allow the agent to work for this purpose. Can be repeated."),
         ] = None,
         days: Annotated[
-            int, number(0, 3_650, "Maximum number of days until the agent's new credential expires.")
+            int,
+            declare_number_option(
+                0, 3_650, "Maximum number of days until the agent's new credential expires."
+            ),
         ] = 0,
         requests_per_day: RequestsOption = 0,
         rows_per_answer: RowsOption = 0,
@@ -278,10 +311,10 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
                 "Specify at least one restriction: --read, --asset, --read-only, --purpose, --days,"
                 " --requests-per-day, or --max-rows."
             )
-        _reissue(at, name, key, narrowing, wait, is_suspended=verb == "resume")
+        _reissue_credentials(at, name, key, narrowing, wait, is_suspended=verb == "resume")
 
-    run.__doc__ = text
-    command(app, verb, *examples)(run)
+    run_command.__doc__ = text
+    register_command(app, verb, *examples)(run_command)
 
 
 _add_reissuing_command(
@@ -303,7 +336,7 @@ _add_reissuing_command(
 )
 
 
-def _reissue(
+def _reissue_credentials(
     at: SigningOptions,
     name: str,
     key: Path | None,
@@ -312,7 +345,7 @@ def _reissue(
     *,
     is_suspended: bool,
 ) -> None:
-    owner, rows = _owner(at, key), _credentials(at, name)
+    owner, rows = _build_agent_owner(at, key), _list_own_agent_credentials(at, name)
     states = ("suspended",) if is_suspended else ("in force", "not yet")
     chosen = [row for row in rows if row["current"] and row["state"] in states]
     if not chosen:
@@ -322,32 +355,35 @@ def _reissue(
             f"{name} {state}. Did you mean `comity agent {other}`? To check its status, run:",
             command=f"comity agent show {name}",
         )
-    issued = owner.continuing(chosen, narrowing)
+    issued = owner.sign_replacement_credentials(chosen, narrowing)
     # A suspension with an end would let the wider credential come back.
-    old = [row for row in rows if _is_usable(row) and (not is_suspended or row["suspended_until"])]
-    signed = [*(owner.suspension(row, reason="replaced") for row in old), *issued]
-    _publish(at, "Resumed" if is_suspended else "Restricted", chosen, signed, wait)
+    old = [row for row in rows if _is_or_will_be_active(row) and (not is_suspended or row["suspended_until"])]
+    signed = [*(owner.sign_suspension(row, reason="replaced") for row in old), *issued]
+    _publish_and_report(at, "Resumed" if is_suspended else "Restricted", chosen, signed, wait)
 
 
-def _publish(
+def _publish_and_report(
     at: SigningOptions, verb: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
 ) -> None:
     """Publish records in their order, and say who has acknowledged those that take something back."""
-    from comity.node.signing.agents import acknowledged
+    from comity.node.signing.agents import wait_for_acknowledgments
 
-    hand = at.hand()
+    hand = at.load_signing_context()
     for record in signed:
-        hand.within(record.header.coalition).deliver(record, None)
+        hand.with_coalition(record.header.coalition).deliver(record, None)
     taken_back = [record for record in signed if record.header.kind != "credential"]
     names = {row["coalition"]: row["coalition_name"] for row in rows}
     reached = [
         {**row, "coalition": names.get(coalition := (record.header.coalition or b"").hex(), coalition)}
-        for record, row in zip(taken_back, acknowledged(hand, taken_back, wait), strict=True)
+        for record, row in zip(taken_back, wait_for_acknowledgments(hand, taken_back, wait), strict=True)
     ]
     agents = sorted({row["subject"] for row in rows})
     new = {record.id.hex() for record in signed}
     issued = [
-        row for agent in _client(at).agents() for row in agent["credentials"] if row["credential"] in new
+        row
+        for agent in _create_agent_client(at).list_agents()
+        for row in agent["credentials"]
+        if row["credential"] in new
     ]
     show_lines(
         {"agents": agents, "suspensions": reached, "credentials": issued},
@@ -355,14 +391,14 @@ def _publish(
         f"{verb}: {', '.join(agents)}"
         if agents
         else "Nothing was suspended, because no active agents match.",
-        *(f"  New permissions in {row['coalition_name']}: {_bounds_in_words(row)}" for row in issued),
-        *(f"  {line}" for line in dict.fromkeys(map(_acknowledgement_line, reached))),
+        *(f"  New permissions in {row['coalition_name']}: {_format_credential_scope(row)}" for row in issued),
+        *(f"  {line}" for line in dict.fromkeys(map(_format_acknowledgments, reached))),
     )
     if wait and not all(row["effective"] for row in reached):
         raise typer.Exit(NEGATIVE)
 
 
-def _acknowledgement_line(row: Any) -> str:
+def _format_acknowledgments(row: Any) -> str:
     opening = f"In {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'no members'}"
     if not row["missing"]:
         return f"{opening} (all members)."

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, minute, short, when
-from comity.node.cli.terminal.listing import page_of, show_listed
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, format_time, format_time_to_minute, shorten_id
+from comity.node.cli.terminal.listing import fetch_page, show_page_as_table
 from comity.node.cli.terminal.options import (
     ListOptions,
     OutOption,
     SigningOptions,
     StrictOption,
-    argument,
-    flag,
-    number,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show, warn
+from comity.node.cli.terminal.output import Console, print_output, print_warnings
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import CredentialEntry, RevocationEntry, RevokedRecord
@@ -40,14 +40,16 @@ class CredentialAction(StrEnum):
     OBSERVE = "observe"
 
 
-app = new_app("credential", "Issue, list, and revoke credentials for people, agents, and code locations.")
+app = create_command_group(
+    "credential", "Issue, list, and revoke credentials for people, agents, and code locations."
+)
 
 _STATE_LABELS: Final = {"in force": "active", "not yet": "not yet valid"}
 """Display labels for credential states. JSON output uses the keys."""
 
 UnderOption = Annotated[
     str,
-    option(
+    declare_option(
         "CREDENTIAL",
         "The credential that authority is delegated from, if you are issuing or revoking a delegated"
         " credential. Pass a file path, or the ID of a credential stored on the node.",
@@ -56,7 +58,7 @@ UnderOption = Annotated[
 ]
 HolderKeyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Private key of the person or agent who is delegating authority, or revoking a delegation. Requires"
         " --under.",
@@ -67,7 +69,7 @@ HolderKeyOption = Annotated[
 
 LifetimeOption = Annotated[
     int | None,
-    number(
+    declare_number_option(
         1,
         3_650,
         "Number of days until the credential expires. Defaults to 90 or, with --node-key, to the lifetime"
@@ -76,7 +78,7 @@ LifetimeOption = Annotated[
 ]
 ClassesOption = Annotated[
     list[str],
-    option(
+    declare_option(
         "CLASS",
         "An authority class from the taxonomy. Run `comity coalition show` to list the classes. Can be"
         " repeated.",
@@ -84,7 +86,7 @@ ClassesOption = Annotated[
     ),
 ]
 PublicOption = Annotated[
-    Path | None, option("FILE", "The holder's public key file, created by `comity key new`.")
+    Path | None, declare_option("FILE", "The holder's public key file, created by `comity key new`.")
 ]
 ActionsOption = Annotated[
     list[CredentialAction] | None,
@@ -92,7 +94,7 @@ ActionsOption = Annotated[
 ]
 AssetsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PATTERN",
         "Assets that the credential's holder may act on, such as `partner_export` or `drafts/**`. Defaults"
         " to all of your organization's assets. To include a partner's assets, for example in an approver's"
@@ -102,13 +104,13 @@ AssetsOption = Annotated[
 ]
 PurposesOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAME", "Limit the credential to this purpose. By default, any purpose is allowed. Can be repeated."
     ),
 ]
 RealmsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "ENV",
         "Environment in which the credential is valid: production or preview/NAME. Can be repeated.",
         "--environment",
@@ -117,7 +119,7 @@ RealmsOption = Annotated[
 ]
 WaitOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         3_600,
         "Maximum time to wait for a quorum of members to acknowledge the revocation. Exits with status 1 on"
@@ -127,7 +129,7 @@ WaitOption = Annotated[
 ]
 ReadsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PATTERN",
         "Assets that an agent can query through `comity mcp`. If you use this option, the agent can write"
         " only the assets that you explicitly list with --asset. Can be repeated.",
@@ -135,7 +137,7 @@ ReadsOption = Annotated[
 ]
 RequestsOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         1_000_000_000,
         "Maximum number of queries per day through `comity mcp`, including queries by anyone the agent has"
@@ -144,7 +146,7 @@ RequestsOption = Annotated[
 ]
 RowsOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         10_000,
         "Maximum number of rows per query result through `comity mcp`.",
@@ -153,24 +155,24 @@ RowsOption = Annotated[
     ),
 ]
 PreviousOption = Annotated[
-    str, option("CREDENTIAL", "The holder's earlier credential, which the new credential replaces.")
+    str, declare_option("CREDENTIAL", "The holder's earlier credential, which the new credential replaces.")
 ]
 NodeKeyOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--node-key",
         "Issue the credential to the node's own key, for runs that are not signed by a person or agent.",
     ),
 ]
 RevokedArgument = Annotated[
-    str, argument("CREDENTIAL", "The credential or node certificate to revoke, as a file path or ID.")
+    str, declare_argument("CREDENTIAL", "The credential or node certificate to revoke, as a file path or ID.")
 ]
 ReasonOption = Annotated[
-    str, option("CODE", "A reason code consisting of lowercase letters, digits, and underscores.")
+    str, declare_option("CODE", "A reason code consisting of lowercase letters, digits, and underscores.")
 ]
 DelegationsOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         7,
         "Maximum length of the delegation chain below this credential. For example, 1 lets the holder"
@@ -179,13 +181,13 @@ DelegationsOption = Annotated[
 ]
 SubjectOption = Annotated[
     str,
-    option(
+    declare_option(
         "NAME", "Name of the credential's holder, such as operator/7f3a. Do not use a person's real name."
     ),
 ]
 
 
-@command(
+@register_command(
     app,
     "issue",
     "comity credential issue --subject node/n1 --kind automation --node-key --class data-steward",
@@ -217,7 +219,7 @@ def issue(
     key: HolderKeyOption = None,
     out: OutOption = None,
     publish: Annotated[
-        bool, flag("--publish", "With --out, also publish the credential through the local node.")
+        bool, declare_flag("--publish", "With --out, also publish the credential through the local node.")
     ] = False,
     strict: StrictOption = False,
 ) -> None:
@@ -232,9 +234,13 @@ def issue(
     specify an authority class, purpose, or asset that the published taxonomy and policies don't cover, the
     command prints a warning, and that value has no effect.
     """
-    from comity.node.signing.credentials import CredentialOptions, sign_credential, wider_than_before
+    from comity.node.signing.credentials import (
+        CredentialOptions,
+        list_widened_scope_warnings,
+        sign_credential,
+    )
 
-    hand = at.hand().holding(under or previous)
+    hand = at.load_signing_context().with_record_coalition(under or previous)
     options = CredentialOptions(
         subject=subject,
         kind=kind,
@@ -253,29 +259,31 @@ def issue(
         rows_max=rows_per_answer,
     )
     record, body = sign_credential(hand, options, under=under, key=key, organization_key=at.organization_key)
-    warnings = credential_warnings(hand, body, named=bool(asset or read))
-    warnings += wider_than_before(hand, previous, body)
-    warn(warnings, strict=strict)
+    warnings = list_credential_warnings(hand, body, named=bool(asset or read))
+    warnings += list_widened_scope_warnings(hand, previous, body)
+    print_warnings(warnings, strict=strict)
     done = hand.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
     value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | done
 
-    show(value, at.as_json, lambda console: _say_issued(console, record, body, value))
+    print_output(value, at.as_json, lambda console: _print_issued_credential(console, record, body, value))
 
 
-def credential_warnings(hand: SigningContext, body: Credential, *, named: bool) -> list[str]:
+def list_credential_warnings(hand: SigningContext, body: Credential, *, named: bool) -> list[str]:
     """Return warnings about parts of a credential that have no effect, or perhaps not the intended one.
 
     Args:
         named: whether the user named the assets. By default they are all assets of the organization.
     """
-    from comity.node.signing.known_names import known_names
-    from comity.protocol.decision_inputs.extracts import source_of
+    from comity.node.signing.known_names import load_known_names
+    from comity.protocol.decision_inputs.extracts import get_extract_source
 
-    known = known_names(hand)
+    known = load_known_names(hand)
     warnings: list[str] = []
     if known is not None:
-        warnings += known.class_warnings(body.classes) + known.purpose_warnings(body.purposes)
-        warnings += known.asset_warnings(source_of(pattern) or pattern for pattern in body.assets)
+        warnings += known.list_class_warnings(body.classes) + known.list_purpose_warnings(body.purposes)
+        warnings += known.list_asset_warnings(
+            get_extract_source(pattern) or pattern for pattern in body.assets
+        )
     if "approve" in body.actions and not named:
         warnings.append(
             f"This credential can only approve intents for {', '.join(body.assets)}. To approve partners'"
@@ -284,15 +292,21 @@ def credential_warnings(hand: SigningContext, body: Credential, *, named: bool) 
     return warnings
 
 
-def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
-    from comity.protocol.decision_inputs.extracts import source_of
+def _print_issued_credential(
+    console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]
+) -> None:
+    from comity.protocol.decision_inputs.extracts import get_extract_source
 
-    named = [f"extracts of {source_of(asset)}" if source_of(asset) else asset for asset in body.assets]
+    named = [
+        f"extracts of {get_extract_source(asset)}" if get_extract_source(asset) else asset
+        for asset in body.assets
+    ]
     console.print(f"Credential {record.id.hex()}")
     console.print(f"  {body.subject} can {', '.join(body.actions)} {', '.join(named)}")
     purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
     console.print(
-        f"  acting as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)}, until {when(body.not_after)}"
+        f"  acting as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)},"
+        f" until {format_time(body.not_after)}"
     )
     if "file" in done:
         console.print(f"  Saved to {done['file']}")
@@ -304,7 +318,7 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
         console.print("  It is used only by runs that specify it. Production runs use other credentials.")
 
 
-@command(
+@register_command(
     app,
     "list",
     "comity credential list",
@@ -328,37 +342,37 @@ def list_credentials(at: ListOptions) -> None:
     has removed the key that signed the credential.
     """
     states_by_label = {label: state for state, label in _STATE_LABELS.items()}
-    show_listed(
-        page_of(replace(at, outcome=states_by_label.get(at.outcome, at.outcome)), "credentials"),
+    show_page_as_table(
+        fetch_page(replace(at, outcome=states_by_label.get(at.outcome, at.outcome)), "credentials"),
         at,
         ("SUBJECT", "CLASSES", "STATUS", "EXPIRES", "KIND", "ACTIONS", "CREDENTIAL"),
         lambda credential: (
             credential["subject"],
             " ".join(credential["classes"]),
-            _state_of(credential),
-            minute(credential["not_after"]),
+            _format_credential_status(credential),
+            format_time_to_minute(credential["not_after"]),
             credential["subject_kind"],
             " ".join(credential["actions"]),
-            short(credential["credential"]),
+            shorten_id(credential["credential"]),
         ),
         "No credentials found.",
     )
 
 
-def state_label(state: str) -> str:
+def get_state_label(state: str) -> str:
     """Return the display label for a credential state."""
     return _STATE_LABELS.get(state, state)
 
 
-def _state_of(row: CredentialEntry) -> str:
-    state = state_label(row["state"])
+def _format_credential_status(row: CredentialEntry) -> str:
+    state = get_state_label(row["state"])
     if row["replaced_at"]:
-        since = f"replaced at {when(row['replaced_at'])}"
+        since = f"replaced at {format_time(row['replaced_at'])}"
         state = since if state == "replaced" else f"{state}, {since}"
     return f"{state}, unknown class {' '.join(row['classes_unknown'])}" if row["classes_unknown"] else state
 
 
-@command(
+@register_command(
     app,
     "revoke",
     "comity credential revoke CREDENTIAL --reason key_lost",
@@ -387,19 +401,23 @@ def revoke(
     If the credential has been renewed with the same terms, the renewed credentials are also revoked. The
     holder's matching credentials in other coalitions are revoked too, unless you pass --coalition.
     """
-    from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
+    from comity.node.signing.credentials import (
+        fetch_state_before_revocation,
+        sign_revocation,
+        wait_for_revocation,
+    )
 
-    hand = at.hand().holding(credential)
-    before = standing_before(hand, credential)
+    hand = at.load_signing_context().with_record_coalition(credential)
+    before = fetch_state_before_revocation(hand, credential)
     record = sign_revocation(
         hand, credential, reason, under=under, key=key, organization_key=at.organization_key
     )
-    elsewhere, signed = _counterparts(hand, credential, reason, at, signs=not (out or key))
+    elsewhere, signed = _prepare_counterpart_revocations(hand, credential, reason, at, signs=not (out or key))
     gone = {twin["record"] for twin in elsewhere if twin["revocation"]}
     before = replace(before, others=tuple(other for other in before.others if other not in gone))
     done = hand.deliver(record, out, publish=out is None)
     for revocation in signed:
-        hand.within(revocation.header.coalition).deliver(revocation, None)
+        hand.with_coalition(revocation.header.coalition).deliver(revocation, None)
     value: dict[str, Any] = {
         "revocation": record.id.hex(),
         "revoked": record.header.subject[0].hex(),
@@ -408,12 +426,12 @@ def revoke(
         "left": list(before.others),
         "elsewhere": elsewhere,
     } | done
-    reach = awaited_revocation(hand, record, wait) if wait and out is None else None
+    reach = wait_for_revocation(hand, record, wait) if wait and out is None else None
     if reach is not None:
         fields: Mapping[str, object] = reach
         value |= {name: fields[name] for name in ("acknowledged", "missing", "quorum", "effective")}
 
-    def say(console: Console) -> None:
+    def print_revocation(console: Console) -> None:
         again = " (it had already been revoked)" if before.revoked else ""
         whose = f" for {before.subject}" if before.subject else ""
         console.print(f"Revoked credential {value['revoked']}{whose}{again}")
@@ -425,18 +443,18 @@ def revoke(
                 "was also revoked" if twin["revocation"] else "is still active and must be revoked separately"
             )
             console.print(
-                f"  The matching credential {short(twin['record'])} in {twin['coalition']} {state}."
+                f"  The matching credential {shorten_id(twin['record'])} in {twin['coalition']} {state}."
             )
-        _say_others(console, before.others, is_automation=before.automation)
+        _print_remaining_credentials(console, before.others, is_automation=before.automation)
         if reach is not None:
-            console.print(f"  {_revocation_progress(reach)}")
+            console.print(f"  {_format_revocation_progress(reach)}")
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_revocation)
     if reach is not None and not reach["effective"]:
         raise typer.Exit(1)
 
 
-def _say_others(console: Console, others: tuple[str, ...], *, is_automation: bool) -> None:
+def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, is_automation: bool) -> None:
     """Name the credentials that the key of a revoked one still holds, such as the one before a renewal."""
     if not is_automation:
         for other in others:
@@ -447,40 +465,43 @@ def _say_others(console: Console, others: tuple[str, ...], *, is_automation: boo
     elif others:
         console.print(
             "  Runs without a launch ticket now use the newest remaining credential:"
-            f" {', '.join(map(short, others))}"
+            f" {', '.join(map(shorten_id, others))}"
         )
     else:
         console.print("  This node has no other credential for runs without a launch ticket.")
 
 
-def _counterparts(
+def _prepare_counterpart_revocations(
     hand: SigningContext, named: str, reason: str, at: SigningOptions, *, signs: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
     """List the renewals of a credential, and the records for the same holder and key in other coalitions.
 
     With `signs`, sign their revocations. With `--coalition`, those in other coalitions stay.
     """
-    from comity.node.signing.counterparts import counterparts, renewals
-    from comity.node.signing.credentials import revocation_of
+    from comity.node.signing.counterparts import find_counterpart_records, find_linked_renewals
+    from comity.node.signing.credentials import sign_record_revocation
 
-    record = hand.record(named)
-    renewed = renewals(hand, record) if signs else []
-    others = [*renewed, *(counterparts(hand, record) if hand.home.has_several else ())]
+    record = hand.load_record(named)
+    renewed = find_linked_renewals(hand, record) if signs else []
+    others = [
+        *renewed,
+        *(find_counterpart_records(hand, record) if hand.home.has_multiple_coalitions else ()),
+    ]
     chosen = renewed if at.coalition or not signs else others
-    author = hand.organization(at.organization_key, None) if chosen else None
+    author = hand.load_organization_identity(at.organization_key, None) if chosen else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:
         coalition, revocation = counterpart.header.coalition, ""
         if author is not None and counterpart in chosen:
-            signed.append(revocation_of(replace(author, coalition=coalition), counterpart, reason))
+            signed.append(sign_record_revocation(replace(author, coalition=coalition), counterpart, reason))
             revocation = signed[-1].id.hex()
-        name = hand.within(coalition).coalition().name
+        name = hand.with_coalition(coalition).read_coalition_file().name
         rows.append({"coalition": name, "record": counterpart.id.hex(), "revocation": revocation})
     return rows, signed
 
 
-def _revocation_progress(row: RevocationEntry) -> str:
-    members = counted(len(row["acknowledged"]) + len(row["missing"]), "member")
+def _format_revocation_progress(row: RevocationEntry) -> str:
+    members = format_count(len(row["acknowledged"]) + len(row["missing"]), "member")
     count = f"acknowledged by {len(row['acknowledged'])} of {members}"
     if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
         return "effective: the voucher has expired"
@@ -489,7 +510,7 @@ def _revocation_progress(row: RevocationEntry) -> str:
     return f"not yet effective: {count} ({row['quorum']} required); waiting for {', '.join(row['missing'])}"
 
 
-@command(
+@register_command(
     app,
     "revocations",
     "comity credential revocations",
@@ -510,24 +531,24 @@ def list_revocations(at: ListOptions) -> None:
     A revocation or suspension becomes effective when a quorum has acknowledged it. A member acknowledges a
     revocation automatically once all of its nodes have written it to disk.
     """
-    show_listed(
-        page_of(at, "revocations"),
+    show_page_as_table(
+        fetch_page(at, "revocations"),
         at,
         ("REVOKES", "REASON", "TIME", "EFFECTIVE", "KIND", "RECORD"),
         lambda revocation: (
-            " ".join(_holder_or_id(target) for target in revocation["takes_back"]),
+            " ".join(_format_revocation_target(target) for target in revocation["takes_back"]),
             revocation["reason"],
-            minute(revocation["at"]),
-            _revocation_progress(revocation),
+            format_time_to_minute(revocation["at"]),
+            _format_revocation_progress(revocation),
             revocation["kind"],
-            short(revocation["record"]),
+            shorten_id(revocation["record"]),
         ),
         "No revocations found.",
     )
 
 
-def _holder_or_id(target: RevokedRecord) -> str:
-    name = target["subject"] or short(target["record"])
+def _format_revocation_target(target: RevokedRecord) -> str:
+    name = target["subject"] or shorten_id(target["record"])
     if not target["kind"]:
         return f"{name} (not stored on this node)"
     return name if target["counts"] else f"{name} (no effect)"

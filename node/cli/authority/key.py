@@ -6,33 +6,33 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, short, when
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, format_time, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     JsonOption,
     NodeDaysOption,
     PassphraseOption,
     SigningOptions,
-    argument,
-    flag,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines
-from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import Console, print_output, show_lines
+from comity.node.cli.terminal.time_options import parse_time_option
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.maintenance.key_renewal import KeyRenewal
     from comity.node.signing.context import SigningContext
 
-app = new_app("key", "Create keys for people and agents, and replace lost or stolen keys.")
+app = create_command_group("key", "Create keys for people and agents, and replace lost or stolen keys.")
 NODE: Final = "node"
 ORGANIZATION: Final = "organization"
 NewOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "The person's or agent's new public key file, created by `comity key new`. The new key is issued"
         " the same credentials.",
@@ -41,7 +41,7 @@ NewOption = Annotated[
 ]
 KeyHolderArgument = Annotated[
     str,
-    argument(
+    declare_argument(
         "SUBJECT",
         "The key to replace. Pass `node` for this node's key. For a person's or agent's key, pass the"
         " holder's name as shown by `comity credential list`, or the path to the public key file.",
@@ -49,12 +49,13 @@ KeyHolderArgument = Annotated[
 ]
 
 
-@command(app, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
+@register_command(app, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
 def key_new(
     file: Annotated[
-        Path, argument("FILE", "Path of the private key file to create. The file must not already exist.")
+        Path,
+        declare_argument("FILE", "Path of the private key file to create. The file must not already exist."),
     ],
-    encrypt: Annotated[bool, flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
+    encrypt: Annotated[bool, declare_flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -64,14 +65,14 @@ def key_new(
     organization uses the public key file to issue a credential. The private key stays with the person or
     agent and is never needed by anyone else, including nodes.
     """
-    from comity.node.node_dir.keystore import companion, create_key
-    from comity.node.signing.context import passphrase_from
+    from comity.node.node_dir.keystore import create_key, get_public_key_path
+    from comity.node.signing.context import make_passphrase_reader
 
-    secret = passphrase_from(passphrase_file)(file) if encrypt else None
+    secret = make_passphrase_reader(passphrase_file)(file) if encrypt else None
     key = create_key(file, passphrase=secret)
     value = {
         "private": str(file),
-        "public": str(companion(file)),
+        "public": str(get_public_key_path(file)),
         "key_id": key.key_id.hex(),
         "encrypted": encrypt,
     }
@@ -80,13 +81,13 @@ def key_new(
         value,
         as_json,
         f"Private key: {file} (keep this file safe and do not share it)",
-        f"Public key:  {companion(file)}",
+        f"Public key:  {get_public_key_path(file)}",
         "Ask your organization to issue a credential for the public key:",
-        f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ...",
+        f"  comity credential issue --subject operator/7f3a --kind person --public {get_public_key_path(file)} ...",
     )
 
 
-@command(
+@register_command(
     app,
     "show",
     "comity key show 'pkcs11:token=comity;object=organization?module-path=/usr/lib/vendor.so'",
@@ -96,7 +97,7 @@ def key_show(
     at: CommonOptions,
     key: Annotated[
         str,
-        argument(
+        declare_argument(
             "KEY",
             "A key file, or a URI that starts with `pkcs11:` (hardware token) or `command:` (signing"
             " program).",
@@ -104,7 +105,7 @@ def key_show(
     ],
     remember: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--remember",
             "Check that the key's `pkcs11:` or `command:` URI works, and save the URI in the node directory"
             " so that later commands can find the key.",
@@ -124,19 +125,19 @@ def key_show(
     standard input and print the signature. The program is run without a shell. Each signing operation times
     out after 60 seconds, which you can change with COMITY_KEY_TIMEOUT_S.
     """
-    from comity.node.coalition.next_epoch_drafts import read_keys
+    from comity.node.coalition.next_epoch_drafts import load_organization_keys
     from comity.node.node_dir import remembered_devices
-    from comity.node.node_dir.keystore import public_value
+    from comity.node.node_dir.keystore import convert_public_key_to_dict
 
-    hand = at.hand(passphrase_file)
-    place = hand.place(key)
+    hand = at.load_signing_context(passphrase_file)
+    place = hand.resolve_key_location(key)
     if remember:
-        hand.require_made()
+        hand.require_node_directory()
         if isinstance(place, Path):
             raise ConfigError("--remember requires a pkcs11: or command: URI, not a file path.")
-        place.check()
-        remembered_devices.remember(hand.home, place)
-    value = public_value(read_keys([place], hand.passphrase)[0][0])
+        place.check_can_sign()
+        remembered_devices.remember_device(hand.home, place)
+    value = convert_public_key_to_dict(load_organization_keys([place], hand.passphrase)[0][0])
     lines = (
         f"Suite:      {value['suite']}",
         f"Public key: {value['public']}",
@@ -146,12 +147,12 @@ def key_show(
     show_lines(value, at.as_json, *lines, *note)
 
 
-@command(app, "renew", "comity key renew --organization-key FILE")
+@register_command(app, "renew", "comity key renew --organization-key FILE")
 def renew_keys(
     at: SigningOptions,
     again: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "ID",
             "ID of a record to re-sign with the current organization key, because the key that originally"
             " signed it has been removed. Can be repeated. Pass `all` to re-sign every such record, but"
@@ -179,7 +180,7 @@ def renew_keys(
     _renew_node_key(at, days=days, again=again or ())
 
 
-@command(
+@register_command(
     app,
     "lost",
     "comity key lost officer/7f3a --new officer.pub.json",
@@ -200,7 +201,7 @@ def lost(
     _replace_holder_key(at, whose, new, reason="key_lost", since=0)
 
 
-@command(
+@register_command(
     app,
     "stolen",
     "comity key stolen agent/a1 --since 2026-01-31",
@@ -212,7 +213,7 @@ def stolen(
     new: NewOption = None,
     since: Annotated[
         str,
-        option(
+        declare_option(
             "TIME",
             "Earliest time (UTC) at which the key may have been compromised, such as 2026-01-31 or"
             " 2026-01-31T18:00:00.",
@@ -227,21 +228,21 @@ def stolen(
     To replace the node's key, pass `node`. The node must be running so that it can announce its new keys to
     the other members. The old keys are revoked when you restart the node.
     """
-    doubted = _time_of_theft(since)
+    doubted = _parse_compromise_time(since)
     if whose == NODE:
         _renew_node_key(at, days=days, since=doubted)
         return
     _replace_holder_key(at, whose, new, reason="key_stolen", since=doubted)
 
 
-def _time_of_theft(since: str) -> int:
+def _parse_compromise_time(since: str) -> int:
     """Parse `--since` to seconds since 1970. Refuse a future time: the thief's signatures until then would count."""
     from comity.node.signing.context import now
 
-    doubted = seconds_of("--since", since)
+    doubted = parse_time_option("--since", since)
     if doubted > now():
         raise ConfigError(
-            f"--since {when(doubted)} is in the future. The current time is {when(now())} (UTC)."
+            f"--since {format_time(doubted)} is in the future. The current time is {format_time(now())} (UTC)."
         )
     return doubted
 
@@ -249,18 +250,18 @@ def _time_of_theft(since: str) -> int:
 def _renew_node_key(
     at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()
 ) -> None:
-    from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
+    from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew_node_keys
     from comity.node.node_dir.node_directory import ORGANIZATION_KEY
-    from comity.node.node_dir.restore_history import confirm_command, read_restores, undone_by
+    from comity.node.node_dir.restore_history import describe_restore, format_confirm_command, read_restores
 
-    hand = at.hand()
+    hand = at.load_signing_context()
     theft = KeyTheft(since) if since is not None else None
-    renewed = renew(hand, at.organization_key, days=days, again=again, taken=theft)
+    renewed = renew_node_keys(hand, at.organization_key, days=days, again=again, taken=theft)
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         has = "Created a new key" if renewed.new_key else "Kept the existing key"
         out.print(f"{has} for the node in {hand.home.path}.")
-        say_renewed(out, hand, renewed)
+        print_key_renewal(out, hand, renewed)
         if has_dropped_key(hand.home):
             out.print(
                 "The old organization key is no longer valid in any coalition, but it is needed to restore"
@@ -268,7 +269,7 @@ def _renew_node_key(
             )
             out.print(
                 "Create a new backup, and then delete the old key:",
-                f"  rm {word(hand.home.key(ORGANIZATION_KEY))}",
+                f"  rm {quote_for_shell(hand.home.get_key_path(ORGANIZATION_KEY))}",
             )
         if not renewed.new_key:
             return
@@ -279,22 +280,25 @@ def _renew_node_key(
         else:
             out.print(
                 "The node will use the new key the next time it starts:",
-                f"  comity node start --home {hand.home.word}",
+                f"  comity node start --home {hand.home.quoted_path}",
             )
         if renewed.set_back:
-            out.print(f"This key rotation is treated as a restore. {undone_by(read_restores(hand.home)[-1])}")
+            out.print(
+                f"This key rotation is treated as a restore. {describe_restore(read_restores(hand.home)[-1])}"
+            )
             out.print(
                 "Row filter lists and credentials for people and agents are now on hold. Run `comity node"
                 " doctor` to see which are affected."
             )
             out.print(
-                "Reapply the lost changes, and then confirm the restore:", f"  {confirm_command(hand.home)}"
+                "Reapply the lost changes, and then confirm the restore:",
+                f"  {format_confirm_command(hand.home)}",
             )
 
-    show(renewed_value(renewed), at.as_json, say)
+    print_output(convert_key_renewal_to_json(renewed), at.as_json, print_result)
 
 
-def renewed_value(renewed: KeyRenewal) -> dict[str, Any]:
+def convert_key_renewal_to_json(renewed: KeyRenewal) -> dict[str, Any]:
     return {
         "new_key": renewed.new_key,
         "certificate": renewed.certificate.id.hex(),
@@ -312,10 +316,10 @@ def renewed_value(renewed: KeyRenewal) -> dict[str, Any]:
     }
 
 
-def say_renewed(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None:
+def print_key_renewal(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None:
     for record in renewed.again:
         what = record.header.kind.replace("_", " ")
-        out.print(f"  Re-signed {what} {record.header.name} {short(record.id.hex())}")
+        out.print(f"  Re-signed {what} {record.header.name} {shorten_id(record.id.hex())}")
     if any(record.header.kind == "credential" for record in renewed.again):
         out.print(
             "  The re-signed credentials have new IDs. Their holders must use them instead of their old"
@@ -325,17 +329,17 @@ def say_renewed(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None
         what = record.header.kind.replace("_", " ")
         out.print(
             f"  No longer valid because its signing key was removed: {what} {record.header.name}"
-            f" {short(record.id.hex())}, signed {when(record.header.at)}"
+            f" {shorten_id(record.id.hex())}, signed {format_time(record.header.at)}"
         )
     if renewed.void:
         named = "" if hand.home.devices.exists() else " --organization-key FILE"
         out.print(
             "  To re-sign a record that you recognize as yours, run:",
-            f"    comity key renew --home {hand.home.word}{named} --re-sign ID",
+            f"    comity key renew --home {hand.home.quoted_path}{named} --re-sign ID",
         )
     if renewed.revocations:
         out.print(
-            f"  {counted(len(renewed.revocations), 'record')} certifying the old key will be revoked when"
+            f"  {format_count(len(renewed.revocations), 'record')} certifying the old key will be revoked when"
             " the node starts."
         )
     for subject in renewed.delegated_anew:
@@ -358,8 +362,8 @@ def say_renewed(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None
 
 def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, reason: str, since: int) -> None:
     from comity.node.maintenance.lost_keys import replace_key
-    from comity.node.signing.context import credential_body
-    from comity.node.signing.counterparts import hands_of
+    from comity.node.signing.context import decode_credential_body
+    from comity.node.signing.counterparts import list_coalition_contexts
 
     if whose == ORGANIZATION:
         raise ConfigError(
@@ -367,9 +371,9 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
             " members must also sign. For instructions, run:",
             command="comity coalition rekey --help",
         )
-    hand = at.hand()
+    hand = at.load_signing_context()
     # Check this before anything is signed: without a node, no member would learn of the records.
-    hands_of(hand)[0].operator().status()
+    list_coalition_contexts(hand)[0].create_operator_client().get_status()
     change = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
     for record in (*(back for _, back in change.revoked), *change.issued):
         hand.deliver(record, None)
@@ -379,18 +383,18 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
         "to_delegate": list(change.to_delegate),
     }
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         for record, back in change.revoked:
-            subject = credential_body(record).subject
+            subject = decode_credential_body(record).subject
             out.print(
-                f"Revoked credential {short(record.id.hex())} for {subject} (revocation"
-                f" {short(back.id.hex())})"
+                f"Revoked credential {shorten_id(record.id.hex())} for {subject} (revocation"
+                f" {shorten_id(back.id.hex())})"
             )
         for record in change.issued:
-            body = credential_body(record)
+            body = decode_credential_body(record)
             out.print(
                 f"Issued credential {record.id.hex()} to the new key for {body.subject}, valid until"
-                f" {when(body.not_after)}"
+                f" {format_time(body.not_after)}"
             )
         for subject in change.to_delegate:
             out.print(
@@ -404,4 +408,4 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
             )
         out.print("To check whether the revocation has taken effect, run:", "  comity credential revocations")
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)

@@ -8,25 +8,31 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.options import HomeOption, JsonOption, argument, hand_of, option
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.options import (
+    HomeOption,
+    JsonOption,
+    declare_argument,
+    declare_option,
+    load_signing_context,
+)
 from comity.node.cli.terminal.output import show_lines
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.progress import show_progress
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.steps.storage.files.sealing_in_place import SealingResult
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
+@register_command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
 def seal(
     place: Annotated[
         str,
-        argument(
+        declare_argument(
             "LOCATION",
             "Location of the files to encrypt: your IO manager's `base` directory, or the bucket or"
             " directory that you use as an exchange with partners.",
@@ -41,30 +47,30 @@ def seal(
     to interrupt the command and run it again. The node must be running. For a bucket, storage credentials are
     read from the environment. Exits with status 1 if any file could not be sealed.
     """
-    from comity.node.node_dir.sealing_secrets import sealing_secret
+    from comity.node.node_dir.sealing_secrets import read_current_sealing_secret
     from comity.steps.storage.files import sealing_in_place
 
-    hand = hand_of(home, None)
-    hand.require_made()
-    with work("sealing", as_json=as_json) as shown:
+    hand = load_signing_context(home, None)
+    hand.require_node_directory()
+    with show_progress("sealing", as_json=as_json) as shown:
         sealer = sealing_in_place.InPlaceSealer(
-            hand.reader(), hand.config().member, sealing_secret(hand.home)
+            hand.create_reader_client(), hand.read_config().member, read_current_sealing_secret(hand.home)
         )
-        done = sealer.seal(place, shown.told)
-    line = f"Sealed {counted(done.changed, 'file')} ({done.already} already sealed)."
+        done = sealer.seal(place, shown.update)
+    line = f"Sealed {format_count(done.changed, 'file')} ({done.already} already sealed)."
     if not (done.changed or done.already or done.problems):
         line = (
             f"Nothing was sealed. {place} contains no recorded versions of your assets that an active policy"
             " requires to be sealed."
         )
-    _show(done, line, as_json=as_json)
+    _print_sealing_result(done, line, as_json=as_json)
 
 
-@command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
+@register_command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
 def unseal(
     folder: Annotated[
         str,
-        argument(
+        declare_argument(
             "DIR",
             "Directory that contains the encrypted files, which is your IO manager's `base` directory. Make"
             " sure that partners cannot read this directory.",
@@ -72,7 +78,7 @@ def unseal(
     ],
     backup: Annotated[
         Path | None,
-        option(
+        declare_option(
             "FILE",
             "Read the decryption secrets from this node backup instead of the node directory.",
             "--backup",
@@ -87,28 +93,30 @@ def unseal(
     record of the decryption. It is safe to interrupt the command and run it again. Exits with status 1 if any
     file could not be decrypted.
     """
-    from comity.node.maintenance.backup import sealing_secrets_in
-    from comity.node.node_dir.sealing_secrets import all_secrets
-    from comity.protocol.exchange.sealing import secret_id
+    from comity.node.maintenance.backup import read_sealing_secrets
+    from comity.node.node_dir.sealing_secrets import read_all_sealing_secrets
+    from comity.protocol.exchange.sealing import compute_secret_id
     from comity.steps.storage.files import sealing_in_place
 
     if backup is None:
-        hand = hand_of(home)
-        hand.require_made()
-        secrets = list(all_secrets(hand.home).values())
+        hand = load_signing_context(home)
+        hand.require_node_directory()
+        secrets = list(read_all_sealing_secrets(hand.home).values())
     else:
-        secrets = sealing_secrets_in(backup)
+        secrets = read_sealing_secrets(backup)
     if not secrets:
         raise ConfigError(
             f"No secret for decrypting sealed files was found in {backup or 'the node directory'}. Specify a"
             " newer backup with --backup."
         )
-    with work("unsealing", as_json=as_json) as shown:
-        done = sealing_in_place.unseal(folder, {secret_id(secret): secret for secret in secrets}, shown.told)
-    _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
+    with show_progress("unsealing", as_json=as_json) as shown:
+        done = sealing_in_place.unseal(
+            folder, {compute_secret_id(secret): secret for secret in secrets}, shown.update
+        )
+    _print_sealing_result(done, f"Unsealed {format_count(done.changed, 'file')}.", as_json=as_json)
 
 
-def _show(done: SealingResult, headline: str, *, as_json: bool) -> None:
+def _print_sealing_result(done: SealingResult, headline: str, *, as_json: bool) -> None:
     show_lines(asdict(done), as_json, headline, *(f"Skipped: {problem}" for problem in done.problems))
     if done.problems:
         raise typer.Exit(NEGATIVE)

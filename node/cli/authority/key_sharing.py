@@ -6,24 +6,30 @@ import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import CommonOptions, argument, flag, option, require_free
-from comity.node.cli.terminal.output import show_lines, warn
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    declare_argument,
+    declare_flag,
+    declare_option,
+    require_unused_path,
+)
+from comity.node.cli.terminal.output import print_warnings, show_lines
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "share", "comity key share survival_study --out study.key")
+@register_command(app, "share", "comity key share survival_study --out study.key")
 def share(
     at: CommonOptions,
     purpose: Annotated[
         str,
-        argument(
+        declare_argument(
             "PURPOSE",
             "The purpose, such as research, that the key is for. Owners who share the key generate matching"
             " pseudonyms for this purpose.",
@@ -31,7 +37,7 @@ def share(
     ],
     out: Annotated[
         Path,
-        option(
+        declare_option(
             "FILE",
             "Path of the key file to write for the other owners. The file is readable only by you.",
             "--out",
@@ -39,7 +45,9 @@ def share(
     ],
     new: Annotated[
         bool,
-        flag("--new", "Replace the existing key. New pseudonyms will not match those generated earlier."),
+        declare_flag(
+            "--new", "Replace the existing key. New pseudonyms will not match those generated earlier."
+        ),
     ] = False,
 ) -> None:
     """Export a pseudonymization key to share with other owners, for one purpose in one coalition.
@@ -50,60 +58,64 @@ def share(
     Anyone who has the key can test whether a pseudonym belongs to a given person. Send it to the other owners
     over a private channel, and never give it to the recipients of the tables.
     """
-    from comity.node.client.permit_values import key_id
-    from comity.node.node_dir.data_keys import SECRET_BYTES, shared_key, shared_key_file
+    from comity.node.client.permit_values import compute_pseudonym_key_id
+    from comity.node.node_dir.data_keys import SECRET_BYTES, encode_shared_key_file, load_shared_key
     from comity.node.node_dir.private_files import write_file
-    from comity.node.signing.known_names import wanted_purpose_warnings
+    from comity.node.signing.known_names import list_requested_purpose_warnings
 
-    hand = at.hand()
-    hand.require_made()
-    require_free(out, force=False)
-    coalitions = _coalition_ids_for_key(hand, at.coalition, purpose, is_new=new)
-    key = (None if new else shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(SECRET_BYTES)
-    write_file(out, shared_key_file(purpose, key), replace=False)
-    warn(
-        [*_store_shared_key(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)],
+    hand = at.load_signing_context()
+    hand.require_node_directory()
+    require_unused_path(out, force=False)
+    coalitions = _select_key_coalition_ids(hand, at.coalition, purpose, is_new=new)
+    key = (None if new else load_shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(
+        SECRET_BYTES
+    )
+    write_file(out, encode_shared_key_file(purpose, key), replace=False)
+    print_warnings(
+        [*_store_shared_key(hand, purpose, coalitions, key), *list_requested_purpose_warnings(hand, purpose)],
         strict=False,
     )
     show_lines(
-        {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)},
+        {"purpose": purpose, "key": compute_pseudonym_key_id(key).hex(), "file": str(out)},
         at.as_json,
-        f"Wrote key {key_id(key).hex()} for purpose {purpose} to {out}. Create a new backup of the node.",
+        f"Wrote key {compute_pseudonym_key_id(key).hex()} for purpose {purpose} to {out}."
+        " Create a new backup of the node.",
         "Each of the other owners must import the key and then delete the file:",
-        f"  comity key import {word(out.name)}",
+        f"  comity key import {quote_for_shell(out.name)}",
     )
 
 
-@command(app, "import", "comity key import study.key", former="take")
-def take(
+@register_command(app, "import", "comity key import study.key", former="take")
+def import_key(
     at: CommonOptions,
     file: Annotated[
-        Path, argument("FILE", "The key file that another owner created with `comity key share`.")
+        Path, declare_argument("FILE", "The key file that another owner created with `comity key share`.")
     ],
-    new: Annotated[bool, flag("--new", "Replace your existing key for the same purpose.")] = False,
+    new: Annotated[bool, declare_flag("--new", "Replace your existing key for the same purpose.")] = False,
 ) -> None:
     """Import a pseudonymization key shared by another owner, so that your pseudonyms match theirs."""
-    from comity.node.client.permit_values import key_id
-    from comity.node.node_dir.data_keys import read_shared_key_file, shared_key
+    from comity.node.client.permit_values import compute_pseudonym_key_id
+    from comity.node.node_dir.data_keys import load_shared_key, read_shared_key_file
 
-    hand = at.hand()
-    hand.require_made()
+    hand = at.load_signing_context()
+    hand.require_node_directory()
     purpose, key = read_shared_key_file(file)
-    coalitions = _coalition_ids_for_key(hand, at.coalition, purpose, is_new=new)
-    if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
+    coalitions = _select_key_coalition_ids(hand, at.coalition, purpose, is_new=new)
+    if not new and load_shared_key(hand.home, purpose, coalitions) not in (None, key):
         raise ConfigError(
             f"This node already has a different key for purpose {purpose}. Use --new to replace it. New"
             " pseudonyms will then no longer match existing ones."
         )
-    warn(_store_shared_key(hand, purpose, coalitions, key), strict=False)
+    print_warnings(_store_shared_key(hand, purpose, coalitions, key), strict=False)
     line = (
-        f"Imported key {key_id(key).hex()} for purpose {purpose}. Delete {file}, and create a new backup of"
+        f"Imported key {compute_pseudonym_key_id(key).hex()} for purpose {purpose}. Delete {file},"
+        " and create a new backup of"
         " the node."
     )
-    show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, line)
+    show_lines({"purpose": purpose, "key": compute_pseudonym_key_id(key).hex()}, at.as_json, line)
 
 
-def _coalition_ids_for_key(hand: SigningContext, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
+def _select_key_coalition_ids(hand: SigningContext, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
     """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
 
     It is empty if the home has no coalition, or if the key of an earlier release serves all.
@@ -111,21 +123,21 @@ def _coalition_ids_for_key(hand: SigningContext, named: str, purpose: str, *, is
     Raises:
         Refused: several could be meant, or the home has none of that name.
     """
-    from comity.node.client.coalition_choice import chosen
-    from comity.node.coalition.epoch_signing import epoch_of
-    from comity.node.coalition.memberships import memberships
-    from comity.node.node_dir.data_keys import has_only_unbound
+    from comity.node.client.coalition_choice import select_coalition
+    from comity.node.coalition.epoch_signing import decode_epoch
+    from comity.node.coalition.memberships import list_memberships
+    from comity.node.node_dir.data_keys import has_only_unscoped_key
 
-    joined = [entry for entry in memberships(hand.home) if entry.file.epochs]
-    if not joined or (not named and not is_new and has_only_unbound(hand.home, purpose)):
+    joined = [entry for entry in list_memberships(hand.home) if entry.file.epochs]
+    if not joined or (not named and not is_new and has_only_unscoped_key(hand.home, purpose)):
         return []
     present = (entry for entry in joined if entry.belonging.part == "member")
-    partners = [entry for entry in present if len(entry.file.in_force) > 1]
-    meant = chosen([entry.belonging for entry in (joined if named else partners or joined)], named)
+    partners = [entry for entry in present if len(entry.file.current_members) > 1]
+    meant = select_coalition([entry.belonging for entry in (joined if named else partners or joined)], named)
     file, ids = next((entry.file for entry in joined if entry.belonging == meant), None), list[bytes]()
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)
-        before = epoch_of(file.epochs[0]).founded_from
+        before = decode_epoch(file.epochs[0]).founded_from
         earlier = (entry.file for entry in joined for epoch in entry.file.epochs if epoch.id == before)
         file = next(earlier, None)
     return ids
@@ -133,15 +145,15 @@ def _coalition_ids_for_key(hand: SigningContext, named: str, purpose: str, *, is
 
 def _store_shared_key(hand: SigningContext, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
-    from comity.node.node_dir.data_keys import shared_key, shared_place
+    from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file
 
-    home, unbound = hand.home, shared_place(hand.home, purpose)
-    if shared_key(home, purpose, coalitions) != key:
-        write_file(shared_place(home, purpose, next(iter(coalitions), None)), key)
-        if coalitions and not home.has_several:
+    home, unbound = hand.home, get_shared_key_path(hand.home, purpose)
+    if load_shared_key(home, purpose, coalitions) != key:
+        write_file(get_shared_key_path(home, purpose, next(iter(coalitions), None)), key)
+        if coalitions and not home.has_multiple_coalitions:
             unbound.unlink(missing_ok=True)
-    if not unbound.exists() or (home.coalitions() and not home.has_several):
+    if not unbound.exists() or (home.list_coalitions() and not home.has_multiple_coalitions):
         return []
     warning = (
         f"{unbound} is not tied to a coalition, so it is used by every coalition that does not have its own"

@@ -7,21 +7,21 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import CommonOptions, PassphraseOption, option
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import CommonOptions, PassphraseOption, declare_option
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client.agent_client import AgentClient
 
-app = new_app()
+app = create_command_group()
 VARIABLES_BYTES_MAX: Final = 65_536
 
 
-@command(app, "mcp", "comity mcp --key agent.pem")
+@register_command(app, "mcp", "comity mcp --key agent.pem")
 def mcp(
     at: CommonOptions,
-    key: Annotated[Path, option("FILE", "The agent's private key file.", "--key")],
+    key: Annotated[Path, declare_option("FILE", "The agent's private key file.", "--key")],
     passphrase_file: PassphraseOption = None,
 ) -> None:
     """Run a Model Context Protocol (MCP) server over stdio that lets an agent query governed data.
@@ -34,7 +34,7 @@ def mcp(
     COMITY_TOKEN, and COMITY_CA environment variables. If those are not set either, it uses the node
     directory.
     """
-    from comity.node.client import NodeClient, worker_access
+    from comity.node.client import NodeClient, read_worker_access
 
     if find_spec("mcp") is None:
         raise ConfigError(
@@ -43,29 +43,29 @@ def mcp(
         )
     from comity.node.cli.authority.mcp_server import ToolCaller, serve
     from comity.node.client.agent_client import AgentClient
-    from comity.node.node_dir.keystore import author_from_key
-    from comity.node.node_dir.node_directory import find_home
+    from comity.node.node_dir.keystore import load_signing_identity
+    from comity.node.node_dir.node_directory import find_node_directory
     from comity.node.node_dir.private_files import read_file
-    from comity.node.signing.context import passphrase_from
+    from comity.node.signing.context import make_passphrase_reader
 
-    author = author_from_key(key, "", passphrase=passphrase_from(passphrase_file))
+    author = load_signing_identity(key, "", passphrase=make_passphrase_reader(passphrase_file))
     beside = key.with_name(f"{key.name.removesuffix('.pem')}.env")
 
-    def client() -> AgentClient:
+    def create_client() -> AgentClient:
         """Read for each call, so that a renewed token needs no restart."""
         variables: Any = os.environ
         if beside.exists():
             lines = read_file(beside, VARIABLES_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()
             variables = {name.strip(): value for name, _, value in (line.partition("=") for line in lines)}
-        access = worker_access(variables) if at.home is None else None
+        access = read_worker_access(variables) if at.home is None else None
         if access is not None:
-            return AgentClient(NodeClient.of_worker(access))
-        home = find_home(at.home, os.environ)
+            return AgentClient(NodeClient.from_worker_access(access))
+        home = find_node_directory(at.home, os.environ)
         if not os.access(home.config, os.R_OK):
             raise ConfigError(
                 f"No node is configured for this agent. Ask the node's operator to create {beside} with:",
                 command="comity worker issue NAME --agent --out FILE",
             )
-        return AgentClient(NodeClient.of_home(home.path))
+        return AgentClient(NodeClient.from_directory(home.path))
 
-    serve(ToolCaller(author, client))
+    serve(ToolCaller(author, create_client))

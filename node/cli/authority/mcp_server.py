@@ -22,13 +22,13 @@ from mcp.server.stdio import stdio_server
 
 from comity import __version__
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.node.cli.terminal.errors import described
+from comity.node.cli.terminal.errors import describe_error
 from comity.node.client.agent_client import AgentClient, CancellationToken
 from comity.node.client.agent_schemas import JOB, TOOLS, AgentCredential, ToolCallRequest, ToolResponse
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.published_names import publish_references, publish_schemas
-from comity.node.messages.escaping import json_line
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.messages.escaping import format_safe_json
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -56,38 +56,39 @@ class ToolCaller:
         try:
             client, form = self.client(), ToolCallRequest(tool, arguments, secrets.token_hex(16))
             try:
-                run = form.run()
+                run = form.compute_run_id()
             except (ValueError, OverflowError, RecursionError) as exc:
                 raise RequestRefusedError(
                     "arguments_wrong", f"The arguments are not valid UTF-8 JSON: {exc}"
                 ) from exc
-            known = client.agent_credentials(self.author.signer.public.value.hex())
+            known = client.list_agent_credentials(self.author.signer.public_key.value.hex())
             tickets = b"".join(
-                self._ticket(row, run) for row in _credentials_for_call(known, arguments.get("purpose"))
+                self._sign_launch_ticket(row, run)
+                for row in _select_credentials(known, arguments.get("purpose"))
             )
             return client.call_tool(replace(form, tickets=base64.b64encode(tickets).decode()), cancel)
         except ComityError as exc:
-            code, message, hint = described(exc)
+            code, message, hint = describe_error(exc)
             kind = TOOLS[tool][1] if tool in TOOLS else ToolResponse
             answer: dict[str, Any] = msgspec.to_builtins(
                 kind(outcome="error", code=code, message=message, hint=hint)
             )
             return answer
 
-    def _ticket(self, credential: AgentCredential, run: str) -> bytes:
+    def _sign_launch_ticket(self, credential: AgentCredential, run: str) -> bytes:
         holder = replace(
             self.author,
             member=credential["member"],
             authority=bytes.fromhex(credential["credential"]),
             coalition=bytes.fromhex(credential["coalition"]),
         )
-        domains = {AssetName.of_id(pattern).member for pattern in credential["assets"]}
-        return launch_ticket(
+        domains = {AssetName.from_id(pattern).member for pattern in credential["assets"]}
+        return sign_launch_ticket(
             holder, TicketOptions(run, JOB, tuple(credential["assets"]), domains=domains)
-        ).encoded()
+        ).to_bytes()
 
 
-def _credentials_for_call(known: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
+def _select_credentials(known: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
     """The newest credential in force in each coalition, for a purpose if there is one.
 
     If none is in force, it is the newest of all: the node says why it does not count, and keeps the call.
@@ -109,15 +110,15 @@ def _credentials_for_call(known: Sequence[AgentCredential], purpose: object) -> 
     return sorted({row["coalition"]: row for row in same}.values(), key=fitting.index)
 
 
-def _schema(kind: type) -> dict[str, Any]:
+def _build_json_schema(kind: type) -> dict[str, Any]:
     """The JSON schema of a type. Its own fields stand at the top, as the protocol asks."""
     parts = msgspec.json.schema(kind)["$defs"]
     top: dict[str, Any] = publish_references(parts.pop(kind.__name__))
     return {**top, "$defs": publish_schemas(parts)} if parts else top
 
 
-def _tool(name: str) -> types.Tool:
-    arguments, answer = map(_schema, TOOLS[name])
+def _build_tool_definition(name: str) -> types.Tool:
+    arguments, answer = map(_build_json_schema, TOOLS[name])
     description = " ".join(arguments.pop("description").split())
     hints = types.ToolAnnotations(
         read_only_hint=name not in _WRITING, destructive_hint=False, open_world_hint=False
@@ -131,7 +132,7 @@ def serve(caller: ToolCaller) -> None:
     """Serve on the standard input and output, until the input ends. That cancels the calls under way."""
 
     async def list_tools(_context: ServerRequestContext[Any], _params: object) -> types.ListToolsResult:
-        return types.ListToolsResult(tools=[_tool(name) for name in TOOLS])
+        return types.ListToolsResult(tools=[_build_tool_definition(name) for name in TOOLS])
 
     async def call_tool(
         context: ServerRequestContext[Any], params: types.CallToolRequestParams
@@ -157,7 +158,7 @@ def serve(caller: ToolCaller) -> None:
                     caller.call, params.name, params.arguments or {}, cancel, abandon_on_cancel=True
                 )
             finally:
-                cancel.set()
+                cancel.cancel()
             group.cancel_scope.cancel()
         # Language models read the text, so it leaves out empty fields.
         shown = {
@@ -165,10 +166,12 @@ def serve(caller: ToolCaller) -> None:
         }
         failed = answer["outcome"] in ("error", "refuse")
         return types.CallToolResult(
-            content=[types.TextContent(text=json_line(shown))], structured_content=answer, is_error=failed
+            content=[types.TextContent(text=format_safe_json(shown))],
+            structured_content=answer,
+            is_error=failed,
         )
 
-    async def run() -> None:
+    async def run_server() -> None:
         server = Server(
             "comity",
             version=__version__,
@@ -179,4 +182,4 @@ def serve(caller: ToolCaller) -> None:
         async with stdio_server() as (reading, writing):
             await server.run(reading, writing, server.create_initialization_options())
 
-    anyio.run(run)
+    anyio.run(run_server)

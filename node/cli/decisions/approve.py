@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.decisions.intent_output import say_intent
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.decisions.intent_output import print_intent
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
 from comity.node.cli.terminal.options import (
     CommonOptions,
     IntentArgument,
@@ -17,9 +17,9 @@ from comity.node.cli.terminal.options import (
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
-    flag,
-    number,
-    option,
+    declare_flag,
+    declare_number_option,
+    declare_option,
 )
 from comity.node.cli.terminal.output import Console, show_lines
 from comity.protocol.errors import ConfigError
@@ -30,14 +30,17 @@ if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
-app = new_app()
+app = create_command_group()
 
 HoursOption = Annotated[
-    int, number(1, 168, "Number of hours until the approval expires. An intent stays open for one week.")
+    int,
+    declare_number_option(
+        1, 168, "Number of hours until the approval expires. An intent stays open for one week."
+    ),
 ]
 DeclineOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "REASON",
         "Decline the intent instead of approving it. The reason must be a single line and is shown to"
         " the requester.",
@@ -46,7 +49,7 @@ DeclineOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "approve",
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --home DIR",
@@ -61,11 +64,13 @@ def approve(
     hours: HoursOption = 168,
     yes: Annotated[
         bool,
-        flag("--yes", "Sign without prompting for confirmation. Required when not running in a terminal."),
+        declare_flag(
+            "--yes", "Sign without prompting for confirmation. Required when not running in a terminal."
+        ),
     ] = False,
     decline: DeclineOption = None,
     withdraw: Annotated[
-        bool, flag("--withdraw", "Withdraw your earlier approval or decline of this intent.")
+        bool, declare_flag("--withdraw", "Withdraw your earlier approval or decline of this intent.")
     ] = False,
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
@@ -83,54 +88,56 @@ def approve(
     If you withdraw an approval, past decisions remain valid, but no new work can start under a permit that
     depended on that approval.
     """
-    from comity.node.signing.approvals_and_tickets import approval_notes, shown_intent
+    from comity.node.signing.approvals_and_tickets import build_intent_for_display, list_approval_warnings
 
-    hand = at.hand(passphrase_file)
-    intent_id = hand.id_of(intent, "intent")
+    hand = at.load_signing_context(passphrase_file)
+    intent_id = hand.resolve_record_id(intent, "intent")
     if withdraw and decline is not None:
         raise ConfigError("--decline and --withdraw cannot be used together.")
     if withdraw:
-        _withdraw_answers(hand, intent_id, key, credential, out, as_json=at.as_json)
+        _withdraw_approvals_and_declines(hand, intent_id, key, credential, out, as_json=at.as_json)
         return
-    signed_intent = hand.record(intent_id)
-    shown = shown_intent(hand.reader().intent(intent_id), signed_intent)
+    signed_intent = hand.load_record(intent_id)
+    shown = build_intent_for_display(hand.create_reader_client().get_intent(intent_id), signed_intent)
     if newer := shown.get("replaced_by"):
         raise ConfigError(
             f"Nothing was signed. Intent {intent_id[:16]} was replaced because its run submitted a new"
             f" request. Rerun this command with the new intent ID: {newer}"
         )
-    held = _credential_for(hand, credential, signed_intent)
-    holder = hand.holder(key, held)
+    held = _find_credential_for_intent(hand, credential, signed_intent)
+    holder = hand.load_holder_identity(key, held)
     if decline is not None:
-        _require_declinable(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
-    notes = approval_notes(shown, held)
+        _require_can_decline(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
+    notes = list_approval_warnings(shown, held)
 
     if not at.as_json:
-        say_intent(Console(), shown)
+        print_intent(Console(), shown)
         for note in notes:
             Console().print(f"  Note: {note}")
-    if not yes and not at.can_ask:
+    if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because Comity cannot prompt for confirmation here. Review the intent with"
             " `comity intent show ID`, then rerun this command with --yes."
         )
     if not yes:
-        require_yes("Approve this intent?" if decline is None else "Decline this intent?")
-    done = hand.deliver(_signed_answer(holder, signed_intent, hours, decline), out, publish=out is None)
+        require_confirmation("Approve this intent?" if decline is None else "Decline this intent?")
+    done = hand.deliver(
+        _sign_approval_or_decline(holder, signed_intent, hours, decline), out, publish=out is None
+    )
     done |= {"intent": intent_id, "notes": notes}
-    _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
+    _print_signed_response(hand, done, out, declined=decline is not None, as_json=at.as_json)
 
 
-def _credential_for(hand: SigningContext, named: str, intent: SignedRecord) -> SignedRecord:
+def _find_credential_for_intent(hand: SigningContext, named: str, intent: SignedRecord) -> SignedRecord:
     """Return the named credential, or that of the same person in the coalition of the intent."""
-    from comity.node.signing.counterparts import credentials_for_run
+    from comity.node.signing.counterparts import load_credentials_for_run
 
-    credentials = credentials_for_run(hand, named)
+    credentials = load_credentials_for_run(hand, named)
     for record in credentials:
         if record.header.coalition == intent.header.coalition:
             return record
-    if hand.home.has_several:
-        name = hand.within(intent.header.coalition).coalition().name
+    if hand.home.has_multiple_coalitions:
+        name = hand.with_coalition(intent.header.coalition).read_coalition_file().name
         raise ConfigError(
             f"The intent belongs to the coalition {name}, but the holder of {named} has no credential in"
             " that coalition."
@@ -138,24 +145,26 @@ def _credential_for(hand: SigningContext, named: str, intent: SignedRecord) -> S
     return credentials[0]
 
 
-def _signed_answer(
+def _sign_approval_or_decline(
     holder: SigningIdentity, intent: SignedRecord, hours: int, decline: str | None
 ) -> SignedRecord:
     """Return the approval, or, if there is a reason, the record that declines it."""
-    from comity.node.signing.approvals_and_tickets import approval, declining
+    from comity.node.signing.approvals_and_tickets import sign_approval, sign_decline
 
     try:
         if decline is not None:
-            return declining(holder, intent, decline)
-        return approval(holder, intent, hours=hours)
+            return sign_decline(holder, intent, decline)
+        return sign_approval(holder, intent, hours=hours)
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
 
 
-def _say_signed(hand: SigningContext, done: Any, out: Path | None, *, declined: bool, as_json: bool) -> None:
+def _print_signed_response(
+    hand: SigningContext, done: Any, out: Path | None, *, declined: bool, as_json: bool
+) -> None:
     """Print what was signed and which members were told. The status is 1 if the record has no effect."""
     what, record = "declined" if declined else "approval", done["record"]
-    problem_of = _decline_problem if declined else _approval_problem
+    problem_of = _explain_ineffective_decline if declined else _explain_ineffective_approval
     problem = problem_of(hand, done["intent"], record) if out is None else ""
     recipients = f", sent to {', '.join(done['told'])}" if done.get("told") else ""
     written = f", written to {out}" if out is not None else ""
@@ -168,11 +177,11 @@ def _say_signed(hand: SigningContext, done: Any, out: Path | None, *, declined: 
         raise typer.Exit(NEGATIVE)
 
 
-def _require_declinable(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
+def _require_can_decline(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
     """Refuse a reason that cannot be signed, and a key whose approval under this credential counts and helps."""
-    from comity.node.signing.approvals_and_tickets import require_reason
+    from comity.node.signing.approvals_and_tickets import validate_decline_reason
 
-    require_reason(reason)
+    validate_decline_reason(reason)
     helps = (row for row in shown["approvals"] if row["state"] == "counts" and not row["why"])
     counts = {(row["key"], row["credential"]) for row in helps}
     if (key, credential) in counts:
@@ -182,9 +191,9 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
         )
 
 
-def _approval_problem(hand: SigningContext, intent_id: str, approval: str) -> str:
+def _explain_ineffective_approval(hand: SigningContext, intent_id: str, approval: str) -> str:
     """Return why a new approval does not help, as the local node sees it; empty if it counts."""
-    shown = hand.reader().intent(intent_id)
+    shown = hand.create_reader_client().get_intent(intent_id)
     # The run may have asked anew while the person was reading.
     if newer := shown.get("replaced_by"):
         return f"the request has been replaced by intent {newer}"
@@ -193,22 +202,24 @@ def _approval_problem(hand: SigningContext, intent_id: str, approval: str) -> st
     return next((row["why"] for row in shown["approvals"] if row["approval"] == approval), "")
 
 
-def _decline_problem(hand: SigningContext, intent_id: str, declined: str) -> str:
+def _explain_ineffective_decline(hand: SigningContext, intent_id: str, declined: str) -> str:
     """Return why the requester is not told that somebody declined; empty if the requester is told."""
-    shown = hand.reader().intent(intent_id)
+    shown = hand.create_reader_client().get_intent(intent_id)
     if any(declined in row["records"] for row in shown["declined"]):
         return ""
     return "no intent on this node is waiting for an approval that this credential could provide"
 
 
-def _withdraw_answers(
+def _withdraw_approvals_and_declines(
     hand: SigningContext, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
     """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
-    from comity.node.signing.approvals_and_tickets import withdrawal
+    from comity.node.signing.approvals_and_tickets import sign_withdrawal
 
-    shown = hand.reader().intent(intent_id)
-    holder = hand.holder(key, _credential_for(hand, credential, hand.record(intent_id)))
+    shown = hand.create_reader_client().get_intent(intent_id)
+    holder = hand.load_holder_identity(
+        key, _find_credential_for_intent(hand, credential, hand.load_record(intent_id))
+    )
     signer = holder.signer.key_id.hex()
     answers = [
         ("approval", row["approval"], [row["approval"]])
@@ -230,7 +241,7 @@ def _withdraw_answers(
         )
     revocations, lines = list[Any](), list[str]()
     for what, named, ids in answers:
-        done = hand.deliver(withdrawal(holder, *ids), out, publish=out is None)
+        done = hand.deliver(sign_withdrawal(holder, *ids), out, publish=out is None)
         revocations.append(done | {what: named})
         where = f"written to {out}" if out else f"sent to {', '.join(done['told']) or 'no other member'}"
         answer = "approval" if what == "approval" else "decline"

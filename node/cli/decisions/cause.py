@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Any
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import JsonOption, argument
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import JsonOption, declare_argument
+from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.problems import RequestRefusedError
 
 if TYPE_CHECKING:
     from comity.node.messages.catalog import CatalogEntry
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "cause", "comity cause owner_silent", "comity cause --json")
+@register_command(app, "cause", "comity cause owner_silent", "comity cause --json")
 def cause(
     code: Annotated[
         str | None,
-        argument(
+        declare_argument(
             "CODE",
             "The code to explain, such as owner_silent. It can come from a decision, an unmet requirement,"
             " a declined vote request, or an error. If omitted, all codes are listed.",
@@ -32,15 +32,18 @@ def cause(
     This command works offline and does not need a node. It explains only Comity's built-in codes. For a
     custom code that a policy rule defines, ask the policy's author or run `comity coalition show --full`.
     """
-    from comity.node.messages.catalog import near, pages
+    from comity.node.messages.catalog import load_catalog, suggest_similar_codes
 
     if code is None:
-        rows = [{"code": name, "families": list(map(plain_page, listed))} for name, listed in pages().items()]
-        show(rows, as_json, _say_codes)
+        rows = [
+            {"code": name, "families": list(map(convert_catalog_entry_to_json, listed))}
+            for name, listed in load_catalog().items()
+        ]
+        print_output(rows, as_json, _print_all_codes)
         return
-    listed = pages().get(code, ())
+    listed = load_catalog().get(code, ())
     if not listed:
-        close = " or ".join(near(code))
+        close = " or ".join(suggest_similar_codes(code))
         raise RequestRefusedError(
             "not_found",
             f"{code!r:.80} is not a built-in Comity code.",
@@ -48,16 +51,16 @@ def cause(
             (f"Did you mean {close}? " if close else "")
             + "To see the codes defined by a policy's rules, run `comity coalition show --full`.",
         )
-    value = {"code": code, "families": list(map(plain_page, listed))}
+    value = {"code": code, "families": list(map(convert_catalog_entry_to_json, listed))}
 
-    def say(out: Console) -> None:
+    def print_explanations(out: Console) -> None:
         for page in listed:
-            _say_page(out, page)
+            _print_code_explanation(out, page)
 
-    show(value, as_json, say)
+    print_output(value, as_json, print_explanations)
 
 
-def plain_page(page: CatalogEntry) -> dict[str, Any]:
+def convert_catalog_entry_to_json(page: CatalogEntry) -> dict[str, Any]:
     """The texts of a code, for `--json`."""
     return {
         "family": page.family,
@@ -71,23 +74,23 @@ def plain_page(page: CatalogEntry) -> dict[str, Any]:
     }
 
 
-def _say_codes(out: Console) -> None:
-    from comity.node.messages.catalog import FAMILIES, pages
+def _print_all_codes(out: Console) -> None:
+    from comity.node.messages.catalog import FAMILIES, load_catalog
 
     for family, what in FAMILIES.items():
         out.print(f"{family}: {what}")
-        codes = [c for c, listed in pages().items() if any(page.family == family for page in listed)]
+        codes = [c for c, listed in load_catalog().items() if any(page.family == family for page in listed)]
         out.print(f"  {', '.join(codes)}")
 
 
-def _say_page(out: Console, page: CatalogEntry) -> None:
+def _print_code_explanation(out: Console, page: CatalogEntry) -> None:
     from comity.node.messages.catalog import FAMILIES
-    from comity.node.messages.reason_text import example_of
+    from comity.node.messages.reason_text import format_example_lines
 
     effect = f"; {page.effect} the step" if page.effect in ("refuses", "defers") else ""
     out.print(f"{page.code} ({FAMILIES[page.family]}{effect})")
     out.print(f"  {page.meaning}")
-    for line in example_of(page):
+    for line in format_example_lines(page):
         out.print(f"    e.g. {line}" if not line.startswith(" ") else f"         {line}")
     out.print(f"  Who can fix it: {page.who}.")
     out.print(f"  {page.how}")

@@ -7,10 +7,16 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.decisions.intent_output import say_intent
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE, require_yes
-from comity.node.cli.terminal.formatting import counted, minute, short, statement_text, when
+from comity.node.cli.decisions.intent_output import print_intent
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
+from comity.node.cli.terminal.formatting import (
+    format_code_statement,
+    format_count,
+    format_time,
+    format_time_to_minute,
+    shorten_id,
+)
 from comity.node.cli.terminal.options import (
     CommonOptions,
     DaysOption,
@@ -18,36 +24,38 @@ from comity.node.cli.terminal.options import (
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
-    argument,
-    flag,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.messages.escaping import named
+from comity.node.cli.terminal.output import Console, print_output, show_lines, show_rows
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.code_reviews import AssetSource, CodeSelection, StatementOptions
     from comity.node.signing.context import SigningContext
 
-app = new_app("code", "Sign code reviews and authorship statements, and show who has signed them.")
+app = create_command_group(
+    "code", "Sign code reviews and authorship statements, and show who has signed them."
+)
 
 FILES_SHOWN_MAX: Final = 20
 """Files of one asset that are printed. `--json` has all."""
 
 NamesArgument = Annotated[
     list[str],
-    argument(
+    declare_argument(
         "ASSET...",
         "Asset names, patterns, or '*' for every asset in the checkout. Prefix a partner's asset with the"
         " partner's domain. You can also pass an intent ID, which selects the code for that intent's"
         " outputs or, for an agent's query, its SQL.",
     ),
 ]
-CheckoutOption = Annotated[Path, option("DIR", "Path to your checkout of the project.", "--checkout")]
+CheckoutOption = Annotated[Path, declare_option("DIR", "Path to your checkout of the project.", "--checkout")]
 FilesOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "The file that defines the assets, if Comity cannot find it automatically. If you selected an"
         " agent's query and its SQL cannot be fetched from the agent's node, run `comity intent show"
@@ -57,7 +65,7 @@ FilesOption = Annotated[
 ]
 CommandOption = Annotated[
     str,
-    option(
+    declare_option(
         "COMMAND",
         "For an asset written by `comity exec`, the command that produces it. Also pass the step's intent"
         " file with --file.",
@@ -65,11 +73,14 @@ CommandOption = Annotated[
     ),
 ]
 YesOption = Annotated[
-    bool, flag("--yes", "Sign without prompting for confirmation. Required when not running in a terminal.")
+    bool,
+    declare_flag(
+        "--yes", "Sign without prompting for confirmation. Required when not running in a terminal."
+    ),
 ]
 
 
-@command(
+@register_command(
     app,
     "review",
     "comity code review letters --key me.pem --credential CREDENTIAL",
@@ -87,7 +98,7 @@ def review(
     days: DaysOption = 90,
     author: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "ID",
             "A person or agent, such as agent/coder, who wrote the code but has not declared that with"
             " `comity code author`.",
@@ -96,15 +107,19 @@ def review(
     ] = None,
     forge_author: Annotated[
         list[str] | None,
-        option("NAME", "For CI: an author, as recorded by your Git host (such as GitHub).", "--forge-author"),
+        declare_option(
+            "NAME", "For CI: an author, as recorded by your Git host (such as GitHub).", "--forge-author"
+        ),
     ] = None,
     forge_reviewer: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "NAME", "For CI: a reviewer, as recorded by your Git host (such as GitHub).", "--forge-reviewer"
         ),
     ] = None,
-    revision: Annotated[str, option("SHA", "For CI: the commit that was reviewed.", "--revision")] = "",
+    revision: Annotated[
+        str, declare_option("SHA", "For CI: the commit that was reviewed.", "--revision")
+    ] = "",
     yes: YesOption = False,
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
@@ -125,14 +140,20 @@ def review(
     If a step that is waiting to run uses different code than your checkout, the command warns you before it
     asks for confirmation.
     """
-    from comity.node.signing.code_reviews import CodeSelection, StatementOptions, forge_parameters
+    from comity.node.signing.code_reviews import CodeSelection, StatementOptions, build_forge_parameters
 
-    forge = forge_parameters(forge_author or [], forge_reviewer or [], revision)
+    forge = build_forge_parameters(forge_author or [], forge_reviewer or [], revision)
     signing = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
-    _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
+    _confirm_and_sign_statements(
+        at,
+        at.load_signing_context(passphrase_file),
+        CodeSelection(names, checkout, file or [], words),
+        signing,
+        yes=yes,
+    )
 
 
-@command(app, "author", "comity code author letters --key agent.pem --credential CREDENTIAL --yes")
+@register_command(app, "author", "comity code author letters --key agent.pem --credential CREDENTIAL --yes")
 def author(
     at: CommonOptions,
     names: NamesArgument,
@@ -155,33 +176,39 @@ def author(
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions
 
     signing = StatementOptions("authored", key, credential, days, out=out)
-    _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
+    _confirm_and_sign_statements(
+        at,
+        at.load_signing_context(passphrase_file),
+        CodeSelection(names, checkout, file or [], words),
+        signing,
+        yes=yes,
+    )
 
 
-def _sign(
+def _confirm_and_sign_statements(
     at: CommonOptions, hand: SigningContext, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
 ) -> None:
-    from comity.node.signing.code_reviews import plan_of, sign
+    from comity.node.signing.code_reviews import build_signing_plan, sign_and_deliver_statements
 
-    plan = plan_of(hand, chosen, signing)
+    plan = build_signing_plan(hand, chosen, signing)
     if not at.as_json:
-        _say_code(Console(), plan.pieces)
+        _print_code_details(Console(), plan.sources)
         for note in plan.notes:
             Console().print(f"Note: {note}")
-    if not yes and not at.can_ask:
+    if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because Comity cannot prompt for confirmation here. Inspect the code with"
             " `comity code show`, then rerun this command with --yes."
         )
     if not yes:
-        require_yes(
+        require_confirmation(
             "Have you reviewed this code?" if signing.claim == "reviewed" else "Did you write this code?"
         )
-    done, problems = sign(plan, signing)
+    done, problems = sign_and_deliver_statements(plan, signing)
     lines = [
         (
             f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}:"
-            f" {statement['record']}, for {statement['assets']}, valid until {when(statement['not_after'])}"
+            f" {statement['record']}, for {statement['assets']}, valid until {format_time(statement['not_after'])}"
         )
         + (f", sent to {', '.join(statement['told'])}" if statement.get("told") else "")
         + (f", written to {statement['file']}" if "file" in statement else "")
@@ -190,8 +217,8 @@ def _sign(
     problem = "; ".join(problems)
     value = {
         "statements": done,
-        "code": [piece.look for piece in plan.pieces],
-        "notes": [*plan.notes, *filter(None, (piece.look.get("note") for piece in plan.pieces))],
+        "code": [piece.look for piece in plan.sources],
+        "notes": [*plan.notes, *filter(None, (piece.look.get("note") for piece in plan.sources))],
         "problem": problem,
     }
     show_lines(value, at.as_json, *lines, *(f"This statement has no effect: {why}." for why in problems))
@@ -199,7 +226,7 @@ def _sign(
         raise typer.Exit(NEGATIVE)
 
 
-@command(app, "show", "comity code show letters", "comity code show INTENT --json")
+@register_command(app, "show", "comity code show letters", "comity code show INTENT --json")
 def show_code(
     at: CommonOptions,
     names: NamesArgument,
@@ -211,23 +238,28 @@ def show_code(
 
     If no node is available, the command shows only the digests and files of the checkout.
     """
-    from comity.node.signing.code_reviews import CodeSelection, pieces_shown
+    from comity.node.signing.code_reviews import CodeSelection, find_sources_to_show
 
-    pieces = pieces_shown(at.hand(), CodeSelection(names, checkout, file or [], words))
-    show([piece.look for piece in pieces], at.as_json, lambda out: _say_code(out, pieces))
+    pieces = find_sources_to_show(
+        at.load_signing_context(), CodeSelection(names, checkout, file or [], words)
+    )
+    print_output([piece.look for piece in pieces], at.as_json, lambda out: _print_code_details(out, pieces))
 
 
-def _say_code(out: Console, pieces: list[AssetSource]) -> None:
+def _print_code_details(out: Console, pieces: list[AssetSource]) -> None:
     if pieces and pieces[0].asked is not None:
-        say_intent(out, pieces[0].asked)
+        print_intent(out, pieces[0].asked)
     for piece in pieces:
         look = piece.look
         where = f", in the coalition {piece.coalition}" if piece.coalition else ""
         out.print(f"{look['asset']}: code {look['digest'] or 'unknown'}{where}")
         if (files := look["files"]) is not None:
-            hidden, names = len(files) - FILES_SHOWN_MAX, ", ".join(map(named, files[:FILES_SHOWN_MAX]))
+            hidden, names = (
+                len(files) - FILES_SHOWN_MAX,
+                ", ".join(map(quote_if_needed, files[:FILES_SHOWN_MAX])),
+            )
             more = f", and {hidden} more (use --json to list all)" if hidden > 0 else ""
-            out.print(f"  {counted(len(files), 'file')}: {names}{more}")
+            out.print(f"  {format_count(len(files), 'file')}: {names}{more}")
         if "said" not in look:
             out.print("  authors and reviews: unknown, because no node is available")
             continue
@@ -237,13 +269,13 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
         )
         for statement in look["statements"]:
             why = statement["why"]
-            state = f"not valid: {why}" if why else f"valid until {when(statement['not_after'])}"
-            out.print(f"  {short(statement['record'])}: {statement_text(statement)}, {state}")
+            state = f"not valid: {why}" if why else f"valid until {format_time(statement['not_after'])}"
+            out.print(f"  {shorten_id(statement['record'])}: {format_code_statement(statement)}, {state}")
         if look["note"]:
             out.print(f"  Note: {look['note']}")
 
 
-@command(app, "list", "comity code list", "comity code list --json", in_each=True)
+@register_command(app, "list", "comity code list", "comity code list --json", in_each=True)
 def list_code(at: CommonOptions) -> None:
     """List the 1,000 most recent code review and authorship statements.
 
@@ -251,24 +283,26 @@ def list_code(at: CommonOptions) -> None:
     covers an asset's current code. To see which statements apply to an asset, run `comity code show`.
     """
     show_rows(
-        at.hand().reader().code_statements(),
+        at.load_signing_context().create_reader_client().list_code_statements(),
         at.as_json,
         ("ASSETS", "STATEMENT", "STATE", "EXPIRES", "RECORD"),
         lambda statement: (
             statement["assets"],
-            statement_text(statement),
+            format_code_statement(statement),
             "active" if statement["state"] == "counts" else statement["state"],
-            minute(statement["not_after"]),
-            short(statement["record"]),
+            format_time_to_minute(statement["not_after"]),
+            shorten_id(statement["record"]),
         ),
         "No code review or authorship statements have been signed.",
     )
 
 
-@command(app, "withdraw", "comity code withdraw RECORD --key me.pem --credential CREDENTIAL")
+@register_command(app, "withdraw", "comity code withdraw RECORD --key me.pem --credential CREDENTIAL")
 def withdraw(
     at: CommonOptions,
-    record: Annotated[str, argument("RECORD", "ID of the statement, as shown by `comity code list`.")],
+    record: Annotated[
+        str, declare_argument("RECORD", "ID of the statement, as shown by `comity code list`.")
+    ],
     key: PersonKeyOption,
     credential: PersonCredentialOption,
     out: OutOption = None,
@@ -280,11 +314,16 @@ def withdraw(
     signed for the same asset name or pattern. Past decisions remain valid, but no new work can start under a
     permit that required the review.
     """
-    from comity.node.signing.code_reviews import take_back
+    from comity.node.signing.code_reviews import withdraw_code_statement
 
-    done, left = take_back(at.hand(passphrase_file), record, key, credential, out)
+    done, left = withdraw_code_statement(
+        at.load_signing_context(passphrase_file), record, key, credential, out
+    )
     lines = [
-        f"Withdrew {', '.join(map(short, row['withdrawn']))} (revocation {row['record']})" for row in done
+        f"Withdrew {', '.join(map(shorten_id, row['withdrawn']))} (revocation {row['record']})"
+        for row in done
     ]
-    lines += [f"Note: your statement {short(other)} about the same code is still active." for other in left]
+    lines += [
+        f"Note: your statement {shorten_id(other)} about the same code is still active." for other in left
+    ]
     show_lines({"withdrawn": done, "in_force": left}, at.as_json, *lines)

@@ -6,21 +6,21 @@ from typing import Annotated
 
 import typer
 
-from comity.node.cli.decisions.decision_output import say_decision
-from comity.node.cli.decisions.evaluation_traces import say_traces
-from comity.node.cli.decisions.intent_output import ID_DIGITS, RUN_DIGITS, slots_of
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.decisions.decision_output import print_decision
+from comity.node.cli.decisions.evaluation_traces import print_evaluation_traces
+from comity.node.cli.decisions.intent_output import ID_DIGITS, RUN_DIGITS, format_asset_partitions
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import minute
-from comity.node.cli.terminal.listing import assets_wanted, page_of, show_list
-from comity.node.cli.terminal.options import CommonOptions, ListOptions, argument, flag
-from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.formatting import format_time_to_minute
+from comity.node.cli.terminal.listing import fetch_page, resolve_asset_pattern, show_list
+from comity.node.cli.terminal.options import CommonOptions, ListOptions, declare_argument, declare_flag
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.cli.terminal.progress import show_progress
 
-app = new_app("decision", "List and inspect decisions (permits and refusals) and their votes.")
+app = create_command_group("decision", "List and inspect decisions (permits and refusals) and their votes.")
 
 
-@command(
+@register_command(
     app,
     "list",
     "comity decision list",
@@ -43,17 +43,21 @@ def list_decisions(at: ListOptions) -> None:
     A decision on a partner's step is listed only if one of your own steps has read that step's output. Your
     node does not receive the other decisions on partners' steps.
     """
-    page, wanted, own = page_of(at, "decisions"), assets_wanted(at), at.hand().config().member
+    page, wanted, own = (
+        fetch_page(at, "decisions"),
+        resolve_asset_pattern(at),
+        at.load_signing_context().read_config().member,
+    )
 
-    def say(out: Console) -> None:
-        table(
+    def print_decisions(out: Console) -> None:
+        print_table(
             out,
             ("ASSETS", "OUTCOME", "TIME", "STEP", "RUN", "DECISION", "INTENT"),
             (
                 (
-                    slots_of(row["slots"], wanted, own),
+                    format_asset_partitions(row["slots"], wanted, own),
                     row["outcome"],
-                    minute(row["t"]),
+                    format_time_to_minute(row["t"]),
                     row["step"],
                     row["run"][:RUN_DIGITS],
                     row["decision"][:ID_DIGITS],
@@ -68,10 +72,10 @@ def list_decisions(at: ListOptions) -> None:
             " here reads."
         )
 
-    show_list(page, at, say)
+    show_list(page, at, print_decisions)
 
 
-@command(
+@register_command(
     app,
     "show",
     "comity decision show DECISION",
@@ -81,11 +85,14 @@ def list_decisions(at: ListOptions) -> None:
 def show_decision(
     at: CommonOptions,
     named: Annotated[
-        str, argument("DECISION", "ID of the decision or its intent, or a prefix of at least 6 characters.")
+        str,
+        declare_argument(
+            "DECISION", "ID of the decision or its intent, or a prefix of at least 6 characters."
+        ),
     ],
     working: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--trace",
             "Re-evaluate every vote and show what it was based on: credentials, attestation evidence,"
             " approvals, the request's confidence score (weight), rules, inputs, and any records that"
@@ -100,21 +107,21 @@ def show_decision(
     With --trace, your node re-evaluates the policy for each vote. The command exits with status 1 if a result
     differs from the signed vote, or if a vote cannot be re-evaluated.
     """
-    hand = at.hand()
-    client = hand.reader()
-    wanted = hand.id_of(named, "permit", "refusal", "intent", *(("vote",) if working else ()))
+    hand = at.load_signing_context()
+    client = hand.create_reader_client()
+    wanted = hand.resolve_record_id(named, "permit", "refusal", "intent", *(("vote",) if working else ()))
     if not working:
-        value = client.decision(wanted)
-        show(value, at.as_json, lambda out: say_decision(out, value))
+        value = client.get_decision(wanted)
+        print_output(value, at.as_json, lambda out: print_decision(out, value))
         return
-    with work("re-evaluating votes and fetching records from other members", as_json=at.as_json):
-        traces = client.workings(wanted)
-    decided = client.decision(traces["decision"]) if traces["decision"] else None
+    with show_progress("re-evaluating votes and fetching records from other members", as_json=at.as_json):
+        traces = client.get_evaluation_traces(wanted)
+    decided = client.get_decision(traces["decision"]) if traces["decision"] else None
 
-    def say(out: Console) -> None:
-        say_decision(out, decided) if decided else out.print(f"Intent {traces['intent']}: not decided")
-        say_traces(out, traces)
+    def print_decision_and_traces(out: Console) -> None:
+        print_decision(out, decided) if decided else out.print(f"Intent {traces['intent']}: not decided")
+        print_evaluation_traces(out, traces)
 
-    show({**decided, **traces} if decided else traces, at.as_json, say)
+    print_output({**decided, **traces} if decided else traces, at.as_json, print_decision_and_traces)
     if traces["votes_missing"] or not all(v["equal"] for w in traces["workings"] for v in w["votes"]):
         raise typer.Exit(NEGATIVE)

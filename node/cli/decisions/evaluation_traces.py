@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.formatting import counted, short, slot_of, statement_text, term, when
+from comity.node.cli.terminal.formatting import (
+    format_asset_partition,
+    format_code_statement,
+    format_count,
+    format_reason,
+    format_time,
+    shorten_id,
+)
 from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:
@@ -41,15 +48,15 @@ _SUPPORTS: Final = {
 """The reasons for a part of the weight, by code."""
 
 
-def say_traces(out: Console, decision: DecisionTraces) -> None:
+def print_evaluation_traces(out: Console, decision: DecisionTraces) -> None:
     """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
-        out.print(f"The decision references vote {short(vote)}, which is not stored on this node.")
+        out.print(f"The decision references vote {shorten_id(vote)}, which is not stored on this node.")
     for working in decision["workings"]:
-        _say_working(out, working)
+        _print_trace(out, working)
 
 
-def _say_working(out: Console, working: Any) -> None:
+def _print_trace(out: Console, working: Any) -> None:
     names = ", ".join(vote["member"] for vote in working["votes"])
     if not working["computed"]:
         problem = working["problem"]
@@ -63,83 +70,84 @@ def _say_working(out: Console, working: Any) -> None:
                 if is_erased
                 else "was not found on this node or any reachable member"
             )
-            out.print(f"  Record {short(gone['record'])} {why}.")
+            out.print(f"  Record {shorten_id(gone['record'])} {why}.")
         return
     out.print(
-        f"This node re-evaluated the votes cast by {names} as of {when(working['t'])}, using epoch"
-        f" {working['epoch']} and {counted(working['relied'], 'record')}:"
+        f"This node re-evaluated the votes cast by {names} as of {format_time(working['t'])}, using epoch"
+        f" {working['epoch']} and {format_count(working['relied'], 'record')}:"
     )
     for vote in working["votes"]:
         same = "matches the signed vote byte for byte"
         other = f"DIFFERS from the signed vote in {', '.join(vote['differs'])}"
         if "engine" in vote["differs"]:
             other += (
-                f" (the vote was evaluated by engine {short(vote['engine'])}, but this node uses"
-                f" {short(working['engine'])})"
+                f" (the vote was evaluated by engine {shorten_id(vote['engine'])}, but this node uses"
+                f" {shorten_id(working['engine'])})"
             )
         out.print(f"  {vote['member']}: {same if vote['equal'] else other}")
-    _say_authority(out, working["authority"])
-    _say_evidence(out, working["evidence"])
+    _print_authority(out, working["authority"])
+    _print_evidence(out, working["evidence"])
     for entry in working["approvals"]:
         counts = f"is valid for {', '.join(entry['classes'])}"
-        why = counts if entry["counts"] else f"is ignored: {_why_uncounted(entry['because'])}"
-        out.print(f"  Approval {short(entry['approval'])} from {entry['member']} {why}.")
+        why = counts if entry["counts"] else f"is ignored: {_explain_invalid_record(entry['because'])}"
+        out.print(f"  Approval {shorten_id(entry['approval'])} from {entry['member']} {why}.")
     if not working["approvals"] and working["authority"]["problem"] is None:
         out.print("  No one has approved the intent.")
-    _say_adverse(out, working["adverse"])
+    _print_adverse_records(out, working["adverse"])
     for entry in working["classes"]:
-        _say_class(out, entry)
+        _print_partition_group(out, entry)
 
 
-def _why_uncounted(code: str) -> str:
-    from comity.node.messages.reason_text import NOT_COUNTED, cause_sentence
+def _explain_invalid_record(code: str) -> str:
+    from comity.node.messages.reason_text import NOT_COUNTED, format_cause
 
-    return NOT_COUNTED.get(code) or cause_sentence(code, {}) or code
+    return NOT_COUNTED.get(code) or format_cause(code, {}) or code
 
 
-def _say_problem(out: Console, problem: EvaluationFinding | None) -> None:
+def _print_problem(out: Console, problem: EvaluationFinding | None) -> None:
     if problem is not None:
-        out.print(f"  As a result, the output {_MODES[problem['mode']]}: {term(problem)}.")
+        out.print(f"  As a result, the output {_MODES[problem['mode']]}: {format_reason(problem)}.")
 
 
-def _say_authority(out: Console, authority: TraceAuthority) -> None:
+def _print_authority(out: Console, authority: TraceAuthority) -> None:
     for level, link in enumerate(authority["credentials"]):
         role = "made the request using" if level == 0 else "delegated that authority using"
-        until = f"credential {short(link['credential'])}, valid until {when(link['not_after'])}"
+        until = f"credential {shorten_id(link['credential'])}, valid until {format_time(link['not_after'])}"
         out.print(
             f"  {link['subject']} ({link['kind']}) {role} {until}. Authority classes:"
             f" {', '.join(link['classes'])}."
         )
         if link["struck"]:
-            out.print(f"    This credential is invalid: {_why_uncounted(link['struck'])}.")
+            out.print(f"    This credential is invalid: {_explain_invalid_record(link['struck'])}.")
     ticket = authority["ticket"]
     if ticket is not None:
         out.print(
-            f"  Launch ticket {short(ticket['ticket'])} authorizes the run until {when(ticket['not_after'])}."
+            f"  Launch ticket {shorten_id(ticket['ticket'])} authorizes the run until"
+            f" {format_time(ticket['not_after'])}."
         )
-    _say_problem(out, authority["problem"])
+    _print_problem(out, authority["problem"])
 
 
-def _say_evidence(out: Console, evidence: TraceEvidence) -> None:
+def _print_evidence(out: Console, evidence: TraceEvidence) -> None:
     for attestation in evidence["attestations"]:
         out.print(
             f"  {attestation['member']} measured the process: Python {attestation['python']},"
-            f" {counted(attestation['distributions_count'], 'package')}"
-            f" ({short(attestation['distributions'])}), and"
-            f" {counted(attestation['code_files'], 'code file')} ({short(attestation['code'])})."
+            f" {format_count(attestation['distributions_count'], 'package')}"
+            f" ({shorten_id(attestation['distributions'])}), and"
+            f" {format_count(attestation['code_files'], 'code file')} ({shorten_id(attestation['code'])})."
         )
     if evidence["attestations"]:
         code = evidence["executables"]
         recognition = _RECOGNISED.get(code, f"The code check returned {code}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
-        say_checks(out, evidence.get("lines", ()))
+        print_evidence_checks(out, evidence.get("lines", ()))
     else:
         out.print(f"  The process that runs the step was not measured: trust tier {evidence['tier']}.")
-    _say_problem(out, evidence["problem"])
+    _print_problem(out, evidence["problem"])
 
 
-def say_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
+def print_evidence_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
     """Print the checks of evidence. An arrow marks the one that decides the tier."""
     for line in lines:
         tier, arrow = line["tier"], "->" if line["deciding"] else "  "
@@ -147,60 +155,62 @@ def say_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
         out.print(f"  {arrow} {line['check'].replace('_', ' ')}: {line['text']}{limit}")
 
 
-def _say_adverse(out: Console, adverse: TraceAdverseRecords) -> None:
+def _print_adverse_records(out: Console, adverse: TraceAdverseRecords) -> None:
     for record in adverse["records"]:
         what = f"{record['kind']} {record['outcome']}".rstrip().replace("_", " ")
-        about = ", ".join(short(subject) for subject in record["about"])
+        about = ", ".join(shorten_id(subject) for subject in record["about"])
         out.print(
-            f"  Adverse record: {what} {short(record['record'])} from {record['member']}, about {about}."
+            f"  Adverse record: {what} {shorten_id(record['record'])} from {record['member']}, about {about}."
         )
     for struck in adverse["struck"]:
-        out.print(f"    Record {short(struck['record'])} is invalid: {_why_uncounted(struck['because'])}.")
+        out.print(
+            f"    Record {shorten_id(struck['record'])} is invalid: {_explain_invalid_record(struck['because'])}."
+        )
     if adverse["more_than_named"]:
         out.print("    There are more adverse records than a vote can list.")
     if not adverse["records"] and not adverse["struck"]:
         out.print("  No adverse records (such as revocations) affect the intent.")
 
 
-def _say_code(out: Console, group: EvaluatedAsset) -> None:
+def _print_code_statements(out: Console, group: EvaluatedAsset) -> None:
     for statement in group.get("statements", ()):
-        out.print(f"    The code was {statement_text(statement)} ({short(statement['record'])}).")
+        out.print(f"    The code was {format_code_statement(statement)} ({shorten_id(statement['record'])}).")
 
 
-def _say_class(out: Console, group: EvaluatedAsset) -> None:
+def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
     items = "" if group["items"] == 1 else f" ({group['items']} partitions)"
-    out.print(f"  {group['asset']}{items} {_outcome(group['outcome'])}.")
+    out.print(f"  {group['asset']}{items} {_format_outcome(group['outcome'])}.")
     if "without_adverse" in group:
-        out.print(f"    Ignoring the adverse records, the asset {_outcome(group['without_adverse'])}.")
+        out.print(f"    Ignoring the adverse records, the asset {_format_outcome(group['without_adverse'])}.")
     for cause in group["outcome"]["causes"]:
         if not cause["rule"]:
             # Causes of rules are printed below, with their policy.
-            out.print(f"    because {term(cause)}")
+            out.print(f"    because {format_reason(cause)}")
     for need in group["outcome"]["needs"]:
-        out.print(f"    The step needs {term(need)}.")
-    _say_code(out, group)
-    _say_weight(out, group["weight"], group["weight_min"])
+        out.print(f"    The step needs {format_reason(need)}.")
+    _print_code_statements(out, group)
+    _print_weight(out, group["weight"], group["weight_min"])
     if group["input_checks"]:
         out.print(f"    The inputs passed these checks: {', '.join(group['input_checks'])}.")
     for policy in group["policies"]:
         whose = "" if policy["of"] == "epoch" else f" from owner {policy['of']}"
         out.print(
-            f"    Under the policy {policy['name']}{whose} ({short(policy['digest'])}), the asset"
-            f" {_outcome(policy)}."
+            f"    Under the policy {policy['name']}{whose} ({shorten_id(policy['digest'])}), the asset"
+            f" {_format_outcome(policy)}."
         )
         for cause in policy["causes"]:
-            out.print(f"      because {term(cause)}")
+            out.print(f"      because {format_reason(cause)}")
         for obligation in policy["obligations"]:
-            out.print(f"      obligation: {term(obligation)}")
+            out.print(f"      obligation: {format_reason(obligation)}")
     for read in group["inputs"]:
-        _say_input(out, read)
+        _print_input(out, read)
     for step in group["transitions"]:
         gives = (
             "waived its consent right"
             if step["type"] == "release"
             else f"allowed a downgrade to trust tier {step['tier_to']}"
         )
-        out.print(f"    {step['member']} {gives} in transition {short(step['transition'])}.")
+        out.print(f"    {step['member']} {gives} in transition {shorten_id(step['transition'])}.")
     if group["live"]:
         out.print(
             "    These owners consent by voting, so a permit requires their votes:"
@@ -215,7 +225,7 @@ def _say_class(out: Console, group: EvaluatedAsset) -> None:
     )
 
 
-def _say_weight(out: Console, weight: EvaluatedWeight, least: int) -> None:
+def _print_weight(out: Console, weight: EvaluatedWeight, least: int) -> None:
     """Print the weight as a number from 0 to 1, and its parts."""
     parts = [
         f"{part['ppm'] / 1e6:g} because {_SUPPORTS.get(part['code'], part['code']).format(part['source'])}"
@@ -225,19 +235,21 @@ def _say_weight(out: Console, weight: EvaluatedWeight, least: int) -> None:
     out.print(f"    The weight is {weight['ppm'] / 1e6:g} (minimum required: {least / 1e6:g}){listed}.")
 
 
-def _outcome(outcome: EvaluatedOutcome) -> str:
+def _format_outcome(outcome: EvaluatedOutcome) -> str:
     """Return what may be done, with the columns that are left if the mode restricts."""
     columns = f" (allowed columns: {', '.join(outcome['columns'])})" if outcome["columns"] else ""
     return _MODES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
 
 
-def _say_input(out: Console, version: Any) -> None:
+def _print_input(out: Console, version: Any) -> None:
     if version["problem"] is not None:
-        out.print(f"    Input {short(version['actuation'])} cannot be used: {term(version['problem'])}.")
+        out.print(
+            f"    Input {shorten_id(version['actuation'])} cannot be used: {format_reason(version['problem'])}."
+        )
         return
     state = version["state"]
-    slot = slot_of(version["asset"], version["partition"])
+    slot = format_asset_partition(version["asset"], version["partition"])
     out.print(
-        f"    Input: {slot}, generation {version['generation']} ({short(version['actuation'])}), with"
+        f"    Input: {slot}, generation {version['generation']} ({shorten_id(version['actuation'])}), with"
         f" verified lineage. Owners: {', '.join(state['owners'])}. Trust tier: {state['tier']}."
     )

@@ -12,15 +12,15 @@ import typer
 from comity.node.cli.decisions.intent_output import (
     ID_DIGITS,
     RUN_DIGITS,
-    say_explained,
-    say_intent,
-    slots_of,
-    standing_in_list,
+    format_asset_partitions,
+    format_intent_status,
+    print_dry_run_result,
+    print_intent,
 )
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import minute
-from comity.node.cli.terminal.listing import assets_wanted, page_of, show_listed
+from comity.node.cli.terminal.formatting import format_time_to_minute
+from comity.node.cli.terminal.listing import fetch_page, resolve_asset_pattern, show_page_as_table
 from comity.node.cli.terminal.options import (
     CommonOptions,
     DraftPoliciesOption,
@@ -29,28 +29,28 @@ from comity.node.cli.terminal.options import (
     ListOptions,
     RunCredentialOption,
     TicketOption,
-    number,
-    option,
+    declare_number_option,
+    declare_option,
 )
-from comity.node.cli.terminal.output import show, show_lines, warn
+from comity.node.cli.terminal.output import print_output, print_warnings, show_lines
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.node.signing.step_options import StepOptions
 
 
-app = new_app("intent", "List, inspect, dry-run, and withdraw intents (requests to run a step).")
+app = create_command_group("intent", "List, inspect, dry-run, and withdraw intents (requests to run a step).")
 
 
 ColumnsOption = Annotated[
     list[str] | None,
-    option("NAME", "A column in the declared schema of the step's outputs. May be repeated."),
+    declare_option("NAME", "A column in the declared schema of the step's outputs. May be repeated."),
 ]
 InputsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "ASSET[@PARTITION]",
         "An asset that the step reads. Prefix a partner's asset with the partner's domain. If you omit"
         " @PARTITION for a partitioned asset, the command uses the partition that matches the output's, or"
@@ -60,7 +60,7 @@ InputsOption = Annotated[
 ]
 TierOption = Annotated[
     int | None,
-    number(
+    declare_number_option(
         0,
         3,
         "Trust tier to assume for the step. Defaults to 1, which is the usual tier of Dagster and Python"
@@ -92,7 +92,7 @@ IsolatesOption = Annotated[
 ]
 ExplainStepOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "A JSON file that describes the step, in the same format that a pipeline sends to its node. Values"
         " from the other options are added to those in the file.",
@@ -100,16 +100,16 @@ ExplainStepOption = Annotated[
 ]
 AssetOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "ASSET[@PARTITION]", "Name of an asset that the step writes, such as `released`. May be repeated."
     ),
 ]
 PurposeOption = Annotated[
-    str, option("NAME", "Purpose of the step. Defaults to the purpose in the node's settings.")
+    str, declare_option("NAME", "Purpose of the step. Defaults to the purpose in the node's settings.")
 ]
 
 
-@command(
+@register_command(
     app,
     "explain",
     "comity intent explain --asset partner_export --input patients --purpose research",
@@ -121,17 +121,19 @@ def explain(
     at: CommonOptions,
     step: ExplainStepOption = None,
     asset: AssetOption = None,
-    partition: Annotated[str, option("KEY", "Partition to use for outputs that don't specify one.")] = "",
+    partition: Annotated[
+        str, declare_option("KEY", "Partition to use for outputs that don't specify one.")
+    ] = "",
     column: ColumnsOption = None,
     input_asset: InputsOption = None,
     purpose: PurposeOption = "",
     credential: RunCredentialOption = "",
     ticket_file: TicketOption = None,
     run: Annotated[
-        str, option("ID", "Run that the step belongs to. Defaults to the run in the launch ticket.")
+        str, declare_option("ID", "Run that the step belongs to. Defaults to the run in the launch ticket.")
     ] = "",
     job: Annotated[
-        str, option("NAME", "Job that the run belongs to. Defaults to the job in the launch ticket.")
+        str, declare_option("NAME", "Job that the run belongs to. Defaults to the job in the launch ticket.")
     ] = "",
     tier: TierOption = None,
     reversible: ReversibleOption = None,
@@ -152,44 +154,46 @@ def explain(
     ones, so you can test them before anyone signs them. Inputs that have not been written yet are assumed to
     exist, with the classes that the draft policies assign to them.
     """
-    from comity.node.signing.known_names import wanted_purpose_warnings
-    from comity.node.signing.step_options import StepOptions, step_form
+    from comity.node.signing.known_names import list_requested_purpose_warnings
+    from comity.node.signing.step_options import StepOptions, build_step_request
 
-    hand = at.hand()
+    hand = at.load_signing_context()
     words = StepOptions(
         assets=tuple(asset or ()),
         partition=partition,
         columns=tuple(column or ()),
         inputs=tuple(input_asset or ()),
         purpose=purpose,
-        credential=hand.id_of(credential, "credential") if credential else "",
+        credential=hand.resolve_record_id(credential, "credential") if credential else "",
         ticket=ticket_file,
         run=run,
         job=job,
         reversible=reversible,
         isolates=apart,
     )
-    form = step_form(step, words)
+    form = build_step_request(step, words)
     if policy:
-        from comity.node.coalition.governance_files import draft_form
+        from comity.node.coalition.governance_files import read_draft_policies
 
-        answer = hand.reader().explain_under(draft_form(policy, taxonomy), form, tier)
+        answer = hand.create_reader_client().explain_with_draft(
+            read_draft_policies(policy, taxonomy), form, tier
+        )
         warnings = answer.warnings
     elif taxonomy is not None:
         raise ConfigError("--taxonomy requires --policy. Specify the draft's policy files as well.")
     else:
-        answer = hand.bridge().explain(form, tier)
-        warnings = [*wanted_purpose_warnings(hand, form.purpose), *answer.warnings]
-    warnings += _typo_warnings(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
-    warn(warnings, strict=False)
+        answer = hand.create_bridge_client().explain(form, tier)
+        warnings = [*list_requested_purpose_warnings(hand, form.purpose), *answer.warnings]
+    warnings += _list_asset_typo_warnings(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
+    print_warnings(warnings, strict=False)
     value = asdict(answer) | {"warnings": warnings}
     supposed = bool(asset) and reversible is None and apart is None
-    show(value, at.as_json, lambda out: say_explained(out, answer, store_supposed=supposed))
+    print_output(value, at.as_json, lambda out: print_dry_run_result(out, answer, store_supposed=supposed))
     if answer.outcome not in ("execute", "restrict", "ungoverned"):
         raise typer.Exit(NEGATIVE)
 
 
-def _typo_warnings(
+def _list_asset_typo_warnings(
     hand: SigningContext, words: StepOptions, drafts: Iterable[Path], *, near_only: bool
 ) -> list[str]:
     """Warn about each asset that no policy covers, and name the nearest asset that a policy covers.
@@ -197,23 +201,23 @@ def _typo_warnings(
     Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
     """
     from comity.node.coalition.governance_files import read_policy
-    from comity.node.signing.known_names import known_names
-    from comity.node.signing.step_options import slot_named
+    from comity.node.signing.known_names import load_known_names
+    from comity.node.signing.step_options import parse_asset_argument
 
-    known = known_names(hand)
+    known = load_known_names(hand)
     if known is None:
         return []
     patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
-    member, domains = hand.config().member, hand.domains()
-    named = [slot_named(slot).asset for slot in (*words.assets, *words.inputs)]
-    return replace(known, patterns=patterns or known.patterns).asset_warnings(
-        [whole_pattern(asset, member=member, domains=domains) for asset in named],
+    member, domains = hand.read_config().member, hand.read_member_domains()
+    named = [parse_asset_argument(slot).asset for slot in (*words.assets, *words.inputs)]
+    return replace(known, patterns=patterns or known.patterns).list_asset_warnings(
+        [qualify_asset_pattern(asset, member=member, domains=domains) for asset in named],
         "the draft" if patterns else "any active policy",
         near_only=near_only,
     )
 
 
-@command(
+@register_command(
     app,
     "list",
     "comity intent list",
@@ -238,16 +242,20 @@ def list_intents(at: ListOptions) -> None:
     list shows how your organization voted. The MEMBER column is omitted if all the listed intents are your
     own.
     """
-    page, wanted, own = page_of(at, "intents"), assets_wanted(at), at.hand().config().member
+    page, wanted, own = (
+        fetch_page(at, "intents"),
+        resolve_asset_pattern(at),
+        at.load_signing_context().read_config().member,
+    )
     partners = any(row["member"] != own for row in page.rows)
-    show_listed(
+    show_page_as_table(
         page,
         at,
         ("ASSETS", "STATUS", "TIME", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
         lambda intent: (
-            slots_of(intent["assets"], wanted, own),
-            standing_in_list(intent),
-            minute(intent["at"]),
+            format_asset_partitions(intent["assets"], wanted, own),
+            format_intent_status(intent),
+            format_time_to_minute(intent["at"]),
             *([intent["member"]] if partners else []),
             intent["step"],
             intent["run"][:RUN_DIGITS],
@@ -257,15 +265,15 @@ def list_intents(at: ListOptions) -> None:
     )
 
 
-@command(app, "show", "comity intent show INTENT")
+@register_command(app, "show", "comity intent show INTENT")
 def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
     """Show an intent's request, status, votes, and unmet requirements."""
-    hand = at.hand()
-    value = hand.reader().intent(hand.id_of(intent, "intent"))
-    show(value, at.as_json, lambda out: say_intent(out, value))
+    hand = at.load_signing_context()
+    value = hand.create_reader_client().get_intent(hand.resolve_record_id(intent, "intent"))
+    print_output(value, at.as_json, lambda out: print_intent(out, value))
 
 
-@command(app, "withdraw", "comity intent withdraw INTENT")
+@register_command(app, "withdraw", "comity intent withdraw INTENT")
 def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     """Withdraw an undecided intent that the local node submitted.
 
@@ -275,8 +283,10 @@ def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     """
     from comity.node.client import WithdrawalRequest
 
-    hand = at.hand()
-    answer = hand.operator().withdraw_intent(WithdrawalRequest(hand.id_of(intent, "intent")))
+    hand = at.load_signing_context()
+    answer = hand.create_operator_client().withdraw_intent(
+        WithdrawalRequest(hand.resolve_record_id(intent, "intent"))
+    )
     show_lines(
         asdict(answer),
         at.as_json,

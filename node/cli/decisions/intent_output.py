@@ -5,11 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.formatting import own_name, say_facts, short, slot_of, term, when
+from comity.node.cli.terminal.formatting import (
+    format_asset_partition,
+    format_reason,
+    format_time,
+    print_facts,
+    shorten_asset_name,
+    shorten_id,
+)
 from comity.node.cli.terminal.output import Console
-from comity.node.messages.escaping import named
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.node.messages.escaping import quote_if_needed
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 if TYPE_CHECKING:
     from comity.node.client import ExplainResponse, PermittedOutput
@@ -46,54 +53,54 @@ ID_DIGITS: Final = 12
 """Digits of a record's id in a list. Commands take 6 or more."""
 
 
-def slots_of(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:
+def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:
     """Return assets with their partitions, for one cell: `released`, `pooled@2026-01-01,2026-01-02`.
 
     Of many assets, only the first are named. Those that match the pattern `wanted` come first. The assets of the member
     `own` are named without its domain.
     """
-    return _first_assets(rows, wanted, lambda row: _slots(row, own))
+    return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own))
 
 
-def versions_of(rows: Iterable[RequestedAsset]) -> str:
+def format_asset_versions(rows: Iterable[RequestedAsset]) -> str:
     """Return assets with their partitions and, if known, the generations to be made."""
 
-    def describe(row: RequestedAsset) -> str:
+    def format_asset_version(row: RequestedAsset) -> str:
         numbers = sorted(set(row["generations"]))
         listed = ",".join(map(str, numbers))
         count = "generation" if len(numbers) == 1 else "generations"
-        return _slots(row) + (f" {count} {listed}" if numbers else "")
+        return _format_asset_with_partitions(row) + (f" {count} {listed}" if numbers else "")
 
-    return _first_assets(rows, "", describe)
+    return _format_truncated_assets(rows, "", format_asset_version)
 
 
-def _slots(row: RequestedAsset, own: str = "") -> str:
-    keys = [named(key) for key in row["partitions"] if key]
+def _format_asset_with_partitions(row: RequestedAsset, own: str = "") -> str:
+    keys = [quote_if_needed(key) for key in row["partitions"] if key]
     more = row["items"] - len(row["partitions"])
     listed = ",".join(keys) + (f",... ({more} more)" if more > 0 else "")
-    return own_name(row["asset"], own) + (f"@{listed}" if listed else "")
+    return shorten_asset_name(row["asset"], own) + (f"@{listed}" if listed else "")
 
 
-def _first_assets(
+def _format_truncated_assets(
     rows: Iterable[RequestedAsset], wanted: str, describe: Callable[[RequestedAsset], str]
 ) -> str:
-    listed = sorted(rows, key=lambda row: not (wanted and pattern_matches(wanted, row["asset"])))
+    listed = sorted(rows, key=lambda row: not (wanted and matches_pattern(wanted, row["asset"])))
     # "and 1 more" would be as long as most names.
     shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
     more = len(listed) - len(shown)
     return ", ".join(map(describe, shown)) + (f" and {more} more" if more else "")
 
 
-def standing_in_list(row: IntentSummary) -> str:
+def format_intent_status(row: IntentSummary) -> str:
     """Return the standing of an intent. For an undecided one of a partner, this organization's vote is added."""
     vote = row.get("own_vote", "")
     return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
 
 
-def say_explained(out: Console, answer: ExplainResponse, *, store_supposed: bool = False) -> None:
+def print_dry_run_result(out: Console, answer: ExplainResponse, *, store_supposed: bool = False) -> None:
     """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
     from comity.node.client.json_values import plain_way
-    from comity.node.messages.reason_text import spelled
+    from comity.node.messages.reason_text import describe_reason
 
     out.print(f"Expected outcome: {answer.outcome}")
     if answer.outcome == "ungoverned":
@@ -113,50 +120,52 @@ def say_explained(out: Console, answer: ExplainResponse, *, store_supposed: bool
     if answer.inputs_supposed:
         out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")
     ways = [plain_way(way) for way in answer.ways]
-    say_ways(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
-    _say_outputs(out, answer.outputs, "  ")
+    print_execution_modes(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
+    _print_outputs(out, answer.outputs, "  ")
     for weighed in answer.weights:
         terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weighed.terms)
         out.print(f"  weight of {weighed.asset}: {weighed.ppm} ppm ({terms or 'no contributing factors'})")
         if weighed.checks:
             out.print(f"    checks passed by its inputs: {', '.join(weighed.checks)}")
     # Terms that differ for programs alone, for example in the output that they are about, are said once.
-    for cause in dict.fromkeys(map(spelled, answer.causes)):
+    for cause in dict.fromkeys(map(describe_reason, answer.causes)):
         out.print(f"  because {cause}")
-    for need in dict.fromkeys(map(spelled, answer.needs)):
+    for need in dict.fromkeys(map(describe_reason, answer.needs)):
         out.print(f"  needs {need}")
     for number, lift in enumerate(answer.lifts):
         is_whole = all(need in lift for need in answer.needs)
-        lifted = f"would be unblocked by {' and '.join(map(spelled, lift))}"
+        lifted = f"would be unblocked by {' and '.join(map(describe_reason, lift))}"
         out.print("  once these requirements are met, the step would run" if is_whole else f"  {lifted}")
         # An older node does not say what it would permit.
         for permitted in answer.lifted[number : number + 1]:
-            _say_outputs(out, permitted, "    ")
+            _print_outputs(out, permitted, "    ")
 
 
-def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) -> None:
-    from comity.node.client.json_values import plain_output
-    from comity.node.messages.reason_text import with_counting
+def _print_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) -> None:
+    from comity.node.client.json_values import to_permitted_part
+    from comity.node.messages.reason_text import describe_obligation
 
     for output in outputs:
-        columns = columns_of(plain_output(output))
-        out.print(f"{indent}{output.mode} {slot_of(output.asset, output.partition)}: {columns}")
+        columns = format_permitted_columns(to_permitted_part(output))
+        out.print(
+            f"{indent}{output.mode} {format_asset_partition(output.asset, output.partition)}: {columns}"
+        )
         for obligation in output.obligations:
-            out.print(f"{indent}  obligation: {with_counting(obligation)}")
+            out.print(f"{indent}  obligation: {describe_obligation(obligation)}")
 
 
-def say_ways(out: Console, intent: OwnIntentFields) -> None:
+def print_execution_modes(out: Console, intent: OwnIntentFields) -> None:
     """Print the way in which the work is done, the reason for it, and what was expected of each way."""
     ways = intent.get("ways")
     if not ways:
         return
     out.print(f"  execution mode {intent.get('way')}: {intent.get('way_reason')}")
     for way in ways:
-        why = "; ".join(term(cause) for cause in way["causes"])
+        why = "; ".join(format_reason(cause) for cause in way["causes"])
         out.print(f"    {way['way']}: {FORESEEN[way['outcome']]}" + (f": {why}" if why else ""))
 
 
-def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
+def format_permitted_columns(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
     """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
 
     Args:
@@ -168,24 +177,24 @@ def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld
     if not output["columns"]:
         return "all columns" if output["all_columns"] else "all columns except those in a withheld class"
     permitted = frozenset(output["columns"])
-    withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
+    withheld = ", ".join(name for name in get_declared_columns(asked or {}, output) if name not in permitted)
     return f"columns {', '.join(output['columns'])}" + (f"; {beyond}: {withheld}" if withheld else "")
 
 
-def declared_for(asked: Any, output: PermittedPart) -> list[str]:
+def get_declared_columns(asked: Any, output: PermittedPart) -> list[str]:
     """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
     groups = [part for part in asked.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
     for group in groups:
         if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
-            return list(map(column_as_written, group["columns"]))
+            return list(map(unescape_column_name, group["columns"]))
     return []
 
 
-def say_intent(out: Console, intent: IntentDetails) -> None:
+def print_intent(out: Console, intent: IntentDetails) -> None:
     """Print one intent: who asks for what, its standing, and what is missing."""
     from comity.node.messages.reason_text import STANDINGS
 
-    meaning = STANDINGS.get("stopped" if cannot_begin(intent) else intent["standing"], "")
+    meaning = STANDINGS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
     out.print(
         f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
@@ -195,25 +204,26 @@ def say_intent(out: Console, intent: IntentDetails) -> None:
     elif intent.get("outdated"):
         out.print("  outdated: an input has a newer version, which this request does not cover")
     out.print(
-        f"  requested at {when(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in"
+        f"  requested at {format_time(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in"
         f" {intent['realm']}"
     )
     run = intent["body"]["run"]
     out.print(
-        f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}, orchestrator"
-        f" {named(run['orchestrator'])}"
+        f"  run {quote_if_needed(run['run'])}, job {quote_if_needed(run['job'])},"
+        f" step {quote_if_needed(run['step'])}, orchestrator"
+        f" {quote_if_needed(run['orchestrator'])}"
     )
-    say_ways(out, intent)
-    _say_code(out, intent["body"])
-    _say_agent_sql(out, intent)
+    print_execution_modes(out, intent)
+    _print_code_and_credential(out, intent["body"])
+    _print_agent_sql(out, intent)
     for group in intent["body"]["classes"]:
-        _say_class(out, group, intent)
+        _print_requested_output(out, group, intent)
     for member, vote in intent.get("votes", {}).items():
         out.print(f"  {member}: {vote}")
     for cause in intent.get("causes", ()):
-        out.print(f"  {because_open(cause, is_open=intent['open'])} {term(cause)}")
+        out.print(f"  {get_intent_cause_label(cause, is_open=intent['open'])} {format_reason(cause)}")
     for need in intent.get("needs", ()):
-        out.print(f"  needs {term(need)}")
+        out.print(f"  needs {format_reason(need)}")
     for name in ("permit", "refusal"):
         if intent.get(name):
             out.print(f"  {name}: {intent[name]}")
@@ -221,90 +231,90 @@ def say_intent(out: Console, intent: IntentDetails) -> None:
     if facts := intent.get("facts"):
         # They come last, next to the question of `comity approve`.
         out.print("", "Summary, based on your node's records:")
-        say_facts(out, facts)
+        print_facts(out, facts)
 
 
-def _say_code(out: Console, body: Any) -> None:
+def _print_code_and_credential(out: Console, body: Any) -> None:
     code = body["code"]
-    where = f" at {named(code['location'])}" if code.get("location") else ""
-    revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
+    where = f" at {quote_if_needed(code['location'])}" if code.get("location") else ""
+    revision = f", revision {quote_if_needed(code['revision'])}" if code.get("revision") else ""
     out.print(f"  code {code['digest']}{where}{revision}")
     out.print(
-        f"  credential {body['credential']}; open until {when(body['expires'])}, at most"
+        f"  credential {body['credential']}; open until {format_time(body['expires'])}, at most"
         f" {body['attempts_max']} attempts"
     )
 
 
-def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
+def _print_agent_sql(out: Console, intent: IntentDetails) -> None:
     """Print the SQL of an agent, if it has the digest of the intent's code."""
-    from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement, source_of
+    from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement, get_extract_source
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
     sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
-    if sql is None or SqlStatement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
+    if sql is None or SqlStatement(bytes.fromhex(sql["salt"]), sql["text"]).compute_digest().hex() != digest:
         out.print("  the code is SQL, but the requester's node did not provide it")
     else:
         out.print(
             "  the code is the following SQL:",
             *(f"    | {line}" for line in sql["text"].expandtabs(4).split("\n")),
         )
-    if any(source_of(group["asset"]) for group in intent["body"]["classes"]):
+    if any(get_extract_source(group["asset"]) for group in intent["body"]["classes"]):
         out.print(
             "  A review covers only this SQL. If no one signs as its reviewer or author, the permit also"
             " covers the agent's later queries on these table versions."
         )
 
 
-def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
+def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> None:
     """Print one output asset with everything that is asked for it. Nothing is left out."""
     classed = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
     back = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
         back = "has an external side effect that cannot be undone"
-    media = f", as {named(group['media_type'])}" if group["media_type"] else ""
+    media = f", as {quote_if_needed(group['media_type'])}" if group["media_type"] else ""
     out.print(f"  writes {group['asset']} ({classed}){media}; {back}")
     for item in group["items"]:
-        partition = f"partition {named(item['partition'])}, " if item["partition"] else ""
-        before = f", replacing {short(item['previous'])}" if item.get("previous") else ""
+        partition = f"partition {quote_if_needed(item['partition'])}, " if item["partition"] else ""
+        before = f", replacing {shorten_id(item['previous'])}" if item.get("previous") else ""
         out.print(f"    {partition}generation {item['generation']}{before}")
         for actuation in item.get("inputs", ()):
-            _say_input(out, "      ", actuation, intent["inputs"])
-    columns = ", ".join(named(name) for name in group["columns"])
+            _print_input(out, "      ", actuation, intent["inputs"])
+    columns = ", ".join(quote_if_needed(name) for name in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns declared")
     for note in group.get("column_notes", ()):
         facts = [
             *(f"class {name}" for name in note["classes"]),
-            *(f"derived from {named(name)}" for name in note["sources"]),
-            *(f"contains the values of {named(source)}" for source in note.get("copy_of", ())),
+            *(f"derived from {quote_if_needed(name)}" for name in note["sources"]),
+            *(f"contains the values of {quote_if_needed(source)}" for source in note.get("copy_of", ())),
         ]
-        out.print(f"    column {', '.join([named(note['name']), *facts])}")
+        out.print(f"    column {', '.join([quote_if_needed(note['name']), *facts])}")
     for actuation in group["inputs"]:
-        _say_input(out, "    ", actuation, intent["inputs"])
+        _print_input(out, "    ", actuation, intent["inputs"])
     for crossing in group.get("crossings", ()):
         source, state = crossing.get("asset") or "another coalition's data", crossing["state"]
         classes = ", ".join(state.get("data_classes", ())) or "none"
         out.print(
-            f"    from {source} ({short(crossing['origin'])}), according to the member's unconfirmed claim:"
+            f"    from {source} ({shorten_id(crossing['origin'])}), according to the member's unconfirmed claim:"
             f" owners {', '.join(state['owners'])}; classes {classes}"
         )
     if not (group["inputs"] or group.get("crossings") or any(item.get("inputs") for item in group["items"])):
         out.print("    no governed inputs")
 
 
-def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
+def _print_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
     known = inputs.get(actuation, {"held": False})
     if not known["held"]:
         out.print(f"{indent}from {actuation}, which is not stored on this node")
         return
     out.print(
-        f"{indent}from {slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
-        f" ({short(actuation)}): owners {', '.join(known['owners']) or 'unknown'};"
+        f"{indent}from {format_asset_partition(known['asset'], known['partition'])}, generation {known['generation']}"
+        f" ({shorten_id(actuation)}): owners {', '.join(known['owners']) or 'unknown'};"
         f" classes {', '.join(known['data_classes']) or 'none'}; tier {known['tier']}"
     )
 
 
-def is_decisive(judged: AssetVote, cause: VoteCause) -> bool:
+def is_decisive_cause(judged: AssetVote, cause: VoteCause) -> bool:
     """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
 
     A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
@@ -316,29 +326,31 @@ def is_decisive(judged: AssetVote, cause: VoteCause) -> bool:
     return judged["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
 
 
-def because(judged: AssetVote, cause: VoteCause) -> str:
+def get_vote_cause_label(judged: AssetVote, cause: VoteCause) -> str:
     """Return the label that introduces a cause of a vote."""
-    return "because" if is_decisive(judged, cause) else "also restricted:"
+    return "because" if is_decisive_cause(judged, cause) else "also restricted:"
 
 
-def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
+def get_intent_cause_label(cause: VoteCause, *, is_open: bool = True) -> str:
     """Return the words before a cause of an intent. A rule that restricts is no reason why an open intent waits."""
     return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
-def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
+def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
     """Print the facts that distinguish a waiting intent from other intents for the same versions."""
     # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     words = {"requester": "by", "purpose": "for", "realm": "in"}
     values = dict(intent)
-    facts = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
+    facts = [
+        f"{words.get(name, name)} {quote_if_needed(str(values[name]))}" for name in names if values[name]
+    ]
     if facts:
         out.print(f"  {', '.join(facts)}")
     read = [
-        f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
+        f"{format_asset_partition(known['asset'], known['partition'])}, generation {known['generation']}"
         if known["asset"]
-        else f"{short(known['actuation'])}, which is not stored on this node"
+        else f"{shorten_id(known['actuation'])}, which is not stored on this node"
         for known in intent["inputs_differ"]
     ]
     if read:
@@ -346,7 +358,7 @@ def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
         out.print(f"  unlike the other waiting intents, this one reads {'; '.join(read)}{more}")
 
 
-def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
+def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) -> None:
     """Print the waiting intents of this organization, `member`, and partners' intents that its people may approve."""
     if not rows:
         out.print("Nothing is waiting.")
@@ -357,17 +369,17 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
             if intent["member"] == member
             else f" (from {intent['member']}, awaiting {wanted} by your organization)"
         )
-        waits = f"{standing_in_list(intent)} since {when(intent['at'])}"
-        out.print(f"{versions_of(intent['assets'])}: {waits}{whose}")
+        waits = f"{format_intent_status(intent)} since {format_time(intent['at'])}"
+        out.print(f"{format_asset_versions(intent['assets'])}: {waits}{whose}")
         if intent["intent"]:
             out.print(f"  intent {intent['intent']}")
         else:
             # A step that could not be asked for yet has no intent. People find it by its run.
-            out.print(f"  run {named(intent['run'])}, step {named(intent['step'])}")
-        _say_distinctions(out, intent)
+            out.print(f"  run {quote_if_needed(intent['run'])}, step {quote_if_needed(intent['step'])}")
+        _print_distinguishing_details(out, intent)
         if intent["intent"]:
             for cause in intent["causes"]:
-                out.print(f"  {because_open(cause)} {term(cause)}")
+                out.print(f"  {get_intent_cause_label(cause)} {format_reason(cause)}")
                 if cause["code"] == "approval_declined" and intent["member"] == member:
                     out.print(
                         f"    change the request, or withdraw it: comity intent withdraw {intent['intent']}"
@@ -380,13 +392,13 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
             out.print(f"  did not vote: {', '.join(without)}")
         for need in intent["needs"]:
             # The sentence about a copy has its own verb, and the command.
-            out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
+            out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{format_reason(need)}")
             if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
         if intent["goes_on_by_itself"]:
             out.print("  resumes automatically")
 
 
-def cannot_begin(intent: IntentDetails) -> bool:
+def is_start_blocked(intent: IntentDetails) -> bool:
     """Return whether an intent is permitted, and the node would refuse its start."""
     return bool(intent.get("stopped") or intent.get("lapsed"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
@@ -13,22 +13,22 @@ from comity.node.cli.terminal.options import (
     PersonCredentialOption,
     PersonKeyOption,
     StrictOption,
-    number,
-    option,
-    require_free,
+    declare_number_option,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import show_lines, warn
+from comity.node.cli.terminal.output import print_warnings, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
-app = new_app()
+app = create_command_group()
 
 OutOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Write the ticket to this file. If omitted, the ticket is sent to the node and the paused run"
         " resumes.",
@@ -37,7 +37,7 @@ OutOption = Annotated[
 ]
 AssetOption = Annotated[
     list[str],
-    option(
+    declare_option(
         "PATTERN",
         "An asset or pattern that the run may write, such as `partner_export` or `drafts/**`. May be"
         " repeated.",
@@ -45,7 +45,7 @@ AssetOption = Annotated[
 ]
 RunOption = Annotated[
     str,
-    option(
+    declare_option(
         "ID",
         "ID of the run to authorize, such as a Dagster run ID. If omitted, the ticket is valid only for the"
         " first run that uses it.",
@@ -53,7 +53,7 @@ RunOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "ticket",
     "comity ticket --key op.pem --credential CREDENTIAL --run RUN --job study --asset partner_export",
@@ -64,20 +64,22 @@ def ticket(
     at: CommonOptions,
     key: PersonKeyOption,
     credential: PersonCredentialOption,
-    job: Annotated[str, option("NAME", "Job that the run executes.")],
+    job: Annotated[str, declare_option("NAME", "Job that the run executes.")],
     asset: AssetOption,
     out: OutOption = None,
     run: RunOption = "",
     partition: Annotated[
         list[str] | None,
-        option("KEY", "A partition that the run may write. Defaults to any partition. May be repeated."),
+        declare_option(
+            "KEY", "A partition that the run may write. Defaults to any partition. May be repeated."
+        ),
     ] = None,
     purpose: Annotated[
-        str, option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.")
+        str, declare_option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.")
     ] = "",
     minutes: Annotated[
         int,
-        number(
+        declare_number_option(
             1,
             10_080,
             "Number of minutes until the ticket expires, including any time the run spends waiting.",
@@ -95,13 +97,17 @@ def ticket(
     With --out, the ticket is written to a file, which your pipeline can present to the node when it requests
     permits for the run's steps. If you also pass the credential as a file, the command does not need a node.
     """
-    from comity.node.signing.approvals_and_tickets import TicketOptions, beyond_credential, launch_ticket
-    from comity.node.signing.context import credential_body
-    from comity.node.signing.counterparts import credentials_for_run, holder_under
+    from comity.node.signing.approvals_and_tickets import (
+        TicketOptions,
+        find_ticket_scope_problems,
+        sign_launch_ticket,
+    )
+    from comity.node.signing.context import decode_credential_body
+    from comity.node.signing.counterparts import load_credentials_for_run, switch_credential
 
-    hand = at.hand(passphrase_file)
-    held, *others = credentials_for_run(hand, credential)
-    holder = hand.holder(key, held)
+    hand = at.load_signing_context(passphrase_file)
+    held, *others = load_credentials_for_run(hand, credential)
+    holder = hand.load_holder_identity(key, held)
     words = TicketOptions(
         run=run,
         job=job,
@@ -109,18 +115,18 @@ def ticket(
         partitions=tuple(partition or ()),
         purpose=purpose,
         minutes=minutes,
-        domains=hand.domains(),
+        domains=hand.read_member_domains(),
     )
-    warnings = beyond_credential(credential_body(held), words, holder.member)
-    warn(warnings, strict=strict)
-    require_free(out, force=force)
-    if out is None and not _is_held(hand, run):
+    warnings = find_ticket_scope_problems(decode_credential_body(held), words, holder.member)
+    print_warnings(warnings, strict=strict)
+    require_unused_path(out, force=force)
+    if out is None and not _is_run_paused(hand, run):
         raise ConfigError(
             "No matching paused run was found. Specify the ID of a paused run with --run, or write the"
             " ticket to a file with --out."
         )
-    record = launch_ticket(holder, words)
-    further = [launch_ticket(holder_under(holder, other), words) for other in others]
+    record = sign_launch_ticket(holder, words)
+    further = [sign_launch_ticket(switch_credential(holder, other), words) for other in others]
     _deliver_tickets(hand, [record, *further], out, force=force)
     which, where = (
         f"run {run}" if run else "a single run",
@@ -138,15 +144,23 @@ def _deliver_tickets(
     from comity.node.node_dir.private_files import write_file
 
     if out is not None:
-        write_file(out, b"".join(record.encoded() for record in tickets), replace=force)
+        write_file(out, b"".join(record.to_bytes() for record in tickets), replace=force)
     if out is None:
         for ticket in tickets:
             hand.deliver(ticket, None)
 
 
-def _is_held(hand: SigningContext, run: str) -> bool:
+def _is_run_paused(hand: SigningContext, run: str) -> bool:
     """Whether a run waits. A run whose results wait to be copied for partners is over."""
-    from comity.node.signing.counterparts import hands_of
+    from comity.node.signing.counterparts import list_coalition_contexts
 
-    rows = [row for coalition in hands_of(hand) for row in coalition.reader().waiting()] if run else []
+    rows = (
+        [
+            row
+            for coalition in list_coalition_contexts(hand)
+            for row in coalition.create_reader_client().list_waiting_intents()
+        ]
+        if run
+        else []
+    )
     return any(step["run"] == run and (step["intent"] or step["standing"] == "unasked") for step in rows)

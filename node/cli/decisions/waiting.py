@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from comity.node.cli.decisions.intent_output import say_waiting
-from comity.node.cli.membership.coalition_proposals import say_proposals
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.listing import page_of, show_list
+from comity.node.cli.decisions.intent_output import print_waiting_intents
+from comity.node.cli.membership.coalition_proposals import print_proposals
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.listing import fetch_page, show_list
 from comity.node.cli.terminal.options import ListOptions
 from comity.node.cli.terminal.output import Console
 
-app = new_app()
+app = create_command_group()
 
 
-@command(
+@register_command(
     app,
     "waiting",
     "comity waiting",
@@ -34,13 +34,15 @@ def waiting(at: ListOptions) -> None:
     before they are sent to partners are also listed. Finally, the command lists proposed configuration
     versions (epochs) that your organization has not signed yet.
     """
-    hand = at.hand()
-    page = page_of(at, "waiting")
+    hand = at.load_signing_context()
+    page = fetch_page(at, "waiting")
 
-    def say(out: Console) -> None:
-        proposed = [proposal for proposal in hand.reader().proposals() if proposal["yours"]]
+    def print_pending(out: Console) -> None:
+        proposed = [
+            proposal for proposal in hand.create_reader_client().list_proposals() if proposal["yours"]
+        ]
         if page.rows or not proposed:
-            say_waiting(out, page.rows, hand.config().member)
-        say_proposals(out, hand, proposed)
+            print_waiting_intents(out, page.rows, hand.read_config().member)
+        print_proposals(out, hand, proposed)
 
-    show_list(page, at, say)
+    show_list(page, at, print_pending)

@@ -9,43 +9,49 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.decisions.cause import plain_page
-from comity.node.cli.decisions.decision_output import say_decided, say_term
-from comity.node.cli.decisions.evaluation_traces import say_checks
+from comity.node.cli.decisions.cause import convert_catalog_entry_to_json
+from comity.node.cli.decisions.decision_output import print_decision_details, print_reason
+from comity.node.cli.decisions.evaluation_traces import print_evidence_checks
 from comity.node.cli.decisions.intent_output import (
     VOTES,
-    because_open,
-    cannot_begin,
-    declared_for,
-    say_ways,
-    slots_of,
+    format_asset_partitions,
+    get_declared_columns,
+    get_intent_cause_label,
+    is_start_blocked,
+    print_execution_modes,
 )
 from comity.node.cli.decisions.why_asset_states import (
     AssetState,
-    causes_of,
-    causes_of_classes,
-    failures_of,
-    intents_meant,
-    is_of_copy,
-    is_offered,
-    is_served,
-    listed_in,
-    narrowed_to,
-    verdict_on_asset,
+    filter_causes_by_class,
+    is_copy_refusal,
+    is_offered_extract,
+    is_served_extract,
+    list_failure_messages,
+    list_vote_causes,
+    narrow_intent_to_asset,
+    select_relevant_intents,
+    split_cause_parameter,
+    summarize_asset,
 )
-from comity.node.cli.decisions.why_summary import first_line
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import short, slot_of, statement_text, term, when
-from comity.node.cli.terminal.invocation import VerbatimText, running
-from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
-from comity.node.cli.terminal.output import Console, show
-from comity.node.client.problems import NAME_BYTES_MAX, first_of
-from comity.node.messages.escaping import named, visible, word
-from comity.node.messages.version_states import version_state
-from comity.node.messages.vouchers import vouched_sentence
-from comity.protocol.decision_inputs.value_obligations import columns_of
+from comity.node.cli.decisions.why_summary import format_summary_line
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import (
+    format_asset_partition,
+    format_code_statement,
+    format_reason,
+    format_time,
+    shorten_id,
+)
+from comity.node.cli.terminal.invocation import VerbatimText, get_running_command
+from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
+from comity.node.cli.terminal.output import Console, print_output
+from comity.node.client.problems import NAME_BYTES_MAX, format_truncated_list
+from comity.node.messages.escaping import escape_invisible, quote_for_shell, quote_if_needed
+from comity.node.messages.version_states import format_version_state
+from comity.node.messages.vouchers import describe_voucher
+from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, has_member
+from comity.protocol.serialization.name_escaping import AssetName, has_member_prefix
 
 if TYPE_CHECKING:
     from comity.node.client.code_schemas import CodeStatement
@@ -59,7 +65,7 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import InvalidatedVersionDetails
     from comity.node.messages.catalog import CatalogEntry, Family
 
-app = new_app()
+app = create_command_group()
 
 _UNRECOGNISED: Final = {
     (True, False): (
@@ -85,7 +91,7 @@ _OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 """Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
 
 
-@command(
+@register_command(
     app,
     "why",
     "comity why partner_export",
@@ -99,7 +105,7 @@ def why(
     at: CommonOptions,
     what: Annotated[
         str,
-        argument(
+        declare_argument(
             "WHAT",
             "What to explain: a run ID, an asset name (optionally followed by .COLUMN or @PARTITION), or"
             " the ID of a signed record, such as an intent, decision, vote, step start, or materialization."
@@ -108,13 +114,13 @@ def why(
     ] = "",
     column: Annotated[
         str,
-        option(
+        declare_option(
             "NAME", "Explain one column of the asset: what happened to it, which rule applied, and its class."
         ),
     ] = "",
     subject: Annotated[
         str | None,
-        option(
+        declare_option(
             "ID",
             "List the asset versions that contain an automated decision about the person with this ID. To"
             " search only one asset, also pass its name as WHAT.",
@@ -122,7 +128,7 @@ def why(
     ] = None,
     full: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--full",
             "Also show record IDs, trust tiers, the records of when steps started, and older requests.",
         ),
@@ -148,25 +154,28 @@ def why(
         raise ConfigError("--column requires an asset and cannot be used with --subject.")
     if not what and subject is None:
         raise ConfigError("Specify a run, an asset, or a record ID. To look up a person, use --subject.")
-    if not at.as_json and not at.coalition and at.hand().home.undecided is not None:
-        _why_in_each(at, what, column, subject, full=full)
+    if not at.as_json and not at.coalition and at.load_signing_context().home.undecided is not None:
+        _explain_across_coalitions(at, what, column, subject, full=full)
     elif subject is not None:
-        _about_subject(at, subject, what)
+        _run_subject_search(at, subject, what)
     else:
-        reasons = _ask(at, what, column)
-        codes = {code: list(map(plain_page, listed)) for code, listed in _cause_pages(reasons)}
-        value = reasons | {"answer": first_line([reasons]), "codes": codes}
-        show(value, at.as_json, lambda out: _say_why(out, reasons, full=full))
+        reasons = _fetch_explanation(at, what, column)
+        codes = {
+            code: list(map(convert_catalog_entry_to_json, listed))
+            for code, listed in _collect_code_explanations(reasons)
+        }
+        value = reasons | {"answer": format_summary_line([reasons]), "codes": codes}
+        print_output(value, at.as_json, lambda out: _print_explanation(out, reasons, full=full))
 
 
-def _about_subject(at: CommonOptions, subject: str, what: str) -> None:
-    from comity.node.cli.decisions.why_subject import about_subject
+def _run_subject_search(at: CommonOptions, subject: str, what: str) -> None:
+    from comity.node.cli.decisions.why_subject import show_subject_decisions
 
-    about_subject(at, subject, what)
+    show_subject_decisions(at, subject, what)
 
 
-def _ask(at: CommonOptions, what: str, column: str) -> WhyResponse:
-    reasons = at.hand().reader().why(what, column)
+def _fetch_explanation(at: CommonOptions, what: str, column: str) -> WhyResponse:
+    reasons = at.load_signing_context().create_reader_client().get_explanation(what, column)
     if column and not reasons["column"]:
         raise ConfigError(
             "The node is running an older version of Comity that does not support --column. Restart the"
@@ -175,56 +184,62 @@ def _ask(at: CommonOptions, what: str, column: str) -> WhyResponse:
     return reasons
 
 
-def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool) -> None:
+def _explain_across_coalitions(
+    at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool
+) -> None:
     """Print one answer for all coalitions of the node, and then the part of each."""
-    from comity.node.cli.terminal.each_coalition import run_in_each
+    from comity.node.cli.terminal.each_coalition import run_for_each_coalition
     from comity.node.client import NotFoundError
-    from comity.node.client.coalition_choice import label, present
-    from comity.node.coalition.memberships import home_coalitions
+    from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
+    from comity.node.coalition.memberships import list_all_coalitions
 
-    home, out = at.hand().home, Console()
+    home, out = at.load_signing_context().home, Console()
     if subject is not None:
-        run_in_each(home, lambda chosen: _about_subject(replace(at, coalition=chosen), subject, what))
+        run_for_each_coalition(
+            home, lambda chosen: _run_subject_search(replace(at, coalition=chosen), subject, what)
+        )
         return
-    memberships = list(home_coalitions(home).values())
+    memberships = list(list_all_coalitions(home).values())
     answers: dict[str, WhyResponse] = {}
     silent: list[str] = []
-    for belonging in present(memberships):
+    for belonging in filter_active_coalitions(memberships):
         coalition = belonging.coalition or belonging.name
         try:
-            answers[coalition] = _ask(replace(at, coalition=coalition), what, column)
+            answers[coalition] = _fetch_explanation(replace(at, coalition=coalition), what, column)
         except NotFoundError:
             continue
         except ComityError:
             # The part of this coalition reports the error.
-            silent.append(f" The coalition {label(belonging, memberships)} could not be queried.")
-    headline = first_line(list(answers.values())) if answers else ""
+            silent.append(
+                f" The coalition {get_coalition_label(belonging, memberships)} could not be queried."
+            )
+    headline = format_summary_line(list(answers.values())) if answers else ""
     if headline:
         out.print(headline + "".join(silent))
 
     printed: list[str] = []
 
-    def say_part(coalition: str) -> None:
+    def print_coalition_section(coalition: str) -> None:
         here = replace(at, coalition=coalition)
         # Commands in the text name the coalition of the home that was opened last.
-        here.hand()
-        reasons = answers.get(coalition) or _ask(here, what, column)
-        if _knows_nothing(reasons) and not all(map(_knows_nothing, answers.values())):
+        here.load_signing_context()
+        reasons = answers.get(coalition) or _fetch_explanation(here, what, column)
+        if _has_no_matching_records(reasons) and not all(map(_has_no_matching_records, answers.values())):
             out.print("This coalition has no matching records.")
         else:
-            _say_why(out, reasons, full=full, headline=headline, printed=printed)
+            _print_explanation(out, reasons, full=full, headline=headline, printed=printed)
 
-    run_in_each(home, say_part)
+    run_for_each_coalition(home, print_coalition_section)
 
 
-def _knows_nothing(reasons: WhyResponse) -> bool:
+def _has_no_matching_records(reasons: WhyResponse) -> bool:
     known = (reasons["intents"], reasons["unasked"], reasons["refused"])
     return reasons["what"] == "asset" and not (any(known) or reasons["actuation"] or reasons["observed"])
 
 
-def _cause_pages(reasons: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
+def _collect_code_explanations(reasons: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
-    from comity.node.messages.catalog import pages
+    from comity.node.messages.catalog import load_catalog
 
     codes: set[str] = {term["code"] for step in reasons["unasked"] for term in step["causes"]}
     codes |= {code for refusal in reasons["refused"] for code in refusal["codes"]}
@@ -238,10 +253,10 @@ def _cause_pages(reasons: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry
         for vote in votes:
             for group in vote["classes"]:
                 codes |= {term["code"] for term in (*group["causes"], *group["needs"], *group["obligations"])}
-    return [(code, pages()[code]) for code in sorted(codes) if code in pages()]
+    return [(code, load_catalog()[code]) for code in sorted(codes) if code in load_catalog()]
 
 
-def _say_why(
+def _print_explanation(
     out: Console, reasons: WhyResponse, *, full: bool, headline: str = "", printed: list[str] | None = None
 ) -> None:
     """Print the answer of one coalition. Its first line is left out if it is the `headline` of all coalitions.
@@ -250,63 +265,68 @@ def _say_why(
         printed: the reasons against copies that other parts have printed. They hold for all coalitions.
     """
     # One coalition alone cannot tell why a column is missing.
-    if (answer := first_line([reasons])) != headline and not (headline and reasons.get("column")):
+    if (answer := format_summary_line([reasons])) != headline and not (headline and reasons.get("column")):
         out.print(answer)
     if "undecidable" in reasons:
         out.print(f"No decisions can be made: {reasons['undecidable']}")
     requests, is_current = reasons["intents"], "realm" in reasons
     if reasons["what"] == "asset":
-        meant = intents_meant(reasons) if is_current else []
+        meant = select_relevant_intents(reasons) if is_current else []
         requests = (
-            meant if meant and not full else [narrowed_to(request, reasons["name"]) for request in requests]
+            meant
+            if meant and not full
+            else [narrow_intent_to_asset(request, reasons["name"]) for request in requests]
         )
         if reasons.get("column") and meant and not reasons["observed"]:
-            _say_column(out, reasons, meant[-1])
-        _say_asset(out, reasons, full=full)
+            _print_column_details(out, reasons, meant[-1])
+        _print_asset_status(out, reasons, full=full)
     elif full and reasons["what"] == "run":
         count = len(requests) + reasons["intents_more"]
         intents = "one intent" if count == 1 else f"{count or 'no'} intents"
-        out.print(f"Run {named(reasons['name'])}: this node knows of {intents}.")
+        out.print(f"Run {quote_if_needed(reasons['name'])}: this node knows of {intents}.")
     elif full and reasons["what"] != "intent":
         out.print(
             f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']} belongs to the following"
             " intent."
         )
-    _say_refused(out, reasons, [] if printed is None else printed)
+    _print_refusals(out, reasons, [] if printed is None else printed)
     for step in reasons["unasked"]:
-        _say_unasked(out, step)
+        _print_unsubmitted_step(out, step)
     for request in requests:
-        _say_request(out, request, reasons, full=full)
+        _print_intent_explanation(out, request, reasons, full=full)
     if reasons["intents_more"]:
         out.print(f"{reasons['intents_more']} older intents are not shown.")
 
 
-def _say_refused(out: Console, reasons: WhyResponse, printed: list[str]) -> None:
-    from comity.node.messages.catalog import page_for
-    from comity.protocol.pooling.records import is_answer
+def _print_refusals(out: Console, reasons: WhyResponse, printed: list[str]) -> None:
+    from comity.node.messages.catalog import find_catalog_entry
+    from comity.protocol.pooling.records import is_site_response_asset
 
     for refusal in reasons["refused"]:
-        if is_of_copy(refusal):
+        if is_copy_refusal(refusal):
             if refusal["message"] in printed:
                 continue
             printed.append(refusal["message"])
-        out.print(f"{_refusal_heading(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
-        line = f"  {visible(refusal['message'])}"
+        out.print(
+            f"{_format_refusal_heading(refusal)} at {format_time(refusal['at'])},"
+            f" in run {quote_if_needed(refusal['run'])}:"
+        )
+        line = f"  {escape_invisible(refusal['message'])}"
         # Each coalition keeps a step's message, so its commands may be about another one than this answer.
-        out.print(line if is_of_copy(refusal) or running().is_local else VerbatimText(line))
-        if is_of_copy(refusal) and is_answer(reasons["name"]):
+        out.print(line if is_copy_refusal(refusal) or get_running_command().is_local else VerbatimText(line))
+        if is_copy_refusal(refusal) and is_site_response_asset(reasons["name"]):
             # The message about an answer has its own advice. That of the codes is for assets.
             continue
         for code in refusal["codes"]:
-            page = page_for(code, *_OF_DISCARDS)
+            page = find_catalog_entry(code, *_OF_DISCARDS)
             if page is not None:
                 out.print(f"    Who can fix it: {page.who}. {page.how}")
-            out.print(f"    comity cause {word(code)}")
+            out.print(f"    comity cause {quote_for_shell(code)}")
 
 
-def _refusal_heading(refusal: BridgeRefusal) -> str:
+def _format_refusal_heading(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
-    if is_of_copy(refusal):
+    if is_copy_refusal(refusal):
         if "has_copy" in refusal:
             return "A version was written, but the node is blocking further sharing"
         return "A copy was withheld from partners"
@@ -315,24 +335,26 @@ def _refusal_heading(refusal: BridgeRefusal) -> str:
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
 
 
-def _say_unasked(out: Console, step: WaitingSummary) -> None:
+def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
     from comity.node.messages.reason_text import STANDINGS
 
-    out.print(f"Step {named(step['step'])}: {step['standing']} ({STANDINGS[step['standing']]})")
-    out.print(f"  requested: {slots_of(step['assets'])}, waiting since {when(step['at'])}")
+    out.print(f"Step {quote_if_needed(step['step'])}: {step['standing']} ({STANDINGS[step['standing']]})")
+    out.print(
+        f"  requested: {format_asset_partitions(step['assets'])}, waiting since {format_time(step['at'])}"
+    )
     for cause in step["causes"]:
-        say_term(out, "because", cause, "", ("node", "cause"), step)
+        print_reason(out, "because", cause, "", ("node", "cause"), step)
 
 
-def _say_asset(out: Console, reasons: WhyResponse, *, full: bool) -> None:
-    slot = slot_of(reasons["name"], reasons["partition"] or "")
+def _print_asset_status(out: Console, reasons: WhyResponse, *, full: bool) -> None:
+    slot = format_asset_partition(reasons["name"], reasons["partition"] or "")
     if reasons["observed"]:
         out.print("  Its steps run without enforcement. To see what the rules would do, run:")
-        out.print(f"    comity audit-mode report --asset {word(reasons['name'])}")
+        out.print(f"    comity audit-mode report --asset {quote_for_shell(reasons['name'])}")
     if full and reasons["actuation"]:
         out.print(
-            f"{slot}: the latest committed version known to this node is {short(reasons['actuation'])},"
+            f"{slot}: the latest committed version known to this node is {shorten_id(reasons['actuation'])},"
             f" generation {reasons['generation']}."
         )
     for mark in reasons["marks"]:
@@ -342,18 +364,18 @@ def _say_asset(out: Console, reasons: WhyResponse, *, full: bool) -> None:
     if reasons["wrong"] is None:
         for cause in reasons.get("barred", ()):
             out.print(f"  steps cannot read this version, because {cause['message']} [{cause['code']}]")
-    _say_wrong(out, reasons)
+    _print_invalid_version(out, reasons)
     if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
     if not reasons["governed"] and reasons["intents"]:
-        out.print(f"  {_why_governed(reasons)}")
+        out.print(f"  {_explain_why_governed(reasons)}")
     elif not reasons["governed"] or reasons["intents"]:
         return
-    elif has_member(reasons["name"], [reasons["member"]]):
+    elif has_member_prefix(reasons["name"], [reasons["member"]]):
         out.print("  To see how a write would be decided, do a dry run:")
-        path = AssetName.of_id(reasons["name"]).path
+        path = AssetName.from_id(reasons["name"]).path
         path += f"@{reasons['partition']}" if reasons["partition"] else ""
-        out.print(f"    comity intent explain --asset {word(path)}")
+        out.print(f"    comity intent explain --asset {quote_for_shell(path)}")
     else:
         out.print(
             "  The node that writes this asset may have a version. This node receives the records only when"
@@ -362,45 +384,46 @@ def _say_asset(out: Console, reasons: WhyResponse, *, full: bool) -> None:
         out.print("    comity node status")
 
 
-def _say_column(out: Console, reasons: WhyResponse, request: ExplainedIntent) -> None:
+def _print_column_details(out: Console, reasons: WhyResponse, request: ExplainedIntent) -> None:
     """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
     decided, column = request["decision"], reasons["column"].casefold()
     if decided is None or not decided["outputs"]:
         return
     for origin in request["column_classes"]:
-        source = f"column {named(origin['column'])} of " if origin["column"] else ""
+        source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
         whence = (
-            f", inherited from {source}{visible(origin['asset']) or 'an input'}"
+            f", inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
             if origin["asset"] != reasons["name"]
             else ""
         )
         out.print(f"  The column has the class {origin['data_class']}{whence or ', assigned in this asset'}.")
     outputs = [part for part in decided["outputs"] if part["partition"] == reasons["partition"]]
     output = (outputs or decided["outputs"])[0]
-    declared = {name.casefold(): name for name in declared_for(request["intent"], output)}
+    declared = {name.casefold(): name for name in get_declared_columns(request["intent"], output)}
     obligations = [
         obligation
         for obligation in output["obligations"]
-        if column in map(str.casefold, columns_of(obligation["parameters"], [reasons["column"]]))
+        if column
+        in map(str.casefold, resolve_obligation_columns(obligation["parameters"], [reasons["column"]]))
     ]
     for obligation in obligations:
-        out.print(f"  obligation: {term(obligation)}")
+        out.print(f"  obligation: {format_reason(obligation)}")
     is_explained = bool(request["column_classes"] or obligations)
     if not is_explained and (reasons["column_stored"] or column in declared):
         out.print("  The records do not assign the column a class, such as personal.")
-    causes = causes_of(request)
-    in_causes = {name for cause in causes for name in listed_in(cause, "columns")}
-    if request["classes_withheld"] and not causes_of_classes(causes, request["classes_withheld"]):
+    causes = list_vote_causes(request)
+    in_causes = {name for cause in causes for name in split_cause_parameter(cause, "columns")}
+    if request["classes_withheld"] and not filter_causes_by_class(causes, request["classes_withheld"]):
         # This cause names no class.
-        _say_likely_causes(out, [cause for cause in causes if cause["code"] == "no_authority"])
+        _print_likely_causes(out, [cause for cause in causes if cause["code"] == "no_authority"])
     elif column in declared and declared[column] not in {*output["columns"], *in_causes}:
         # A cause names only as many columns as fit.
-        _say_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
+        _print_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
 
 
-def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
+def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
     """Print the causes that may explain a dropped column which no cause names."""
-    for sentence in dict.fromkeys(map(term, causes)):
+    for sentence in dict.fromkeys(map(format_reason, causes)):
         out.print(f"  possibly because {sentence}")
     if not causes:
         out.print(
@@ -409,10 +432,10 @@ def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
         )
 
 
-def _why_governed(reasons: WhyResponse) -> str:
+def _explain_why_governed(reasons: WhyResponse) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
     for asked in reasons["intents"]:
-        if is_offered(asked["intent"], reasons["name"]):
+        if is_offered_extract(asked["intent"], reasons["name"]):
             return "No policy lists this asset. It is evaluated because it is offered for pooled queries."
         for version in asked["intent"]["inputs"].values():
             if classes := ", ".join(version.get("data_classes", ())):
@@ -423,112 +446,125 @@ def _why_governed(reasons: WhyResponse) -> str:
     return "No policy lists this asset. It is evaluated because a policy covers one of the step's inputs."
 
 
-def _say_wrong(out: Console, reasons: WhyResponse) -> None:
+def _print_invalid_version(out: Console, reasons: WhyResponse) -> None:
     """Print the state of a version that was found wrong, the reasons, and what to do."""
     if (wrong := reasons["wrong"]) is None:
         return
     which = f"The most recently written version (generation {wrong['generation']})"
     # In any other state, "This version" would be the newer request, of which the first line speaks.
-    if not reasons.get("realm") or verdict_on_asset(reasons).state in (
+    if not reasons.get("realm") or summarize_asset(reasons).state in (
         AssetState.INVALIDATED,
         AssetState.TAINTED,
     ):
         which = "This version" if wrong["actuation"] == reasons["actuation"] else which
     out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
-    _say_why_wrong(out, wrong)
+    _print_invalidation_causes(out, wrong)
 
 
-def _say_why_wrong(out: Console, wrong: InvalidatedVersionDetails) -> None:
+def _print_invalidation_causes(out: Console, wrong: InvalidatedVersionDetails) -> None:
     for cause in wrong["causes"]:
         out.print(f"    because {cause['message']} [{cause['code']}]")
     out.print(f"    {wrong['deed']}", *(f"      {line}" for line in wrong["commands"]))
 
 
-def _say_request(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
+def _print_intent_explanation(
+    out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool
+) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
     from comity.node.messages.reason_text import STANDINGS
 
     asked, decided = request["intent"], request["decision"]
     standing: str = asked["standing"]
-    of_permit = standing == "permitted" and decided is not None and not cannot_begin(asked)
-    words = STANDINGS.get("stopped" if cannot_begin(asked) else standing, "")
-    meaning = permit_use(request, reasons["now"]) if of_permit else words
+    of_permit = standing == "permitted" and decided is not None and not is_start_blocked(asked)
+    words = STANDINGS.get("stopped" if is_start_blocked(asked) else standing, "")
+    meaning = describe_permit_usage(request, reasons["now"]) if of_permit else words
     if standing == "refused" and decided is not None and decided["outcome"] == "defer":
         standing, meaning = (
             "not included",
             "the permit covers only the step's other outputs; rerun the step later",
         )
     # People pass on the id of an intent that still waits.
-    number = f" {short(asked['intent'])}" if full or asked["open"] else ""
+    number = f" {shorten_id(asked['intent'])}" if full or asked["open"] else ""
     detail = f", {meaning}" if of_permit else f" ({meaning})" if meaning else ""
     out.print(f"Intent{number} from {asked['member']}: {standing}{detail}")
-    wanted = slots_of(asked["assets"], reasons["name"] if reasons["what"] == "asset" else "")
-    step = f", step {named(asked['step'])}" if asked["step"] else ""
+    wanted = format_asset_partitions(asked["assets"], reasons["name"] if reasons["what"] == "asset" else "")
+    step = f", step {quote_if_needed(asked['step'])}" if asked["step"] else ""
     out.print(f"  requested: {wanted}, for {asked['purpose']}, in {asked['realm']}")
-    out.print(f"  by {asked['requester']}, in run {named(asked['run'])}{step}, {when(asked['at'])}")
+    out.print(
+        f"  by {asked['requester']}, in run {quote_if_needed(asked['run'])}{step}, {format_time(asked['at'])}"
+    )
     if newer := asked.get("replaced_by"):
-        out.print(f"  replaced by intent {short(newer)}, because the run submitted a new request")
-    _say_code(out, request)
+        out.print(f"  replaced by intent {shorten_id(newer)}, because the run submitted a new request")
+    _print_code_change(out, request)
     if full or asked.get("way", "staged") != "staged":
-        say_ways(out, asked)
-    _say_statements(out, request.get("statements", {}))
-    for sentence in dict.fromkeys(map(vouched_sentence, request.get("vouched", ()))):
+        print_execution_modes(out, asked)
+    _print_code_statements(out, request.get("statements", {}))
+    for sentence in dict.fromkeys(map(describe_voucher, request.get("vouched", ()))):
         out.print(f"  {sentence}")
-    _say_approvals(out, asked["approvals"])
-    has_failed = bool(failures_of(request, reasons["refused"]))
+    _print_approvals(out, asked["approvals"])
+    has_failed = bool(list_failure_messages(request, reasons["refused"]))
     # A node of an earlier release does not list them.
     written = [
         row
         for row in request.get("written", ())
         if reasons["what"] != "asset" or row["asset"] == reasons["name"]
     ]
-    if decided is not None and standing in STANDINGS_OPEN and not cannot_begin(asked) and not request["work"]:
+    if (
+        decided is not None
+        and standing in STANDINGS_OPEN
+        and not is_start_blocked(asked)
+        and not request["work"]
+    ):
         out.print(
-            f"  the earlier decision from {when(decided['t'])} no longer applies, because a new vote was"
+            f"  the earlier decision from {format_time(decided['t'])} no longer applies, because a new vote was"
             " requested"
         )
     elif decided is not None:
-        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written)
+        print_decision_details(
+            out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written
+        )
     if decided is None or standing in STANDINGS_OPEN:
-        _say_open(out, asked)
-    _say_evidence(out, asked, full=full)
-    _say_work(out, request, reasons, full=full)
+        _print_undecided_intent(out, asked)
+    _print_evidence(out, asked, full=full)
+    _print_work_records(out, request, reasons, full=full)
     for row in (row for row in written if "seen" in row):
         out.print(f"  {row['asset']}: {row.get('seen')}")
-    _say_scope(out, written)
-    _say_unfinished(out, request, reasons, has_failed=has_failed)
+    _print_withholding_caveat(out, written)
+    _print_missing_work_notes(out, request, reasons, has_failed=has_failed)
 
 
-def _say_code(out: Console, request: ExplainedIntent) -> None:
+def _print_code_change(out: Console, request: ExplainedIntent) -> None:
     """Print the code of a step, if the step was also asked for with different code."""
     if request["codes"] == 1:
         return
     code, before = request["intent"]["body"]["code"], request["code_before"]
-    revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
-    changed = f"; the code has changed from {short(before)}" if before else ""
-    out.print(f"  requested with code {short(code['digest'])}{revision}{changed}")
+    revision = f", revision {quote_if_needed(code['revision'])}" if code.get("revision") else ""
+    changed = f"; the code has changed from {shorten_id(before)}" if before else ""
+    out.print(f"  requested with code {shorten_id(code['digest'])}{revision}{changed}")
 
 
-def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]]) -> None:
+def _print_code_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]]) -> None:
     """Print who wrote and reviewed the code, as the decision counted it, and which statements have lapsed since."""
     for record, row in {row["record"]: row for rows in by_asset.values() for row in rows}.items():
         assets = [
-            named(name) for name, rows in by_asset.items() if any(other["record"] == record for other in rows)
+            quote_if_needed(name)
+            for name, rows in by_asset.items()
+            if any(other["record"] == record for other in rows)
         ]
-        period = f"{when(row['at'])}, valid until {when(row['not_after'])}"
-        out.print(f"  code for {first_of(assets)}: {statement_text(row)}, {period}")
+        period = f"{format_time(row['at'])}, valid until {format_time(row['not_after'])}"
+        out.print(f"  code for {format_truncated_list(assets)}: {format_code_statement(row)}, {period}")
         if row["state"] != "counts":
             out.print(f"    valid when the decision was made, but no longer: {row['why'] or row['state']}")
 
 
-def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
+def _print_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
     """Print who approved an intent, until when, and why an approval does not count."""
     for approval in approvals:
         classes = f" ({', '.join(approval['classes'])})" if approval["classes"] else ""
-        until = f", valid until {when(approval['not_after'])}" if approval["not_after"] else ""
+        until = f", valid until {format_time(approval['not_after'])}" if approval["not_after"] else ""
         out.print(
             f"  approved by {approval['by'] or 'someone'}{classes} from {approval['member']},"
-            f" {when(approval['at'])}{until}"
+            f" {format_time(approval['at'])}{until}"
         )
         if approval["reason"]:
             out.print(f"    this approval is not currently valid: {approval['why']} [{approval['reason']}]")
@@ -536,38 +572,42 @@ def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
             out.print(f"    this approval has no effect: {approval['why']}")
 
 
-def permit_use(request: ExplainedIntent, now: int) -> str:
+def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
     """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
     for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged and not promoted do not count as made.
         rows = [row for row in request["work"] if row["kind"] == kind and row["state"] != "staged"]
         if rows:
-            part = " in part" if kind == "actuation" and _is_unfinished(request) else ""
-            run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
+            part = " in part" if kind == "actuation" and _has_unfinished_work(request) else ""
+            run = f" by run {quote_if_needed(rows[-1]['run'])}" if rows[-1]["run"] else ""
             last = request["work"][-1]
-            gone = "; the staged result was discarded" if last["discarded"] and not is_served(last) else ""
+            gone = (
+                "; the staged result was discarded"
+                if last["discarded"] and not is_served_extract(last)
+                else ""
+            )
             if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
                 gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
-            return f"and {done}{part} at {when(rows[-1]['at'])}{run}{gone}"
+            return f"and {done}{part} at {format_time(rows[-1]['at'])}{run}{gone}"
     expires = request["decision"]["expires"] if request["decision"] is not None else 0
     return (
-        f"but the permit expired at {when(expires)}"
+        f"but the permit expired at {format_time(expires)}"
         if now >= expires
-        else f"and must start before {when(expires)}"
+        else f"and must start before {format_time(expires)}"
     )
 
 
-def _is_unfinished(request: ExplainedIntent) -> bool:
+def _has_unfinished_work(request: ExplainedIntent) -> bool:
     """Whether work on an output began, and no result is recorded."""
     # The last partition of a start has its result last.
     newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in request["work"]}
     return "start" in newest_kinds.values()
 
 
-def _say_open(out: Console, asked: IntentDetails) -> None:
+def _print_undecided_intent(out: Console, asked: IntentDetails) -> None:
     """Print the state of an undecided intent: who said what, why, and what is missing."""
     if asked["standing"] == "seen" and not asked["open"]:
-        out.print(f"  the deadline for a decision was {when(asked['body']['expires'])}")
+        out.print(f"  the deadline for a decision was {format_time(asked['body']['expires'])}")
     is_unasked = asked.get("asks") == 0 and asked["standing"] == "held"
     if is_unasked:
         out.print(
@@ -579,16 +619,18 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
             if vote in VOTES:
                 out.print(f"  {member}: {vote}")
                 continue
-            say_term(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), asked)
+            print_reason(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), asked)
     for cause in asked.get("causes", ()):
-        say_term(out, because_open(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked)
+        print_reason(
+            out, get_intent_cause_label(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked
+        )
     for need in asked.get("needs", ()):
-        say_term(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
+        print_reason(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
         if need["code"] == "tier":
-            _say_higher_tier(out, asked)
+            _print_tier_advice(out, asked)
 
 
-def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
+def _print_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
     """Print the tier of the evidence with its checks, if a device gave it, or if a tier or freshness is missing."""
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
@@ -605,10 +647,12 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
             f"  evidence: {evidence['type']}, tier {evidence['tier']}"
             + (", fresh" if evidence["freshness"] == "fresh" else "")
         )
-        say_checks(out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"])
+        print_evidence_checks(
+            out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"]
+        )
 
 
-def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
+def _print_tier_advice(out: Console, asked: IntentDetails) -> None:
     """Print what helps a measured context to a higher tier, by the line that decides."""
     for evidence in asked["evidence"]:
         deciding = next((line["check"] for line in evidence.get("lines", ()) if line["deciding"]), "")
@@ -634,7 +678,7 @@ def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
-def _say_work(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
+def _print_work_records(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
     """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
@@ -645,24 +689,27 @@ def _say_work(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, f
         if not full and not row["discarded"] and (is_shown or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
-            out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
-        elif is_served(row):
-            out.print(f"  read for queries but not stored: {row['asset']}{at}, {when(row['at'])}")
+            out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {format_time(row['at'])}")
+        elif is_served_extract(row):
+            out.print(f"  read for queries but not stored: {row['asset']}{at}, {format_time(row['at'])}")
         else:
-            state, record = version_state(str(row["state"])), f", {short(row['record'])}" if full else ""
-            out.print(f"  {state}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
+            state, record = (
+                format_version_state(str(row["state"])),
+                f", {shorten_id(row['record'])}" if full else "",
+            )
+            out.print(f"  {state}: {row['asset']}{at}{record}, {format_time(row['at'])}{newest}")
             for cause in row["discarded"]:
-                say_term(out, "  discarded because", cause, "", _OF_DISCARDS, request["intent"])
+                print_reason(out, "  discarded because", cause, "", _OF_DISCARDS, request["intent"])
             # The marks of the version that the answer begins with are printed there.
             if not is_newest:
                 for mark in row["marks"]:
                     out.print(f"    tainted: {mark['message']}")
             if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
-                _say_why_wrong(out, row["wrong"])
+                _print_invalidation_causes(out, row["wrong"])
 
 
-def _say_scope(out: Console, written: Iterable[WrittenVersion]) -> None:
+def _print_withholding_caveat(out: Console, written: Iterable[WrittenVersion]) -> None:
     """Say that withheld columns are missing only from the table that Comity has seen."""
     if any(version["columns_withheld"] or version.get("columns_unnamed") for version in written):
         out.print(
@@ -671,11 +718,11 @@ def _say_scope(out: Console, written: Iterable[WrittenVersion]) -> None:
         )
 
 
-def _say_unfinished(
+def _print_missing_work_notes(
     out: Console, request: ExplainedIntent, reasons: WhyResponse, *, has_failed: bool
 ) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
-    if _is_unfinished(request) and not cannot_begin(request["intent"]):
+    if _has_unfinished_work(request) and not is_start_blocked(request["intent"]):
         out.print(
             "  no result was recorded, because the step failed for the reason shown above"
             if has_failed
@@ -683,12 +730,17 @@ def _say_unfinished(
             " log and rerun the step."
         )
     decided = request["decision"]
-    if decided is None or decided["kind"] != "permit" or request["work"] or cannot_begin(request["intent"]):
+    if (
+        decided is None
+        or decided["kind"] != "permit"
+        or request["work"]
+        or is_start_blocked(request["intent"])
+    ):
         return
     if request["intent"]["standing"] in STANDINGS_OPEN:
         return
     if reasons["now"] >= decided["expires"]:
         validity = "the permit has expired, so the step will request a new one the next time it runs"
     else:
-        validity = f"the permit is valid until {when(decided['expires'])}"
+        validity = f"the permit is valid until {format_time(decided['expires'])}"
     out.print(f"  this node has no record of the step starting; {validity}")

@@ -8,19 +8,24 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.intent_output import MODES, cannot_begin, declared_for, is_decisive
-from comity.node.cli.terminal.formatting import slot_of, term
-from comity.node.messages.escaping import named
-from comity.protocol.bodies.engine_media_types import withheld_in_words
-from comity.protocol.decision_inputs.column_classes import names_among
+from comity.node.cli.decisions.intent_output import (
+    MODES,
+    get_declared_columns,
+    is_decisive_cause,
+    is_start_blocked,
+)
+from comity.node.cli.terminal.formatting import format_asset_partition, format_reason
+from comity.node.messages.escaping import quote_if_needed
+from comity.protocol.bodies.engine_media_types import format_withheld_columns
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
     CONDITIONS,
     FIXED,
     PSEUDONYM,
-    columns_of,
+    resolve_obligation_columns,
 )
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import (
@@ -130,7 +135,7 @@ class AssetSummary:
     unnamed: int | None = None
 
 
-def joined(verdicts: Iterable[AssetSummary]) -> AssetSummary:
+def merge_asset_summaries(verdicts: Iterable[AssetSummary]) -> AssetSummary:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
     parts = list(verdicts)
     newest = max(parts, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
@@ -139,7 +144,9 @@ def joined(verdicts: Iterable[AssetSummary]) -> AssetSummary:
     worst = min(same, key=lambda verdict: verdict.state)
     # A column that one coalition's record only counts may have a name in another.
     unnamed = min((part.unnamed for part in same if part.unnamed is not None), default=None)
-    counted = {_unnamed_fate(part.unnamed) for part in same if part.unnamed and part.unnamed != unnamed}
+    counted = {
+        _describe_unnamed_columns(part.unnamed) for part in same if part.unnamed and part.unnamed != unnamed
+    }
     return replace(
         worst,
         unnamed=unnamed,
@@ -150,39 +157,39 @@ def joined(verdicts: Iterable[AssetSummary]) -> AssetSummary:
     )
 
 
-def verdicts_of(explanation: WhyResponse) -> Iterator[AssetSummary]:
+def iter_asset_summaries(explanation: WhyResponse) -> Iterator[AssetSummary]:
     """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
     newest: dict[tuple[str, str], AssetSummary] = {}
-    for request in sorted(explanation["intents"], key=_recency):
+    for request in sorted(explanation["intents"], key=_get_recency_key):
         for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
-            verdict = _verdict(explanation, narrowed_to(request, asset), asset)
+            verdict = _summarize_requested_asset(explanation, narrow_intent_to_asset(request, asset), asset)
             before = newest.get((asset, verdict.step), verdict)
             # A second intent also names the outputs that were staged under the first.
             is_done = (before.state, before.generation) == (AssetState.WRITTEN, verdict.generation)
             newest[asset, verdict.step] = before if is_done else verdict
     yield from newest.values()
     for step in explanation["unasked"]:
-        reasons = _reasons(step["causes"])
+        reasons = _format_reasons(step["causes"])
         for asset in (row["asset"] for row in step["assets"]):
             yield AssetSummary(
                 asset, asset, AssetState.UNASKED, step["at"], step["run"], step["step"], reasons
             )
 
 
-def verdict_on_asset(reasons: WhyResponse, *, of_version: bool = False) -> AssetSummary:
+def summarize_asset(reasons: WhyResponse, *, of_version: bool = False) -> AssetSummary:
     """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
-    from comity.protocol.pooling.records import is_answer
+    from comity.protocol.pooling.records import is_site_response_asset
 
     asset, wrong = reasons["name"], reasons["wrong"]
-    label = slot_of(asset, reasons["partition"] or "")
+    label = format_asset_partition(asset, reasons["partition"] or "")
     if reasons["observed"]:
         return AssetSummary(asset, label, AssetState.AUDITED, reasons["now"])
-    requests = intents_meant(reasons)
+    requests = select_relevant_intents(reasons)
     behind = [row for row in requests if any(v["actuation"] == reasons["actuation"] for v in row["written"])]
     if of_version and behind:
-        return _verdict(reasons, behind[0], asset)
+        return _summarize_requested_asset(reasons, behind[0], asset)
     if requests:
-        verdict = _verdict(reasons, requests[0], asset)
+        verdict = _summarize_requested_asset(reasons, requests[0], asset)
     elif reasons["actuation"]:
         # Its intent was pruned, or is not held here.
         verdict = AssetSummary(asset, label, AssetState.INVALIDATED if wrong else AssetState.RECORDED)
@@ -190,13 +197,18 @@ def verdict_on_asset(reasons: WhyResponse, *, of_version: bool = False) -> Asset
         verdict = AssetSummary(
             asset, label, AssetState.UNKNOWN if reasons["governed"] else AssetState.UNGOVERNED
         )
-    failures = [refusal for refusal in reasons["refused"] if not is_of_copy(refusal)]
+    failures = [refusal for refusal in reasons["refused"] if not is_copy_refusal(refusal)]
     if failures and (failures[0]["run"] != verdict.run or verdict.state > AssetState.WITHDRAWN):
         last = failures[0]
         verdict = AssetSummary(
-            asset, label, AssetState.STOPPED, last["at"], last["run"], reasons=(_message(last),)
+            asset,
+            label,
+            AssetState.STOPPED,
+            last["at"],
+            last["run"],
+            reasons=(_shorten_refusal_message(last),),
         )
-    notes = [*verdict.notes, *_notes_on_version(reasons, verdict.state)]
+    notes = [*verdict.notes, *_list_latest_version_notes(reasons, verdict.state)]
     if is_outdated(reasons):
         notes.append(OUTDATED)
     if reasons.get("unvouched"):
@@ -206,7 +218,9 @@ def verdict_on_asset(reasons: WhyResponse, *, of_version: bool = False) -> Asset
     if len(failures) < len(reasons["refused"]):
         has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
         uncopied = (
-            "The response has not been sent." if is_answer(asset) else "A copy was withheld from partners."
+            "The response has not been sent."
+            if is_site_response_asset(asset)
+            else "A copy was withheld from partners."
         )
         notes.append("Partners will not receive any more copies or keys." if has_copy else uncopied)
     return replace(verdict, notes=tuple(notes))
@@ -216,7 +230,7 @@ def is_outdated(reasons: WhyResponse) -> bool:
     return any(mark["kind"] == "epoch" for mark in reasons["marks"])
 
 
-def _notes_on_version(reasons: WhyResponse, state: AssetState) -> list[str]:
+def _list_latest_version_notes(reasons: WhyResponse, state: AssetState) -> list[str]:
     """Return what became of the newest version, unless the state of the newest request says that."""
     wrong, is_barred = reasons["wrong"], bool(reasons.get("barred"))
     is_earlier = (
@@ -244,13 +258,13 @@ def _reads_governed_data(request: ExplainedIntent) -> bool:
     )
 
 
-def intents_meant(reasons: WhyResponse) -> list[ExplainedIntent]:
+def select_relevant_intents(reasons: WhyResponse) -> list[ExplainedIntent]:
     """Return the intents that explain an asset, each narrowed to that asset.
 
     The newest request for a later generation comes first. The intents of the wrong and the current version follow.
     """
     asset, wrong = reasons["name"], reasons["wrong"]
-    requests = [narrowed_to(request, asset) for request in reasons["intents"]]
+    requests = [narrow_intent_to_asset(request, asset) for request in reasons["intents"]]
     behind = [
         request
         for version in (wrong["actuation"] if wrong else "", reasons["actuation"])
@@ -260,26 +274,26 @@ def intents_meant(reasons: WhyResponse) -> list[ExplainedIntent]:
     last = max(reasons["generation"], wrong["generation"] if wrong else 0)
     since = max((request["intent"]["at"] for request in behind), default=0)
 
-    def is_later(asked: IntentDetails) -> bool:
+    def is_newer_request(asked: IntentDetails) -> bool:
         if asked["realm"] != reasons["realm"] and last:
             return False
         # Times have whole seconds. Within one, the generation tells the order.
         wanted = (n for row in asked["assets"] if row["asset"] == asset for n in row["generations"])
         return asked["at"] >= since and max(wanted, default=last + 1) > last
 
-    later = [request for request in requests if request not in behind and is_later(request["intent"])]
+    later = [request for request in requests if request not in behind and is_newer_request(request["intent"])]
     # A partner's request for an asset that it may not write says nothing about the asset.
     of_writer = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
-    later = sorted(of_writer or ([] if behind else later), key=_recency)
+    later = sorted(of_writer or ([] if behind else later), key=_get_recency_key)
     return [*later[-1:], *{request["intent"]["intent"]: request for request in behind}.values()]
 
 
-def _recency(request: ExplainedIntent) -> tuple[int, ...]:
+def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
     asked, copies = request["intent"], request.get("column_copies", ())
     return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
 
 
-def narrowed_to(request: ExplainedIntent, asset: str) -> ExplainedIntent:
+def narrow_intent_to_asset(request: ExplainedIntent, asset: str) -> ExplainedIntent:
     """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
     asked, decided = request["intent"], request["decision"]
     places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
@@ -302,11 +316,11 @@ def narrowed_to(request: ExplainedIntent, asset: str) -> ExplainedIntent:
     }
 
 
-def is_of_copy(refusal: BridgeRefusal) -> bool:
+def is_copy_refusal(refusal: BridgeRefusal) -> bool:
     return any(code.startswith("copy_") for code in refusal["codes"])
 
 
-def is_offered(asked: IntentDetails, asset: str) -> bool:
+def is_offered_extract(asked: IntentDetails, asset: str) -> bool:
     """Return whether an output of an intent is the extract of an offered table."""
     from comity.protocol.pooling.records import EXTRACT_TYPE
 
@@ -316,35 +330,37 @@ def is_offered(asked: IntentDetails, asset: str) -> bool:
     )
 
 
-def is_served(row: WorkRecord) -> bool:
+def is_served_extract(row: WorkRecord) -> bool:
     """Return whether a record is that of an extract for queries. It is discarded, and has not failed."""
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
 
-def failures_of(request: ExplainedIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
+def list_failure_messages(request: ExplainedIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
     """Return why the newest work for an intent failed, if that is known."""
     work = request["work"]
-    if work and work[-1]["discarded"] and not is_served(work[-1]):
-        return [f"its result was discarded: {term(cause)}" for cause in work[-1]["discarded"]]
+    if work and work[-1]["discarded"] and not is_served_extract(work[-1]):
+        return [f"its result was discarded: {format_reason(cause)}" for cause in work[-1]["discarded"]]
     runs = {request["intent"]["run"], *(row["run"] for row in work)}
     last = max((row["at"] for row in work), default=request["intent"]["at"])
     # The step of a graph has the graph's name before its own.
     step = f"{request['intent']['step']}."
     return [
-        _message(refusal)
+        _shorten_refusal_message(refusal)
         for refusal in refused
         if refusal["run"] in runs
         and refusal["at"] >= last
         and f"{refusal['step']}.".startswith(step)
-        and not is_of_copy(refusal)
+        and not is_copy_refusal(refusal)
     ]
 
 
-def _message(refusal: BridgeRefusal) -> str:
+def _shorten_refusal_message(refusal: BridgeRefusal) -> str:
     return refusal["message"].partition("\n")[0].removeprefix("Comity: ")
 
 
-def _verdict(explanation: WhyResponse, request: ExplainedIntent, asset: str) -> AssetSummary:
+def _summarize_requested_asset(
+    explanation: WhyResponse, request: ExplainedIntent, asset: str
+) -> AssetSummary:
     """Return the state of one asset of an intent that is narrowed to this asset.
 
     Without a written version, an undecided intent keeps its standing. An asset without a permitted output is deferred
@@ -353,7 +369,7 @@ def _verdict(explanation: WhyResponse, request: ExplainedIntent, asset: str) -> 
     """
     asked, decided = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
-    label = _label(explanation, asked, asset, version)
+    label = _format_asset_label(explanation, asked, asset, version)
     verdict = AssetSummary(asset, label, AssetState.REFUSED, asked["at"], asked["run"], asked["step"])
     wanted = (
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
@@ -364,29 +380,32 @@ def _verdict(explanation: WhyResponse, request: ExplainedIntent, asset: str) -> 
     )
     verdict = replace(verdict, generation=max(wanted, default=0), copies=sentences)
     if version is None and asked["standing"] in _UNDECIDED:
-        causes = [_reason(cause) for cause in asked["causes"] if cause["mode"] != "restrict"]
-        reasons = [*(f"it needs {_reason(need)}" for need in asked["needs"]), *causes]
+        causes = [_format_reason(cause) for cause in asked["causes"] if cause["mode"] != "restrict"]
+        reasons = [*(f"it needs {_format_reason(need)}" for need in asked["needs"]), *causes]
         return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
     if decided is None or not decided["outputs"]:
         groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
-        decisive = [row for group in groups for row in group["causes"] if is_decisive(group, row)]
-        ranked = _reasons(sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"]))
+        decisive = [row for group in groups for row in group["causes"] if is_decisive_cause(group, row)]
+        ranked = _format_reasons(sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"]))
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
         reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
-        reasons = [*dict.fromkeys(f"it needs {_reason(need)}" for need in reviews if is_waiting), *ranked]
+        reasons = [
+            *dict.fromkeys(f"it needs {_format_reason(need)}" for need in reviews if is_waiting),
+            *ranked,
+        ]
         return replace(
             verdict, state=AssetState.DEFERRED if is_waiting else AssetState.REFUSED, reasons=tuple(reasons)
         )
     partition = version["partition"] if version else explanation["partition"]
     output = next((row for row in decided["outputs"] if row["partition"] == partition), decided["outputs"][0])
-    effects = tuple(_effects(request, output, version, explanation["column"]))
+    effects = tuple(_iter_permit_effects(request, output, version, explanation["column"]))
     if not effects and decided["outcome"] == "restrict":
-        effects = (PermitEffect("with restrictions", "", _reasons(causes_of(request))),)
+        effects = (PermitEffect("with restrictions", "", _format_reasons(list_vote_causes(request))),)
     verdict = replace(
         verdict,
         effects=effects,
-        declared=tuple(declared_for(asked, output)),
+        declared=tuple(get_declared_columns(asked, output)),
         is_listed=output.get("is_listed", False),
         columns=tuple(version["columns"] if version else ()),
         withheld=tuple(version["columns_withheld"] if version else ()),
@@ -395,20 +414,20 @@ def _verdict(explanation: WhyResponse, request: ExplainedIntent, asset: str) -> 
         is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
-        return _written_verdict(verdict, version)
-    if any(map(is_served, request["work"])):
+        return _apply_written_state(verdict, version)
+    if any(map(is_served_extract, request["work"])):
         return replace(verdict, state=AssetState.SERVED)
-    if failures := failures_of(request, explanation["refused"]):
+    if failures := list_failure_messages(request, explanation["refused"]):
         return replace(verdict, state=AssetState.FAILED, reasons=tuple(failures[:1]))
-    if cannot_begin(asked):
+    if is_start_blocked(asked):
         return replace(verdict, state=AssetState.BARRED)
-    if is_offered(asked, asset):
+    if is_offered_extract(asked, asset):
         return replace(verdict, state=AssetState.OFFERED)
     unused = AssetState.LAPSED if explanation["now"] >= decided["expires"] else AssetState.PERMITTED
     return replace(verdict, state=AssetState.BEGUN if request["work"] else unused)
 
 
-def _written_verdict(verdict: AssetSummary, version: WrittenVersion) -> AssetSummary:
+def _apply_written_state(verdict: AssetSummary, version: WrittenVersion) -> AssetSummary:
     wrong = version["wrong"]
     if wrong is None:
         return replace(verdict, state=AssetState.WRITTEN)
@@ -417,15 +436,19 @@ def _written_verdict(verdict: AssetSummary, version: WrittenVersion) -> AssetSum
             verdict, state=AssetState.TAINTED, notes=("It is tainted because an input was invalidated.",)
         )
     notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
-    return replace(verdict, state=AssetState.INVALIDATED, reasons=_reasons(wrong["causes"]), notes=notes)
+    return replace(
+        verdict, state=AssetState.INVALIDATED, reasons=_format_reasons(wrong["causes"]), notes=notes
+    )
 
 
-def _label(reasons: WhyResponse, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
+def _format_asset_label(
+    reasons: WhyResponse, asked: IntentDetails, asset: str, version: WrittenVersion | None
+) -> str:
     """Name an asset with its partition, and with the environment unless that is the usual one."""
     rows = [row for row in asked["assets"] if row["asset"] == asset]
     count = sum(row["items"] for row in rows)
     only = rows[0]["partitions"][0] if count == 1 and rows[0]["partitions"] else ""
-    label = slot_of(asset, version["partition"] if version else reasons["partition"] or only)
+    label = format_asset_partition(asset, version["partition"] if version else reasons["partition"] or only)
     beside = [] if asked["realm"] == reasons["realm"] else [f"in the environment {asked['realm']}"]
     if count > 1 and reasons["what"] != "asset":
         done = f"latest of {version['partitions']} written, out of " if version else ""
@@ -433,79 +456,85 @@ def _label(reasons: WhyResponse, asked: IntentDetails, asset: str, version: Writ
     return f"{label} ({', '.join(beside)})" if beside else label
 
 
-def causes_of(request: ExplainedIntent) -> list[VoteCause]:
+def list_vote_causes(request: ExplainedIntent) -> list[VoteCause]:
     votes = request["decision"]["votes"] if request["decision"] else []
     return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
 
 
-def _unnamed_fate(count: int) -> str:
-    return f"without {withheld_in_words([], count)}"
+def _describe_unnamed_columns(count: int) -> str:
+    return f"without {format_withheld_columns([], count)}"
 
 
-def _drops(
+def _iter_drop_effects(
     request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[PermitEffect]:
     """Yield the columns and classes that a permit takes from an output."""
-    causes = causes_of(request)
-    declared, kept = declared_for(request["intent"], output), frozenset(output["columns"])
+    causes = list_vote_causes(request)
+    declared, kept = get_declared_columns(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in kept]
     if version is not None:
         lacking = version.get("columns_not_allowed", [])
         # A column that the step did not return is named only if somebody asks for it.
-        shown = names_among(lacking, [column]) if "columns_unnamed" in version else lacking
+        shown = filter_listed_columns(lacking, [column]) if "columns_unnamed" in version else lacking
         dropped = [*version["columns_withheld"], *shown]
     if request["classes_withheld"]:
-        yield PermitEffect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
+        yield PermitEffect(
+            DROPPED, column, _format_reasons(filter_causes_by_class(causes, request["classes_withheld"]))
+        )
     # If an output declares no columns, the causes name the classes whose columns are dropped.
     followed = causes if not declared and not output["all_columns"] else []
-    classes = sorted({name for cause in followed for name in listed_in(cause, "column_classes") if name})
+    classes = sorted(
+        {name for cause in followed for name in split_cause_parameter(cause, "column_classes") if name}
+    )
     lists = [cause for cause in causes if cause["code"] == "columns_listed"]
     for name in dropped:
         if declared or output.get("is_listed"):
-            naming = [row for row in causes if name in listed_in(row, "columns")]
-            yield PermitEffect(DROPPED, name, _reasons(naming or lists))
+            naming = [row for row in causes if name in split_cause_parameter(row, "columns")]
+            yield PermitEffect(DROPPED, name, _format_reasons(naming or lists))
         elif not request["classes_withheld"]:
-            yield PermitEffect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
+            yield PermitEffect(DROPPED, name, _format_reasons(filter_causes_by_class(causes, classes)))
     if version is not None and (unnamed := version.get("columns_unnamed")):
-        yield PermitEffect(_unnamed_fate(unnamed), "", _reasons(lists))
+        yield PermitEffect(_describe_unnamed_columns(unnamed), "", _format_reasons(lists))
     if not dropped:
         for name in classes:
             yield PermitEffect(
-                f"without the columns in the class {name}", "", _reasons(causes_of_classes(causes, [name]))
+                f"without the columns in the class {name}",
+                "",
+                _format_reasons(filter_causes_by_class(causes, [name])),
             )
 
 
-def _effects(
+def _iter_permit_effects(
     request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[PermitEffect]:
     """Yield what a permit does to an output. `column` is the column that was asked about."""
-    causes, drops = causes_of(request), list(_drops(request, output, version, column))
+    causes, drops = list_vote_causes(request), list(_iter_drop_effects(request, output, version, column))
     yield from drops
     dropped = [effect.column for effect in drops]
     stored = version["columns"] if version else []
     has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
-            yield PermitEffect("with a row filter", "", _obligation_reasons(request, causes, obligation))
+            yield PermitEffect("with a row filter", "", _list_obligation_reasons(request, causes, obligation))
         if obligation["code"] not in _REPLACED:
             continue
-        names = columns_of(obligation["parameters"], stored or ([column] if column else []))
+        names = resolve_obligation_columns(obligation["parameters"], stored or ([column] if column else []))
         if not names and (wanted := obligation["parameters"].get("class")):
             how = (
                 f"with no column in the class {wanted} to mask"
                 if stored
                 else f"with the columns in the class {wanted} {_REPLACED[obligation['code']]}"
             )
-            yield PermitEffect(how, "", _obligation_reasons(request, causes, obligation))
+            yield PermitEffect(how, "", _list_obligation_reasons(request, causes, obligation))
         for name in names:
-            reasons = _obligation_reasons(request, causes, obligation, name)
+            reasons = _list_obligation_reasons(request, causes, obligation, name)
             if not has or name.casefold() in has:
                 yield PermitEffect(_REPLACED[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
-                yield PermitEffect(f"with no column named {named(name)} to mask", "", reasons)
+                yield PermitEffect(f"with no column named {quote_if_needed(name)} to mask", "", reasons)
 
 
-def _obligation_reasons(
+def _list_obligation_reasons(
     request: ExplainedIntent, causes: Sequence[VoteCause], obligation: ReasonEntry, column: str = ""
 ) -> tuple[str, ...]:
     """Return the reasons of the rules that ask for an obligation. A rule names the column, or else a class."""
@@ -513,31 +542,37 @@ def _obligation_reasons(
     if wanted := obligation["parameters"].get("class"):
         asking = [rule for rule in asking if rule["parameters"].get("class") == wanted]
     sources = [copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column]
-    naming = [rule for rule in asking if {column, *sources}.intersection(columns_of(rule["parameters"]))]
+    naming = [
+        rule
+        for rule in asking
+        if {column, *sources}.intersection(resolve_obligation_columns(rule["parameters"]))
+    ]
     by_class = [rule for rule in asking if "class" in rule["parameters"]]
     if len(by_class) > 1 and request["column_classes"]:
         classes = {origin["data_class"] for origin in request["column_classes"]}
         by_class = [rule for rule in by_class if rule["parameters"]["class"] in classes]
     rules = {rule["rule"] for rule in ((naming or by_class) if column else asking)}
-    return _reasons(cause for cause in causes if cause["rule"] in rules)
+    return _format_reasons(cause for cause in causes if cause["rule"] in rules)
 
 
-def causes_of_classes(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
+def filter_causes_by_class(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
     wanted = set(classes)
-    return [cause for cause in causes if wanted.intersection(listed_in(cause, "column_classes"))]
+    return [cause for cause in causes if wanted.intersection(split_cause_parameter(cause, "column_classes"))]
 
 
-def listed_in(cause: VoteCause, parameter: str) -> list[str]:
-    return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
+def split_cause_parameter(cause: VoteCause, parameter: str) -> list[str]:
+    return [unescape_column_name(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
 
 
-def _reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
-    return tuple(map(_reason, causes))
+def _format_reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
+    return tuple(map(_format_reason, causes))
 
 
-def _reason(cause: ReasonEntry) -> str:
+def _format_reason(cause: ReasonEntry) -> str:
     """Return a cause or a need with its rule, and without its parameters."""
     message = (
         _FOLLOWED.sub("", cause["message"]) if "column_classes" in cause["parameters"] else cause["message"]
     )
-    return term({**cause, "message": message, "parameters": {} if cause["rule"] else cause["parameters"]})
+    return format_reason(
+        {**cause, "message": message, "parameters": {} if cause["rule"] else cause["parameters"]}
+    )

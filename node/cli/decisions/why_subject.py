@@ -8,16 +8,16 @@ from typing import Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted, short, slot_of, when
+from comity.node.cli.terminal.formatting import format_asset_partition, format_count, format_time, shorten_id
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.subject_index_schemas import DecisionInput, SubjectDecision, SubjectReport
-from comity.node.data_subjects.subject_client import indexed_versions
-from comity.node.data_subjects.subject_index import subject_text
-from comity.node.messages.escaping import named
-from comity.node.node_dir.subject_indexes import search
+from comity.node.data_subjects.subject_client import iter_indexed_versions
+from comity.node.data_subjects.subject_index import canonicalize_subject
+from comity.node.messages.escaping import quote_if_needed
+from comity.node.node_dir.subject_indexes import search_subject_index
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import asset_and_partition
+from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 INPUTS_SHOWN_MAX: Final = 10
 
@@ -33,24 +33,24 @@ _PROBLEMS: Final = {
 }
 
 
-def about_subject(at: CommonOptions, subject: str, what: str) -> None:
+def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
     """List the versions that hold a decision about a subject. `what` is an asset, a partition of one, or empty.
 
     Raises:
         ConfigError: the subject is empty, or no version of `what` has an index.
         typer.Exit: an index could not be searched, so the list may be incomplete.
     """
-    if not (text := subject_text(subject)):
+    if not (text := canonicalize_subject(subject)):
         raise ConfigError(
             "--subject is empty. Pass the value that identifies the person in the asset's subject column."
         )
-    hand = at.hand()
-    asset, partition = asset_and_partition(what)
+    hand = at.load_signing_context()
+    asset, partition = parse_asset_partition(what)
     report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
-    for version in indexed_versions(hand.reader(), asset):
+    for version in iter_indexed_versions(hand.create_reader_client(), asset):
         if partition not in (None, version["partition"]):
             continue
-        match = search(hand.home, bytes.fromhex(version["index"]), text)
+        match = search_subject_index(hand.home, bytes.fromhex(version["index"]), text)
         if isinstance(match, str):
             report["unchecked"].append({**version, "problem": match})
             continue
@@ -59,17 +59,20 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
         if has_subject:
             report["decisions"].append({**version, "column": column})
     if what and not report["searched"] and not report["unchecked"]:
-        indexed = {slot_of(row["asset"], row["partition"]) for row in indexed_versions(hand.reader())}
+        indexed = {
+            format_asset_partition(row["asset"], row["partition"])
+            for row in iter_indexed_versions(hand.create_reader_client())
+        }
         near = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
         raise ConfigError(
             f"No version of {what!r:.120} has a subject index. Similar assets that have one: {near}."
         )
-    show(report, at.as_json, lambda out: _say_report(out, report))
+    print_output(report, at.as_json, lambda out: _print_subject_report(out, report))
     if report["unchecked"]:
         raise typer.Exit(NEGATIVE)
 
 
-def _say_report(out: Console, report: SubjectReport) -> None:
+def _print_subject_report(out: Console, report: SubjectReport) -> None:
     if not report["searched"] and not report["unchecked"]:
         out.print(
             "None of your asset versions has a subject index. To index an asset, set its comity/subject"
@@ -77,10 +80,12 @@ def _say_report(out: Console, report: SubjectReport) -> None:
         )
         return
     for decision in report["decisions"]:
-        _say_decision(out, decision)
+        _print_subject_decision(out, decision)
     for left in report["unchecked"]:
-        out.print(f"Skipped {_version(left)} from {when(left['at'])}, because {_PROBLEMS[left['problem']]}.")
-    searched = counted(report["searched"], "version")
+        out.print(
+            f"Skipped {_format_version(left)} from {format_time(left['at'])}, because {_PROBLEMS[left['problem']]}."
+        )
+    searched = format_count(report["searched"], "version")
     out.print(
         f"Searched {searched} and found decisions about this person in {len(report['decisions'])} of them."
     )
@@ -88,18 +93,18 @@ def _say_report(out: Console, report: SubjectReport) -> None:
         out.print("The results are incomplete. Restore subjects/ and keys/data.secret in the node directory.")
 
 
-def _say_decision(out: Console, decision: SubjectDecision) -> None:
+def _print_subject_decision(out: Console, decision: SubjectDecision) -> None:
     realm = "" if decision["realm"] == "production" else f", in {decision['realm']}"
-    out.print(f"{when(decision['at'])}  {_version(decision)}{realm}")
+    out.print(f"{format_time(decision['at'])}  {_format_version(decision)}{realm}")
     out.print(f"  purpose   {decision['purpose']}")
     out.print(f"  requester {decision['requester'] or 'unknown (the intent was pruned)'}")
-    out.print(f"  code      {short(decision['code']) or 'unknown (the intent was pruned)'}")
+    out.print(f"  code      {shorten_id(decision['code']) or 'unknown (the intent was pruned)'}")
     for version in decision["inputs"][:INPUTS_SHOWN_MAX]:
-        out.print(f"  input     {_version(version)}")
+        out.print(f"  input     {_format_version(version)}")
     if (more := len(decision["inputs"]) - INPUTS_SHOWN_MAX) > 0:
         out.print(f"  input     {more} more (use --json to list all)")
-    out.print(f"  permit    {short(decision['permit'])}")
-    rows = f"the rows where column {named(decision['column'])} identifies this person"
+    out.print(f"  permit    {shorten_id(decision['permit'])}")
+    rows = f"the rows where column {quote_if_needed(decision['column'])} identifies this person"
     if decision["state"] == "current":
         out.print(f"  decision  in the current table: {rows}")
     else:
@@ -108,8 +113,8 @@ def _say_decision(out: Console, decision: SubjectDecision) -> None:
         )
 
 
-def _version(version: DecisionInput) -> str:
+def _format_version(version: DecisionInput) -> str:
     if not version["asset"]:
-        return f"a version that this node has no record of ({short(version['actuation'])})"
-    slot = slot_of(version["asset"], version["partition"])
-    return f"{slot}, generation {version['generation']} ({short(version['actuation'])})"
+        return f"a version that this node has no record of ({shorten_id(version['actuation'])})"
+    slot = format_asset_partition(version["asset"], version["partition"])
+    return f"{slot}, generation {version['generation']} ({shorten_id(version['actuation'])})"

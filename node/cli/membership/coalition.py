@@ -12,18 +12,18 @@ import typer
 from comity.node.cli.membership.coalition_invite import AutomationOption, ExpectKeyOption
 from comity.node.cli.membership.coalition_output import (
     RULE_WARNINGS_MAX,
-    say_changes,
-    say_drafted,
-    say_governance,
-    say_slow_draft,
-    say_standing,
-    say_warnings,
+    print_coalition_status,
+    print_coalition_warnings,
+    print_draft_changes,
+    print_draft_summary,
+    print_epoch_rules,
+    warn_if_draft_is_old,
 )
 from comity.node.cli.membership.coalition_proposals import require_proposal_file
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import naming
-from comity.node.cli.terminal.formatting import short
-from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import prefix_errors_with_path
+from comity.node.cli.terminal.formatting import shorten_id
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import (
     CommonOptions,
     DraftFileOption,
@@ -31,29 +31,31 @@ from comity.node.cli.terminal.options import (
     JsonOption,
     NodeDaysOption,
     SigningOptions,
-    argument,
-    flag,
-    number,
-    option,
-    require_free,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import Console, print_output, show_lines, show_rows
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.context import SigningContext
 
-app = new_app("coalition", "Create, join, change, or leave a coalition.")
+app = create_command_group("coalition", "Create, join, change, or leave a coalition.")
 
 FileArgument = Annotated[
     Path | None,
-    argument("FILE", "Path to a coalition file. Defaults to the coalition file in the node directory."),
+    declare_argument(
+        "FILE", "Path to a coalition file. Defaults to the coalition file in the node directory."
+    ),
 ]
 CardsOption = Annotated[
     list[Path],
-    option(
+    declare_option(
         "FILE",
         "A member's public identity file (card.toml), which lists its public keys and addresses. Repeat for"
         " each member.",
@@ -62,7 +64,7 @@ CardsOption = Annotated[
 ]
 PolicyFiles = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "A policy file (TOML) that classifies assets and references a Cedar rules file. At least one is"
         " required. Can be repeated.",
@@ -71,7 +73,7 @@ PolicyFiles = Annotated[
 ]
 TaxonomyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "The taxonomy file (TOML) that defines the authority classes. Defaults to the taxonomy from"
         " `comity policy template`.",
@@ -79,7 +81,7 @@ TaxonomyOption = Annotated[
 ]
 QuorumOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         13,
         "Number of votes required for a decision. Use this to require more votes than the default minimum,"
@@ -88,7 +90,7 @@ QuorumOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "new",
     "comity policy template site/",
@@ -99,14 +101,14 @@ QuorumOption = Annotated[
 def new(
     at: SigningOptions,
     name: Annotated[
-        str, option("NAME", "A display name for the coalition. The name is not a unique identifier.")
+        str, declare_option("NAME", "A display name for the coalition. The name is not a unique identifier.")
     ],
     card: CardsOption,
     taxonomy: TaxonomyOption = None,
     policy: PolicyFiles = None,
     publisher: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "DOMAIN",
             "A member that the coalition trusts to publish reference values, which are the expected hashes"
             " of approved code and machines. Can be repeated.",
@@ -123,41 +125,46 @@ def new(
     copies in parallel, which you combine with `comity coalition merge`. Once all members have signed, each of
     them joins using the fully signed file.
     """
-    from comity.node.cli.membership.draft_consequences import newly_shared
-    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
-    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+    from comity.node.coalition.cards import check_card_addresses, read_card, require_distinct_members
+    from comity.node.coalition.coalition_file import write_coalition_file
     from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
-    from comity.node.coalition.epoch_view import standing_of
-    from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
-    from comity.node.coalition.name_warnings import name_warnings, require_members
-    from comity.node.coalition.warnings import warning
+    from comity.node.coalition.epoch_view import summarize_coalition_status
+    from comity.node.coalition.governance_files import lint_policies, read_policies, read_taxonomy
+    from comity.node.coalition.name_warnings import check_policy_names, require_members
+    from comity.node.coalition.warnings import build_file_warning
     from comity.node.signing.context import now
 
-    require_free(out, force=force)
-    hand = at.hand()
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
     cards = [read_card(path) for path in card]
-    require_distinct(cards)
+    require_distinct_members(cards)
     sources = read_policies(policy or ())
     classes = read_taxonomy(taxonomy)
     members = [founder.member for founder in cards]
     require_members("--publisher", publisher or (), members)
-    author = hand.organization(at.organization_key, None)
+    author = hand.load_organization_identity(at.organization_key, None)
     file = draft_genesis(
         name, cards, classes, sources, author, now(), publishers=publisher or (), quorum=quorum
     )
     warnings = [
-        *card_warnings(cards),
-        *(warning(str(out), "assets_shared", sentence, "") for sentence in newly_shared(hand, file)),
-        *name_warnings(policy or (), taxonomy, [founder.entry().member() for founder in cards]),
-        *warnings_of(sources, classes, file.draft),
+        *check_card_addresses(cards),
+        *(
+            build_file_warning(str(out), "assets_shared", sentence, "")
+            for sentence in describe_newly_shared_assets(hand, file)
+        ),
+        *check_policy_names(
+            policy or (), taxonomy, [founder.to_member_entry().to_member() for founder in cards]
+        ),
+        *lint_policies(sources, classes, file.draft),
     ]
     file = sign_draft(file, author, read_card(hand.home.card), now())
-    value = standing_of(file) | {"file": str(out), "warnings": warnings}
-    write_coalition(out, file, replace=force)
-    show(value, at.as_json, lambda console: say_drafted(console, hand, value))
+    value = summarize_coalition_status(file) | {"file": str(out), "warnings": warnings}
+    write_coalition_file(out, file, replace=force)
+    print_output(value, at.as_json, lambda console: print_draft_summary(console, hand, value))
 
 
-@command(
+@register_command(
     app,
     "sign",
     "comity coalition show coalition.toml",
@@ -170,7 +177,7 @@ def sign(
     at: SigningOptions,
     file: Annotated[
         Path | None,
-        argument(
+        declare_argument(
             "FILE",
             "What to sign: a coalition file (which is updated in place) or the ID of a proposed"
             " configuration change. To sign a proposal that admits a new member, you can also pass that"
@@ -180,14 +187,16 @@ def sign(
     days: NodeDaysOption = 365,
     out: Annotated[
         Path | None,
-        option("FILE", "Write the signed file to this path instead of modifying the original.", "--out"),
+        declare_option(
+            "FILE", "Write the signed file to this path instead of modifying the original.", "--out"
+        ),
     ] = None,
-    yes: Annotated[bool, flag("--yes", "Sign without prompting for confirmation.")] = False,
+    yes: Annotated[bool, declare_flag("--yes", "Sign without prompting for confirmation.")] = False,
     expect_key: ExpectKeyOption = "",
     force: ForceOption = False,
     undo: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--undo",
             "Undo your signature on a draft, and delete the signed FILE. Use this only if the signed draft"
             " has never left this machine.",
@@ -208,7 +217,7 @@ def sign(
     instead of FILE.
     """
     from comity.node.cli.membership.certificate_renewal import renew_certificates
-    from comity.node.cli.membership.coalition_sign import sign_named, undo_signature
+    from comity.node.cli.membership.coalition_sign import sign_file_or_proposal, undo_unsent_signature
 
     if file is None and expect_key:
         raise ConfigError("--expect-key requires the invitee's domain as the argument.")
@@ -217,13 +226,13 @@ def sign(
     if file is None:
         renew_certificates(at, days)
     elif undo:
-        undo_signature(at, file, yes=yes)
+        undo_unsent_signature(at, file, yes=yes)
     else:
-        require_free(out, file, force=force)
-        sign_named(at, file, days, out, expect_key, yes=yes)
+        require_unused_path(out, file, force=force)
+        sign_file_or_proposal(at, file, days, out, expect_key, yes=yes)
 
 
-@command(
+@register_command(
     app,
     "show",
     "comity coalition show coalition.toml",
@@ -234,45 +243,49 @@ def sign(
 def show_file(
     at: CommonOptions,
     file: FileArgument = None,
-    full: Annotated[bool, flag("--full", "Include the full text of the rules.")] = False,
+    full: Annotated[bool, declare_flag("--full", "Include the full text of the rules.")] = False,
 ) -> None:
     """Show the members, rules, and signatures in a coalition file.
 
     Every record in the file is verified first. If the file contains a draft configuration version (epoch),
     the command shows the draft's rules and what they change. Otherwise, it shows the active rules.
     """
-    from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.epoch_view import changes_of, governance_of, standing_of
-    from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
+    from comity.node.coalition.coalition_file import read_coalition_file
+    from comity.node.coalition.epoch_view import (
+        list_draft_changes,
+        summarize_coalition_status,
+        summarize_epoch,
+    )
+    from comity.node.coalition.name_warnings import check_epoch_policies, lint_epoch_rules
 
-    hand = at.hand()
+    hand = at.load_signing_context()
     if file is not None:
         require_proposal_file(hand, file)
-    content = read_coalition(file) if file is not None else hand.coalition()
-    with naming(file or hand.home.coalition):
-        standing = standing_of(content)
-        newest = content.newest
-        governance = governance_of(content, newest) if newest is not None else None
-        changes = changes_of(content)
-        warnings, doubts = epoch_warnings(content), rule_warnings(content)
+    content = read_coalition_file(file) if file is not None else hand.read_coalition_file()
+    with prefix_errors_with_path(file or hand.home.coalition):
+        standing = summarize_coalition_status(content)
+        newest = content.latest_epoch_or_draft
+        governance = summarize_epoch(content, newest) if newest is not None else None
+        changes = list_draft_changes(content)
+        warnings, doubts = check_epoch_policies(content), lint_epoch_rules(content)
     value = standing | {"governance": governance, "changes": changes, "warnings": warnings + doubts}
 
-    def say(console: Console) -> None:
-        say_standing(console, value)
-        say_slow_draft(console, content.draft)
+    def print_coalition(console: Console) -> None:
+        print_coalition_status(console, value)
+        warn_if_draft_is_old(console, content.draft)
         if governance is not None:
             console.print("")
-            say_governance(console, governance, full=full)
-            say_warnings(console, warnings)
-            say_warnings(console, doubts, RULE_WARNINGS_MAX)
+            print_epoch_rules(console, governance, full=full)
+            print_coalition_warnings(console, warnings)
+            print_coalition_warnings(console, doubts, RULE_WARNINGS_MAX)
         if content.draft is not None and content.epochs:
             console.print("")
-            say_changes(console, changes, len(content.epochs) - 1)
+            print_draft_changes(console, changes, len(content.epochs) - 1)
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_coalition)
 
 
-@command(
+@register_command(
     app,
     "join",
     "comity coalition join CODE",
@@ -284,17 +297,19 @@ def join(
     at: SigningOptions,
     file: Annotated[
         Path,
-        argument("CODE|FILE", "An invitation code, or a coalition file signed by all members."),
+        declare_argument("CODE|FILE", "An invitation code, or a coalition file signed by all members."),
     ],
     rest: Annotated[
         list[str] | None,
-        argument("PARTS", "The rest of the invitation code, if an email client has split it with spaces."),
+        declare_argument(
+            "PARTS", "The rest of the invitation code, if an email client has split it with spaces."
+        ),
     ] = None,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
     fingerprint: Annotated[
         str | None,
-        option(
+        declare_option(
             "HEX",
             "The fingerprint that you expect the coalition to have. When joining with a coalition file, get"
             " the fingerprint from the other members, and pass at least the first 32 of its 64 hex digits."
@@ -329,20 +344,20 @@ def join(
             " and omit --expect-key and --automation."
         )
     else:
-        _join_file(at, file, fingerprint)
+        _join_from_file(at, file, fingerprint)
 
 
-def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
-    from comity.node.coalition.epoch_view import standing_of
+def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
+    from comity.node.coalition.epoch_view import summarize_coalition_status
     from comity.node.maintenance.joining import join_coalition
 
-    hand = at.hand()
-    with naming(file):
+    hand = at.load_signing_context()
+    with prefix_errors_with_path(file):
         joined = join_coalition(hand, file, fingerprint)
-    hand = hand.within(joined.file.coalition)
-    running().home = hand.home
+    hand = hand.with_coalition(joined.file.coalition)
+    get_running_command().home = hand.home
     left = joined.left
-    value = standing_of(joined.file) | {
+    value = summarize_coalition_status(joined.file) | {
         "home": str(hand.home.path),
         "roots": str(hand.home.roots),
         "changed": joined.changed,
@@ -351,10 +366,10 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
         "node_problem": joined.problem,
     }
 
-    def say(console: Console) -> None:
-        say_standing(console, value)
+    def print_result(console: Console) -> None:
+        print_coalition_status(console, value)
         if joined.changed:
-            say_slow_draft(console, joined.file.epochs[-1])
+            warn_if_draft_is_old(console, joined.file.epochs[-1])
             console.print(
                 f"Wrote {hand.home.coalition} and {hand.home.roots}. Roots files for earlier epochs are in"
                 " the roots/ directory next to them."
@@ -368,7 +383,7 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
                     f"{file} does not contain a newer epoch. If you have edited the rules, create a draft"
                     " with your changes first:"
                 )
-                console.print(f"  comity policy publish POLICY --out {word(file)} --force")
+                console.print(f"  comity policy publish POLICY --out {quote_for_shell(file)} --force")
         if joined.told:
             console.print(f"The running node is now on epoch {value['epoch']}.")
         elif joined.problem:
@@ -376,28 +391,28 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
                 f"Restart the node, because it could not apply the change while running: {joined.problem}"
             )
         else:
-            console.print("Next, start the node:", f"  comity node start --home {hand.home.word}")
+            console.print("Next, start the node:", f"  comity node start --home {hand.home.quoted_path}")
             console.print(
                 "Then, in another terminal, wait for it to connect to all members:",
-                f"  comity node status --home {hand.home.word} --until all",
+                f"  comity node status --home {hand.home.quoted_path} --until all",
             )
         if joined.is_further:
-            _say_further_coalition(console, hand, joined.file)
+            _print_additional_coalition_hints(console, hand, joined.file)
         if left is not None:
             console.print(f"Joined only up to epoch {value['epoch']}: {left}.")
             console.print(left.todo)
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-def _say_further_coalition(out: Console, hand: SigningContext, file: CoalitionFile) -> None:
-    from comity.node.client.coalition_choice import label
-    from comity.node.coalition.epoch_view import taxonomy_of
-    from comity.node.coalition.memberships import memberships
+def _print_additional_coalition_hints(out: Console, hand: SigningContext, file: CoalitionFile) -> None:
+    from comity.node.client.coalition_choice import get_coalition_label
+    from comity.node.coalition.epoch_view import get_epoch_taxonomy
+    from comity.node.coalition.memberships import list_memberships
 
-    joined = {entry.home: entry.belonging for entry in memberships(hand.home)}
-    name = word(label(joined[hand.home], list(joined.values())))
-    taxonomy = taxonomy_of(file, file.epochs[-1])
+    joined = {entry.home: entry.belonging for entry in list_memberships(hand.home)}
+    name = quote_for_shell(get_coalition_label(joined[hand.home], list(joined.values())))
+    taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
     classes = " or ".join(entry.name for entry in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
     out.print(
         f"This node now belongs to {len(joined)} coalitions. To select this one in other commands, pass"
@@ -409,7 +424,7 @@ def _say_further_coalition(out: Console, hand: SigningContext, file: CoalitionFi
     )
 
 
-@command(
+@register_command(
     app,
     "merge",
     "comity coalition merge coalition.toml from-south.toml from-board.toml",
@@ -418,11 +433,15 @@ def _say_further_coalition(out: Console, hand: SigningContext, file: CoalitionFi
 def merge(
     files: Annotated[
         list[Path],
-        argument("FILE", "Signed copies of the same coalition file. The first file is updated in place."),
+        declare_argument(
+            "FILE", "Signed copies of the same coalition file. The first file is updated in place."
+        ),
     ],
     out: Annotated[
         Path | None,
-        option("FILE", "Write the merged file to this path instead of modifying the first file.", "--out"),
+        declare_option(
+            "FILE", "Write the merged file to this path instead of modifying the first file.", "--out"
+        ),
     ] = None,
     force: ForceOption = False,
     as_json: JsonOption = False,
@@ -433,37 +452,41 @@ def merge(
     back. The merged file contains the signatures and certificates from all copies. This command does not sign
     anything, so it does not need a key.
     """
-    from comity.node.coalition.coalition_file import read_coalition, write_coalition
-    from comity.node.coalition.epoch_view import standing_of
-    from comity.node.coalition.merging import CoalitionFileCopy, merge_copies
+    from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+    from comity.node.coalition.epoch_view import summarize_coalition_status
+    from comity.node.coalition.merging import CoalitionFileCopy, merge_coalition_files
 
     if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
         raise ConfigError(
             "At least two different files are required to merge. Also specify the copies that the other"
             " members signed."
         )
-    require_free(out, *files, force=force)
-    copies = [CoalitionFileCopy(str(path), read_coalition(path)) for path in files]
-    merged = merge_copies(copies)
+    require_unused_path(out, *files, force=force)
+    copies = [CoalitionFileCopy(str(path), read_coalition_file(path)) for path in files]
+    merged = merge_coalition_files(copies)
     target = out or files[0]
     changed = replace(merged, made=copies[0].file.made) != copies[0].file
-    value = standing_of(merged) | {"file": str(target), "merged": list(map(str, files)), "changed": changed}
+    value = summarize_coalition_status(merged) | {
+        "file": str(target),
+        "merged": list(map(str, files)),
+        "changed": changed,
+    }
     written = changed or target.resolve() != files[0].resolve()
     if written:
-        write_coalition(target, merged)
+        write_coalition_file(target, merged)
 
-    def say(console: Console) -> None:
-        say_standing(console, value)
+    def print_result(console: Console) -> None:
+        print_coalition_status(console, value)
         console.print(
             f"Wrote {target}."
             if written
             else f"Nothing changed. {files[0]} already contains everything in the other files."
         )
 
-    show(value, as_json, say)
+    print_output(value, as_json, print_result)
 
 
-@command(
+@register_command(
     app,
     "roots",
     "comity coalition roots --home NODE_DIR",
@@ -481,7 +504,7 @@ def roots(
         ),
     ] = None,
     out: Annotated[
-        Path | None, option("FILE", "Write the roots to this file instead of printing them.", "--out")
+        Path | None, declare_option("FILE", "Write the roots to this file instead of printing them.", "--out")
     ] = None,
     force: ForceOption = False,
 ) -> None:
@@ -491,17 +514,17 @@ def roots(
     one configuration version (epoch), and can verify only bundles that include that version. To verify an
     older bundle, use --epoch to print the roots for an earlier version.
     """
-    from comity.attestation.bundles.roots import fingerprint, format_roots
-    from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.file_verification import verified
+    from comity.attestation.bundles.roots import compute_roots_fingerprint, format_roots
+    from comity.node.coalition.coalition_file import read_coalition_file
+    from comity.node.coalition.file_verification import verify_coalition_file
     from comity.node.node_dir.private_files import PUBLIC, write_file
 
-    require_free(out, force=force)
-    hand = at.hand()
-    content = read_coalition(file) if file is not None else hand.coalition()
-    with naming(file or hand.home.coalition):
-        verified(content)
-        pinned = content.roots(epoch)
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
+    content = read_coalition_file(file) if file is not None else hand.read_coalition_file()
+    with prefix_errors_with_path(file or hand.home.coalition):
+        verify_coalition_file(content)
+        pinned = content.build_roots(epoch)
     text = format_roots(pinned)
     value = {
         "name": pinned.name,
@@ -509,7 +532,7 @@ def roots(
         "epoch_number": pinned.epoch_number,
         "epoch": pinned.epoch.hex(),
         "made": pinned.made,
-        "fingerprint": fingerprint(pinned).hex(),
+        "fingerprint": compute_roots_fingerprint(pinned).hex(),
         "file": str(out) if out is not None else "",
     }
     if out is None:
@@ -519,34 +542,34 @@ def roots(
         show_lines(value, at.as_json, f"Wrote {out} (fingerprint {value['fingerprint']})")
 
 
-@command(app, "list", "comity coalition list", "comity coalition list --json")
+@register_command(app, "list", "comity coalition list", "comity coalition list --json")
 def list_coalitions(at: CommonOptions) -> None:
     """List the coalitions that this node belongs to, and their members.
 
     The node does not need to be running. To select a coalition in other commands, pass its name or ID to
     --coalition.
     """
-    from comity.node.coalition.memberships import home_coalitions, memberships
+    from comity.node.coalition.memberships import list_all_coalitions, list_memberships
 
-    hand = at.hand()
-    hand.require_made()
+    hand = at.load_signing_context()
+    hand.require_node_directory()
     rows: list[dict[str, Any]] = [
         {
             "name": entry.belonging.name,
             "coalition": entry.belonging.coalition,
             "part": entry.belonging.part,
             "epoch": len(entry.file.epochs) - 1,
-            "members": list(entry.file.in_force),
+            "members": list(entry.file.current_members),
             "file": str(entry.home.coalition),
             "roots": str(entry.home.roots),
         }
-        for entry in sorted(memberships(hand.home), key=lambda membership: membership.belonging.name)
+        for entry in sorted(list_memberships(hand.home), key=lambda membership: membership.belonging.name)
     ]
     listed = {row["coalition"] for row in rows}
     rows += [
         {"name": e.name, "coalition": e.coalition, "part": e.part, "epoch": -1, "members": []}
         | {"file": str(home.coalition), "roots": str(home.roots)}
-        for home, e in home_coalitions(hand.home).items()
+        for home, e in list_all_coalitions(hand.home).items()
         if e.coalition not in listed
     ]
     show_rows(
@@ -555,7 +578,7 @@ def list_coalitions(at: CommonOptions) -> None:
         ("NAME", "ID", "STATUS", "EPOCH", "MEMBERS"),
         lambda row: (
             row["name"],
-            short(row["coalition"]),
+            shorten_id(row["coalition"]),
             row["part"],
             row["epoch"] if row["members"] else "unknown",
             ", ".join(row["members"]),

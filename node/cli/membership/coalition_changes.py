@@ -7,21 +7,21 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from comity.node.cli.membership.coalition_output import say_drafted
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import naming
+from comity.node.cli.membership.coalition_output import print_draft_summary
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import prefix_errors_with_path
 from comity.node.cli.terminal.options import (
     CommonOptions,
     DraftFileOption,
     ForceOption,
     SigningOptions,
-    argument,
-    flag,
-    option,
-    require_free,
+    declare_argument,
+    declare_flag,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, warn
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import Console, print_output, print_warnings, show_lines
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.context import SigningContext
 
-app = new_app()
+app = create_command_group()
 
 
-def _draft(
+def _write_next_epoch_draft(
     at: SigningOptions,
     hand: SigningContext,
     out: Path,
@@ -47,39 +47,39 @@ def _draft(
         draft: gets the coalition file of the home, the organization's author, and the time.
         signs: whether this organization still has to sign what `draft` returns.
     """
-    from comity.node.cli.membership.draft_consequences import consequences
+    from comity.node.cli.membership.draft_consequences import describe_draft_consequences
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.coalition_file import write_coalition_file
     from comity.node.coalition.epoch_signing import sign_draft
-    from comity.node.coalition.epoch_view import changes_of, standing_of
-    from comity.node.coalition.name_warnings import epoch_warnings
-    from comity.node.coalition.signed_successors import note_drafted
+    from comity.node.coalition.epoch_view import list_draft_changes, summarize_coalition_status
+    from comity.node.coalition.name_warnings import check_epoch_policies
+    from comity.node.coalition.signed_successors import record_new_draft
     from comity.node.signing.context import now
 
-    held = hand.coalition()
-    author = hand.organization(at.organization_key, held.coalition)
+    held = hand.read_coalition_file()
+    author = hand.load_organization_identity(at.organization_key, held.coalition)
     file = draft(held, author, now())
-    changes, effects = changes_of(file), consequences(hand, file)
+    changes, effects = list_draft_changes(file), describe_draft_consequences(hand, file)
     if effects and not at.as_json:
         Console().print(*effects)
-    warnings = epoch_warnings(file) if signs else []
+    warnings = check_epoch_policies(file) if signs else []
     drafted = file
     if signs:
         file = sign_draft(file, author, read_card(hand.home.card), now())
-    warnings += note_drafted(hand.home, author.member, drafted, out)
-    value = standing_of(file) | {
+    warnings += record_new_draft(hand.home, author.member, drafted, out)
+    value = summarize_coalition_status(file) | {
         "file": str(out),
         "changes": changes,
         "consequences": effects,
         "warnings": warnings,
     }
-    write_coalition(out, file, replace=force)
+    write_coalition_file(out, file, replace=force)
     return value
 
 
 AddedKeysOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "KEY",
         "An organization key to add. Pass a public key file, or a `pkcs11:` or `command:` URI, which is"
         " saved for later commands. If you are also removing your current signing key, the command must be"
@@ -88,7 +88,7 @@ AddedKeysOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "admit",
     "comity coalition admit newcomer/card.toml --out next.toml",
@@ -97,7 +97,9 @@ AddedKeysOption = Annotated[
 )
 def admit(
     at: SigningOptions,
-    card: Annotated[list[Path], argument("CARD", "The public identity file (card.toml) of each new member.")],
+    card: Annotated[
+        list[Path], declare_argument("CARD", "The public identity file (card.toml) of each new member.")
+    ],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
@@ -111,30 +113,30 @@ def admit(
     admit partners to your organization's single-member coalition.
     """
     from comity.node.cli.membership.draft_consequences import ALL_RECORDS
-    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
-    from comity.node.coalition.next_epoch_drafts import draft_successor
+    from comity.node.coalition.cards import check_card_addresses, read_card, require_distinct_members
+    from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 
-    require_free(out, force=force)
-    hand = at.hand()
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
     cards = [read_card(path) for path in card]
-    require_distinct(cards)
-    doubts = card_warnings(cards, hand.coalition().members)
-    if len(hand.coalition().members) == 1:
-        warn([ALL_RECORDS], strict=False)
-    value = _draft(at, hand, out, partial(draft_successor, cards=cards), force=force)
+    require_distinct_members(cards)
+    doubts = check_card_addresses(cards, hand.read_coalition_file().members)
+    if len(hand.read_coalition_file().members) == 1:
+        print_warnings([ALL_RECORDS], strict=False)
+    value = _write_next_epoch_draft(at, hand, out, partial(draft_next_epoch, cards=cards), force=force)
     value["warnings"] = [*doubts, *value["warnings"]]
 
-    def say(console: Console) -> None:
-        say_drafted(console, hand, value)
+    def print_result(console: Console) -> None:
+        print_draft_summary(console, hand, value)
         console.print(
             "The new member must sign the draft before you propose it, and counts toward the quorum as soon"
             " as it is admitted. See docs/join.md."
         )
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-@command(
+@register_command(
     app,
     "upgrade",
     "comity coalition upgrade --out next.toml",
@@ -145,7 +147,7 @@ def upgrade(
     at: SigningOptions,
     ballots: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--ballots",
             "Enable ballots, so that future changes need only a quorum of members instead of all of them."
             " Requires at least four members.",
@@ -153,7 +155,7 @@ def upgrade(
     ] = False,
     publisher: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "MEMBER",
             "A member that the coalition trusts to publish reference values, which are the expected hashes"
             " of approved code and machines. Can be repeated. The members that you specify replace all"
@@ -177,27 +179,27 @@ def upgrade(
     approved code and packages. Once a coalition has a publisher, a step has trust tier 0 unless its code and
     packages match published values. Steps can reach tiers 2 and 3 only if the coalition has a publisher.
     """
-    from comity.attestation.bundles.engine_ids import engine_id
-    from comity.node.coalition.epoch_signing import epoch_of
+    from comity.attestation.bundles.engine_ids import compute_engine_id
+    from comity.node.coalition.epoch_signing import decode_epoch
     from comity.node.coalition.name_warnings import require_members
-    from comity.node.coalition.next_epoch_drafts import EpochChanges, draft_successor
+    from comity.node.coalition.next_epoch_drafts import EpochChanges, draft_next_epoch
 
-    require_free(out, force=force)
-    hand = at.hand()
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
 
-    def draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
-        newest = held.epochs and epoch_of(held.epochs[-1]).engines == (engine_id(),)
+    def build_draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
+        newest = held.epochs and decode_epoch(held.epochs[-1]).engines == (compute_engine_id(),)
         changes: EpochChanges = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
         if publisher:
-            require_members("--publisher", publisher, list(held.in_force))
+            require_members("--publisher", publisher, list(held.current_members))
             changes["publishers"] = publisher
-        return draft_successor(held, author, now, **changes)
+        return draft_next_epoch(held, author, now, **changes)
 
-    value = _draft(at, hand, out, draft, force=force)
-    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
+    value = _write_next_epoch_draft(at, hand, out, build_draft, force=force)
+    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, hand, value))
 
 
-@command(
+@register_command(
     app,
     "rekey",
     "comity key new /media/stick/organization-2.pem",
@@ -211,7 +213,7 @@ def rekey(
     add: AddedKeysOption = None,
     drop: Annotated[
         list[str] | None,
-        option("KEY", "A key to remove, as a public key file or URI. Can be repeated."),
+        declare_option("KEY", "A key to remove, as a public key file or URI. Can be repeated."),
     ] = None,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
@@ -227,54 +229,60 @@ def rekey(
     node.
     """
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
-    from comity.node.node_dir.remembered_devices import recalled, remember, remembered
+    from comity.node.coalition.next_epoch_drafts import draft_key_change, load_organization_keys
+    from comity.node.node_dir.remembered_devices import (
+        get_confirmed_device,
+        load_remembered_devices,
+        remember_device,
+    )
     from comity.node.node_dir.signing_devices import SigningDevice
 
-    require_free(out, force=force)
-    hand = at.hand()
-    places = [hand.place(name) for name in add or ()]
-    added, signer = read_keys(places, hand.passphrase)
-    dropped, _ = read_keys([hand.place(name) for name in drop or ()], hand.passphrase)
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
+    places = [hand.resolve_key_location(name) for name in add or ()]
+    added, signer = load_organization_keys(places, hand.passphrase)
+    dropped, _ = load_organization_keys(
+        [hand.resolve_key_location(name) for name in drop or ()], hand.passphrase
+    )
     devices = [place for place in places if isinstance(place, SigningDevice)]
     for device in devices:
-        device.check()
+        device.check_can_sign()
 
-    def draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
+    def build_draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
         voter = read_card(hand.home.card).node_key
-        known, other = remembered(hand.home), signer
-        staying = [key for key in held.keys_of(author.member) if key in known and key not in dropped]
-        if other is None and author.signer.public in dropped and staying:
-            other = recalled(hand.home, known[staying[0]])
-        return draft_keys(held, author, now, add=added, drop=dropped, signer=other, voter=voter)
+        known, other = load_remembered_devices(hand.home), signer
+        staying = [key for key in held.get_member_keys(author.member) if key in known and key not in dropped]
+        if other is None and author.signer.public_key in dropped and staying:
+            other = get_confirmed_device(hand.home, known[staying[0]])
+        return draft_key_change(held, author, now, add=added, drop=dropped, signer=other, voter=voter)
 
-    value = _draft(at, hand, out, draft, force=force, signs=False)
+    value = _write_next_epoch_draft(at, hand, out, build_draft, force=force, signs=False)
     for device in devices:
-        remember(hand.home, device)
+        remember_device(hand.home, device)
 
-    def say(out_: Console) -> None:
-        say_drafted(out_, hand, value)
+    def print_result(out_: Console) -> None:
+        print_draft_summary(out_, hand, value)
         if dropped:
             out_.print(
                 "Once the change takes effect, re-sign the records signed with the old key, and then"
                 " restart the node:"
             )
             named = "" if devices else " --organization-key FILE"
-            out_.print(f"  comity key renew --home {hand.home.word}{named}")
+            out_.print(f"  comity key renew --home {hand.home.quoted_path}{named}")
             out_.print(
                 "If no one else had access to the old key, add --re-sign all. Otherwise, the command lists"
                 " the records for you to review."
             )
-            if hand.home.has_several:
+            if hand.home.has_multiple_coalitions:
                 out_.print(
                     "The node's other coalitions will keep using the old key until you replace it in each"
                     " of them."
                 )
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-@command(
+@register_command(
     app,
     "dismiss",
     "comity coalition dismiss clinic-south.example --out next.toml",
@@ -282,7 +290,7 @@ def rekey(
 )
 def dismiss(
     at: SigningOptions,
-    member: Annotated[str, argument("MEMBER", "Domain of the member to remove.")],
+    member: Annotated[str, declare_argument("MEMBER", "Domain of the member to remove.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
@@ -292,10 +300,10 @@ def dismiss(
     that does not respond counts as a no vote. Without ballots, the member that is being removed must also
     sign the draft. If it refuses to sign, replace the coalition by using `comity coalition create-successor`.
     """
-    _draft_without(at, member, out, force=force)
+    _draft_member_removal(at, member, out, force=force)
 
 
-@command(
+@register_command(
     app,
     "leave",
     "comity coalition leave --out next.toml",
@@ -308,7 +316,7 @@ def leave(
     force: ForceOption = False,
     at_once: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--immediately",
             "Stop participating immediately, without a new configuration version. The node must belong to"
             " at least one other coalition.",
@@ -323,19 +331,21 @@ def leave(
     unresponsive until they remove your organization. In both cases, your node retains its records.
     """
     if at_once:
-        _leave_at_once(at)
+        _leave_immediately(at)
         return
-    _draft_without(at, at.hand().config().member, out, force=force)
+    _draft_member_removal(at, at.load_signing_context().read_config().member, out, force=force)
 
 
-def _leave_at_once(at: CommonOptions) -> None:
+def _leave_immediately(at: CommonOptions) -> None:
     """Note in the home that the organization has left, unless this is its only coalition. A running node sees it."""
-    from comity.node.coalition.memberships import memberships
+    from comity.node.coalition.memberships import list_memberships
     from comity.node.node_dir.private_files import write_file
 
-    hand = at.hand()
-    file = hand.coalition()
-    if not any(held.home != hand.home and held.belonging.part == "member" for held in memberships(hand.home)):
+    hand = at.load_signing_context()
+    file = hand.read_coalition_file()
+    if not any(
+        held.home != hand.home and held.belonging.part == "member" for held in list_memberships(hand.home)
+    ):
         raise ConfigError(
             f"Cannot leave {file.name} with --immediately, because it is this node's only coalition. To stop"
             " participating, stop the node."
@@ -343,39 +353,39 @@ def _leave_at_once(at: CommonOptions) -> None:
     write_file(hand.home.left, b"")
 
     show_lines(
-        {"name": file.name, "coalition": hand.coalition_id().hex(), "left": True},
+        {"name": file.name, "coalition": hand.read_coalition_id().hex(), "left": True},
         at.as_json,
         f"This node has left {file.name}. It retains its records but no longer votes in that coalition.",
         "Steps that read data owned by the coalition's other members will be refused, because the node can"
         " no longer request their consent.",
         "To rejoin, run:",
-        f"  comity coalition join {word(hand.home.coalition)}",
+        f"  comity coalition join {quote_for_shell(hand.home.coalition)}",
     )
 
 
-def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
-    from comity.node.coalition.epoch_signing import epoch_of
-    from comity.node.coalition.next_epoch_drafts import draft_successor
+def _draft_member_removal(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
+    from comity.node.coalition.epoch_signing import decode_epoch
+    from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 
-    require_free(out, force=force)
-    hand = at.hand()
-    value = _draft(at, hand, out, partial(draft_successor, without=member), force=force)
-    by_ballot = bool(epoch_of(hand.coalition().epochs[-1]).ballot_keys)
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
+    value = _write_next_epoch_draft(at, hand, out, partial(draft_next_epoch, without=member), force=force)
+    by_ballot = bool(decode_epoch(hand.read_coalition_file().epochs[-1]).ballot_keys)
 
-    def say(out_: Console) -> None:
-        say_drafted(out_, hand, value)
-        if not by_ballot and member != hand.config().member:
+    def print_result(out_: Console) -> None:
+        print_draft_summary(out_, hand, value)
+        if not by_ballot and member != hand.read_config().member:
             out_.print(
                 f"This coalition does not use ballots, so {member} must sign its own dismissal.",
                 "If it won't sign, the remaining members can continue in a successor coalition:",
-                f"  comity coalition create-successor {word(hand.home.coalition)} --card CARD --card CARD"
+                f"  comity coalition create-successor {quote_for_shell(hand.home.coalition)} --card CARD --card CARD"
                 " --home NEW_DIR",
             )
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-@command(
+@register_command(
     app,
     "create-successor",
     "comity coalition create-successor OLD_DIR/coalition.toml --card north/card.toml --card south/card.toml"
@@ -385,10 +395,10 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
 )
 def succeed(
     at: SigningOptions,
-    old: Annotated[Path, argument("FILE", "The old coalition's coalition file.")],
+    old: Annotated[Path, declare_argument("FILE", "The old coalition's coalition file.")],
     card: Annotated[
         list[Path],
-        option(
+        declare_option(
             "FILE",
             "A member's public identity file (card.toml). Repeat for each member of the new coalition.",
             "--card",
@@ -408,34 +418,38 @@ def succeed(
     again. Keep the old node directory, because bundles exported from it can still be verified with the old
     coalition's roots file.
     """
-    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
-    from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.cards import check_card_addresses, read_card, require_distinct_members
+    from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
     from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
-    from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
+    from comity.node.coalition.epoch_view import (
+        get_epoch_policies,
+        get_epoch_taxonomy,
+        summarize_coalition_status,
+    )
     from comity.node.coalition.governance_files import NamedPolicy
     from comity.node.signing.context import now
 
-    require_free(out, force=force)
-    hand, cards = at.hand(), [read_card(path) for path in card]
-    require_distinct(cards)
-    before = read_coalition(old)
-    with naming(old):
-        standing_of(before)
-        classes = taxonomy_of(before, before.epochs[-1]) if before.epochs else None
+    require_unused_path(out, force=force)
+    hand, cards = at.load_signing_context(), [read_card(path) for path in card]
+    require_distinct_members(cards)
+    before = read_coalition_file(old)
+    with prefix_errors_with_path(old):
+        summarize_coalition_status(before)
+        classes = get_epoch_taxonomy(before, before.epochs[-1]) if before.epochs else None
     if classes is None:
         raise ConfigError(
             f"{old}: Cannot create a successor, because this coalition was never established or the file is"
             " missing its taxonomy."
         )
     newest = before.epochs[-1]
-    policies = [NamedPolicy(name, body) for name, body in policies_of(before, newest).items()]
-    author = hand.organization(at.organization_key, None)
+    policies = [NamedPolicy(name, body) for name, body in get_epoch_policies(before, newest).items()]
+    author = hand.load_organization_identity(at.organization_key, None)
     file = draft_genesis(before.name, cards, classes, policies, author, now(), founded_from=newest.id)
     file = sign_draft(file, author, read_card(hand.home.card), now())
-    value = standing_of(file) | {
+    value = summarize_coalition_status(file) | {
         "file": str(out),
         "founded_from": newest.id.hex(),
-        "warnings": card_warnings(cards),
+        "warnings": check_card_addresses(cards),
     }
-    write_coalition(out, file, replace=force)
-    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
+    write_coalition_file(out, file, replace=force)
+    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, hand, value))

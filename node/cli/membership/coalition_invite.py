@@ -10,20 +10,20 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     ClosedOption,
     JsonOption,
     SigningOptions,
-    argument,
-    number,
-    option,
-    wants_closed,
+    declare_argument,
+    declare_number_option,
+    declare_option,
+    should_use_closed_policy,
 )
 from comity.node.cli.terminal.output import show_lines
 from comity.protocol.errors import ConfigError
 
-app = new_app()
+app = create_command_group()
 
 _NAME_REQUIRED: Final = (
     "--table, --asset, --purpose, --policy, --taxonomy, and --automation apply only when creating a"
@@ -37,7 +37,7 @@ _POLICY_REQUIRED: Final = (
 
 ExpectKeyOption = Annotated[
     str,
-    option(
+    declare_option(
         "HEX",
         "The key that you expect the other organization to have, so that a script can verify it without a"
         " prompt. Pass at least the first 32 hex digits of the `organization_key` value in that"
@@ -46,14 +46,14 @@ ExpectKeyOption = Annotated[
 ]
 AutomationOption = Annotated[
     str,
-    option(
+    declare_option(
         "CLASS",
         "After joining, issue a credential for your pipelines with this authority class, without prompting.",
     ),
 ]
 MembersOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "DOMAIN",
         "An organization to invite to the new coalition. Each invitee receives its own invitation code."
         " Requires --name. Can be repeated up to 12 times.",
@@ -61,7 +61,7 @@ MembersOption = Annotated[
 ]
 AssetsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PATTERN",
         "An asset that the new coalition's policy should treat as an export. Requires --name. Can be"
         " repeated.",
@@ -69,11 +69,13 @@ AssetsOption = Annotated[
 ]
 KeepOption = Annotated[
     list[str] | None,
-    option("COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."),
+    declare_option(
+        "COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."
+    ),
 ]
 PurposeOption = Annotated[
     str,
-    option(
+    declare_option(
         "NAME",
         "The purpose that steps run under in the policy generated from --asset or --table. Defaults to"
         " research.",
@@ -81,7 +83,7 @@ PurposeOption = Annotated[
 ]
 PoliciesOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "A policy file for the new coalition, to use instead of a policy generated from --asset. Requires"
         " --name. Can be repeated.",
@@ -89,7 +91,7 @@ PoliciesOption = Annotated[
 ]
 TaxonomyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "The taxonomy file for the new coalition. Requires --name. Defaults to the taxonomy from `comity"
         " policy template`.",
@@ -97,7 +99,7 @@ TaxonomyOption = Annotated[
 ]
 TablesOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "FILE",
         "A sample CSV or Parquet file of a table for pooled queries. Comity uses the sample to define the"
         " table's columns in the new coalition's policy. Use NAME=FILE to set the table name. Requires"
@@ -106,7 +108,7 @@ TablesOption = Annotated[
 ]
 PersonsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "COLUMN",
         "With --table, the column that identifies a person, or `none` if every row represents a different"
         " person. Pass it once for all tables, or once per table.",
@@ -114,27 +116,32 @@ PersonsOption = Annotated[
 ]
 ApprovalOption = Annotated[
     str,
-    option(
+    declare_option(
         "CLASS",
         "Require someone with this authority class to approve each site's response to a pooled query."
         " Requires --table.",
     ),
 ]
 EncodingOption = Annotated[
-    str, option("NAME", "With --table, the encoding of CSV samples that are not UTF-8. Defaults to cp1252.")
+    str,
+    declare_option(
+        "NAME", "With --table, the encoding of CSV samples that are not UTF-8. Defaults to cp1252."
+    ),
 ]
 FingerprintOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "HEX",
         "With --member, verify the founding members' keys against this fingerprint without prompting, for"
         " use in scripts. See `comity coalition fingerprint`.",
     ),
 ]
-MinutesOption = Annotated[int, number(1, 10_080, "Number of minutes until the invitation code expires.")]
+MinutesOption = Annotated[
+    int, declare_number_option(1, 10_080, "Number of minutes until the invitation code expires.")
+]
 
 
-@command(
+@register_command(
     app,
     "invite",
     "comity coalition invite --name study --asset partner_export --keep ward --keep days",
@@ -145,7 +152,7 @@ MinutesOption = Annotated[int, number(1, 10_080, "Number of minutes until the in
 )
 def invite(
     at: SigningOptions,
-    name: Annotated[str, option("NAME", "Create a new coalition with this name.")] = "",
+    name: Annotated[str, declare_option("NAME", "Create a new coalition with this name.")] = "",
     asset: AssetsOption = None,
     purpose: PurposeOption = "",
     policy: PoliciesOption = None,
@@ -184,9 +191,9 @@ def invite(
     `signed`, and `joined`.
     """
     from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
-    from comity.node.cli.membership.invitation_steps import expected_fingerprint
+    from comity.node.cli.membership.invitation_steps import parse_expected_fingerprint
     from comity.node.cli.membership.inviter import invite_founders, run_invitation
-    from comity.node.cli.membership.sample_tables import proposed_tables
+    from comity.node.cli.membership.sample_tables import generate_table_definitions
 
     if fingerprint is not None and not member:
         raise ConfigError("--fingerprint requires --member. Add --member, or use --expect-key instead.")
@@ -194,17 +201,25 @@ def invite(
         raise ConfigError(_NAME_REQUIRED)
     if name and (bool(asset or table) == bool(policy) or (policy and purpose)):
         raise ConfigError(_POLICY_REQUIRED)
-    closed = _closed_choice(asset, keep, closed=closed)
-    tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
+    closed = _resolve_closed_option(asset, keep, closed=closed)
+    tables, guesses = generate_table_definitions(table or [], person or [], approval, encoding)
     founding = None
     if name:
         rules = partial(
-            NewCoalitionSpec.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables
+            NewCoalitionSpec.from_options,
+            name,
+            asset or [],
+            purpose or "research",
+            policy or [],
+            taxonomy,
+            tables,
         )
-        founding = rules(is_closed=bool(asset) and wants_closed(closed, as_json=at.as_json), keep=keep or [])
+        founding = rules(
+            is_closed=bool(asset) and should_use_closed_policy(closed, as_json=at.as_json), keep=keep or []
+        )
         if asset and closed is None:
             founding = replace(founding, fallback=rules())
-        founding.say_terms(at, 1 + len(member) if member else 2, guesses)
+        founding.print_table_definitions(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, founding, minutes, expect_key, automation)
     elif founding is None:
@@ -213,15 +228,15 @@ def invite(
             " invite one organization to an existing coalition."
         )
     else:
-        expected = expected_fingerprint(at, fingerprint, expect_key)
+        expected = parse_expected_fingerprint(at, fingerprint, expect_key)
         invite_founders(at, founding, member, minutes, expected, automation)
 
 
-@command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")
-def fingerprint_of_cards(
+@register_command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")
+def print_founders_fingerprint(
     cards: Annotated[
         list[Path],
-        argument(
+        declare_argument(
             "CARD",
             "The public identity files (card.toml) of all founding members, including your own, in any"
             " order.",
@@ -235,17 +250,19 @@ def fingerprint_of_cards(
     coalition join`. The fingerprint is computed from the members' public identity files (card.toml), so make
     sure that you obtain those files over a trusted channel.
     """
-    from comity.node.coalition.cards import read_card, require_distinct
-    from comity.node.coalition.invitation_fingerprint import founders_fingerprint, in_groups
+    from comity.node.coalition.cards import read_card, require_distinct_members
+    from comity.node.coalition.invitation_fingerprint import compute_founders_fingerprint, format_fingerprint
 
     founders = [read_card(path) for path in cards]
-    require_distinct(founders)
-    fingerprint = founders_fingerprint(card.entry().member() for card in founders)
+    require_distinct_members(founders)
+    fingerprint = compute_founders_fingerprint(card.to_member_entry().to_member() for card in founders)
     value = {"fingerprint": fingerprint.hex(), "members": sorted(card.member for card in founders)}
-    show_lines(value, as_json, in_groups(fingerprint))
+    show_lines(value, as_json, format_fingerprint(fingerprint))
 
 
-def _closed_choice(assets: list[str] | None, keep: list[str] | None, *, closed: bool | None) -> bool | None:
+def _resolve_closed_option(
+    assets: list[str] | None, keep: list[str] | None, *, closed: bool | None
+) -> bool | None:
     """Whether the inviter has asked for closed rules, or for open ones; None if for neither."""
     if closed is not None and not assets:
         raise ConfigError(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.formatting import counted, when
-from comity.node.cli.terminal.output import Console, table
-from comity.node.messages.escaping import named
+from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.output import Console, print_table
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.limits import LEASE_S
 
 if TYPE_CHECKING:
@@ -34,12 +34,12 @@ _WORDS: Final[Mapping[str, str]] = {
 }
 
 
-def say_standing(out: Console, standing: Any) -> None:
+def print_coalition_status(out: Console, standing: Any) -> None:
     """Print the members of a coalition, and who has signed."""
     number = standing["draft"] if standing["draft"] is not None else standing["epoch"]
     state = _STATE_LABELS.get(standing["state"], standing["state"])
     out.print(f"Coalition {standing['name']}: epoch {number}, {state}. {standing['tolerance'].capitalize()}.")
-    table(
+    print_table(
         out,
         ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
         (
@@ -55,10 +55,12 @@ def say_standing(out: Console, standing: Any) -> None:
         ),
         "No members yet.",
     )
-    out.print(f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {when(standing['started'])}.")
+    out.print(
+        f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {format_time(standing['started'])}."
+    )
     if standing["unsigned"]:
         out.print(
-            f"Waiting for signatures from {_signers_awaited(standing)}. To sign, run:",
+            f"Waiting for signatures from {_format_pending_signers(standing)}. To sign, run:",
             "  comity coalition sign FILE",
         )
     elif standing["ballot"]:
@@ -88,7 +90,7 @@ def say_standing(out: Console, standing: Any) -> None:
         out.print(f"Roots fingerprint (compare it over a separate channel): {standing['fingerprint']}")
 
 
-def _signers_awaited(standing: Any) -> str:
+def _format_pending_signers(standing: Any) -> str:
     """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
     own = standing["own_missing"]
     others = [member for member in standing["unsigned"] if member not in own]
@@ -98,7 +100,7 @@ def _signers_awaited(standing: Any) -> str:
     return f"{', '.join(own)}, and from {wanted}" if own else wanted
 
 
-def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
+def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
     """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
     for warning in warnings[:most]:
         place = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
@@ -106,33 +108,35 @@ def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None)
         out.print(f"{warning['file']}{place}: warning: {warning['message']} [{warning['code']}]{hint}")
     if most is not None and len(warnings) > most:
         out.print(
-            f"{counted(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
+            f"{format_count(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
             "  comity coalition show FILE --json",
         )
 
 
-def say_drafted(console: Console, hand: SigningContext, value: Any) -> None:
+def print_draft_summary(console: Console, hand: SigningContext, value: Any) -> None:
     """Print the state of a new draft, and who has to sign it."""
-    say_warnings(console, value["warnings"])
-    say_standing(console, value)
-    say_next(console, hand, value)
+    print_coalition_warnings(console, value["warnings"])
+    print_coalition_status(console, value)
+    print_next_steps(console, hand, value)
 
 
-def say_next(console: Console, hand: SigningContext, value: Any) -> None:
+def print_next_steps(console: Console, hand: SigningContext, value: Any) -> None:
     """Print the next step after an epoch was drafted."""
     if value["ballot"]:
         if value["own_missing"]:
             console.print(f"First, send {value['file']} to {', '.join(value['own_missing'])}.")
             console.print("Each recipient must sign it with `comity coalition sign` and send it back.")
         console.print(
-            "Next, propose the draft:", f"  comity coalition propose {value['file']} --home {hand.home.word}"
+            "Next, propose the draft:",
+            f"  comity coalition propose {value['file']} --home {hand.home.quoted_path}",
         )
         console.print("The nodes will distribute the draft and adopt it once enough members have signed.")
         return
     if not value["unsigned"]:
         # In a coalition of one, nobody else has to see the draft.
         console.print(
-            "Next, activate the change:", f"  comity coalition join {value['file']} --home {hand.home.word}"
+            "Next, activate the change:",
+            f"  comity coalition join {value['file']} --home {hand.home.quoted_path}",
         )
         return
     console.print(f"Next, send {value['file']} to {', '.join(value['unsigned'])}.")
@@ -151,10 +155,10 @@ def say_next(console: Console, hand: SigningContext, value: Any) -> None:
 # Rules and classification
 
 
-def say_governance(out: Console, governance: Any, *, full: bool = False) -> None:
+def print_epoch_rules(out: Console, governance: Any, *, full: bool = False) -> None:
     """Print the rules by which an epoch decides. `full` adds their text."""
     out.print(f"Rules for epoch {governance['epoch']}")
-    members, faults = counted(governance["n"], "member"), counted(governance["f"], "faulty member")
+    members, faults = format_count(governance["n"], "member"), format_count(governance["f"], "faulty member")
     out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
     signers = "a quorum of members" if governance["ballots"] else "all members"
     out.print(f"  Changes must be signed by {signers}")
@@ -167,7 +171,7 @@ def say_governance(out: Console, governance: Any, *, full: bool = False) -> None
         )
     for missing in governance["missing"]:
         out.print(f"  Cannot show {missing}, because it is missing from the file.")
-    table(
+    print_table(
         out,
         ("  AUTHORITY CLASS", "WEIGHT (ppm)", "PARENT CLASS", "ISSUED BY"),
         (
@@ -177,17 +181,17 @@ def say_governance(out: Console, governance: Any, *, full: bool = False) -> None
         "  No authority classes.",
     )
     for policy in governance["policies"]:
-        _say_policy(out, policy, full=full)
+        _print_policy(out, policy, full=full)
 
 
-def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
+def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
     out.print("")
     observers = f" Observers: {', '.join(policy['observers'])}." if policy["observers"] else ""
     out.print(
         f"Policy {policy['name']}: An intent requires a weight of at least {policy['weight_min']} ppm. Each"
         f" endorsement from another member adds {policy['observation_weight']} ppm.{observers}"
     )
-    table(
+    print_table(
         out,
         ("  RULE", "MODE", "ACTIONS", "REASON", "REQUIRES"),
         (
@@ -207,36 +211,42 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
             out.print(f"  Message for rule {rule['id']}: {rule['sentence']}")
     for problem in policy["problems"]:
         out.print(f"  Compilation error: {problem}")
-    table(
+    print_table(
         out,
         ("  ASSETS", "DATA CLASS", "ROWS GROUPED BY", "COLUMNS"),
-        ((f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a)) for a in policy["assets"]),
+        (
+            (f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _format_asset_columns(a))
+            for a in policy["assets"]
+        ),
         "  This policy does not govern any assets.",
     )
-    table(
+    print_table(
         out,
         ("  PURPOSE", "REQUIRED COLUMNS", "EXECUTION MODES"),
         (
             (
                 f"  {p['name']}",
-                ", ".join(map(named, p["columns"])) or "-",
-                ", ".join(map(named, p["ways"])) or "staged",
+                ", ".join(map(quote_if_needed, p["columns"])) or "-",
+                ", ".join(map(quote_if_needed, p["ways"])) or "staged",
             )
             for p in policy["purposes"]
         ),
         "  No purposes.",
     )
     if policy["releases"]:
-        rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
-        table(out, ("  RELEASED CLASS", "RECIPIENTS", "APPROVED BY"), rows, "")
+        rows = [
+            (f"  {r['data_class']}", _format_release_recipients(r), _format_release_approvers(r))
+            for r in policy["releases"]
+        ]
+        print_table(out, ("  RELEASED CLASS", "RECIPIENTS", "APPROVED BY"), rows, "")
     if policy.get("closed"):
         out.print(f"  Closed classes (only allowlisted columns are exported): {', '.join(policy['closed'])}.")
     if policy.get("column_classes"):
-        out.print(f"  Column classes for all assets: {_classes(policy['column_classes'])}.")
+        out.print(f"  Column classes for all assets: {_format_column_classes(policy['column_classes'])}.")
     if policy.get("sealed"):
         out.print(f"  Sealed classes: {', '.join(policy['sealed'])}.")
     for recognition in policy.get("recognises", ()):
-        out.print(f"  Recognizes coalition {_recognition(recognition)}.")
+        out.print(f"  Recognizes coalition {_format_recognized_coalition(recognition)}.")
     for terms in policy.get("tables", ()):
         out.print(
             f"  Table {terms['name']} (for pooled queries):", *(f"    {line}" for line in terms["words"])
@@ -247,34 +257,36 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
             out.print(f"    {line}")
 
 
-def _recognition(entry: Any) -> str:
+def _format_recognized_coalition(entry: Any) -> str:
     classes = ", ".join(f"{theirs} as {ours}" for theirs, ours in entry["classes"].items())
-    until = f", until {when(entry['until'])}" if entry["until"] else ""
+    until = f", until {format_time(entry['until'])}" if entry["until"] else ""
     return (
-        f"{named(entry['name'])} from its epoch {entry['epoch']} onward, up to tier {entry['tier']}{until};"
+        f"{quote_if_needed(entry['name'])} from its epoch {entry['epoch']} onward, up to tier {entry['tier']}{until};"
         f" class mapping: {classes}; fingerprint (confirm it with one of that coalition's members):"
         f" {entry['fingerprint']}"
     )
 
 
-def _columns(asset: Any) -> str:
-    parts = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
-    parts += _export_lines(asset["export"]) if "export" in asset else []
-    parts.append(_classes(asset.get("column_classes", ())))
+def _format_asset_columns(asset: Any) -> str:
+    parts = [
+        ", ".join(f"{quote_if_needed(column['name'])}: {column['class']}" for column in asset["columns"])
+    ]
+    parts += _format_export_settings(asset["export"]) if "export" in asset else []
+    parts.append(_format_column_classes(asset.get("column_classes", ())))
     parts += [f"unchanged entries in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
     return "; ".join(filter(None, parts)) or "-"
 
 
-def _classes(columns: Iterable[Any]) -> str:
+def _format_column_classes(columns: Iterable[Any]) -> str:
     by_class: dict[str, list[str]] = {}
     for column in columns:
-        by_class.setdefault(column["class"], []).append(named(column["name"]))
+        by_class.setdefault(column["class"], []).append(quote_if_needed(column["name"]))
     return "; ".join(
         f"{data_class} (if present): {', '.join(names)}" for data_class, names in by_class.items()
     )
 
 
-def _export_lines(export: Any) -> list[str]:
+def _format_export_settings(export: Any) -> list[str]:
     lines = {
         "keep_personal": "personal but allowed for export",
         "plain": "not personal",
@@ -282,20 +294,28 @@ def _export_lines(export: Any) -> list[str]:
         "withhold": "withheld",
     }
     stated = [
-        f"{words}: {', '.join(map(named, export[line]))}" for line, words in lines.items() if export[line]
+        f"{words}: {', '.join(map(quote_if_needed, export[line]))}"
+        for line, words in lines.items()
+        if export[line]
     ]
     has_decided = any(export[line] for line in ("keep_personal", "plain", "replaced"))
     if has_decided and export["lifts"]:
-        stated.append(f"rules that do not apply to these columns: {', '.join(map(named, export['lifts']))}")
-    kept = "all columns" if export["keep"] == ["*"] else ", ".join(map(named, export["keep"])) or "empty"
+        stated.append(
+            f"rules that do not apply to these columns: {', '.join(map(quote_if_needed, export['lifts']))}"
+        )
+    kept = (
+        "all columns"
+        if export["keep"] == ["*"]
+        else ", ".join(map(quote_if_needed, export["keep"])) or "empty"
+    )
     return [f"allowlist: {kept}", *stated]
 
 
-def _recipients(release: Any) -> str:
+def _format_release_recipients(release: Any) -> str:
     return "all members" if "*" in release["recipients"] else ", ".join(release["recipients"])
 
 
-def _approvals(release: Any) -> str:
+def _format_release_approvers(release: Any) -> str:
     approvers = ", ".join(release["approvals"]) or "-"
     return f"{approvers}, for each version" if "each_version" in release else approvers
 
@@ -303,7 +323,7 @@ def _approvals(release: Any) -> str:
 # What a draft changes
 
 
-def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
+def print_draft_changes(out: Console, changes: Sequence[Any], before: int) -> None:
     """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
     if not changes:
         out.print(f"No changes from epoch {before}, apart from the signatures.")
@@ -313,12 +333,12 @@ def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
         what = f"{_WORDS.get(change['what'], change['what'])} {change['name']}".rstrip()
         note = f" ({change['note']})" if "note" in change else ""
         out.print(f"  {_MARKS[change['change']]} {what}{note}")
-        for mark, value in zip("-+", _without_common_names(change), strict=True):
-            for line in _lines(change["what"], value):
+        for mark, value in zip("-+", _strip_unchanged_entries(change), strict=True):
+            for line in _format_change_value(change["what"], value):
                 out.print(f"      {mark} {line}")
 
 
-def _without_common_names(change: Any) -> Sequence[Any]:
+def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
     """Return the values before and after a change. Among many `column_classes`, nobody would see one that is gone."""
     values = change["before"], change["after"]
     if change["what"] == "table":
@@ -336,7 +356,7 @@ def _without_common_names(change: Any) -> Sequence[Any]:
     ]
 
 
-def _lines(what: str, value: Any) -> list[str]:
+def _format_change_value(what: str, value: Any) -> list[str]:
     """Return a value before or after the change, as one line for each part."""
     if value in ("", None):
         return []
@@ -358,7 +378,9 @@ _UNBOUND: Final = {
 
 _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     "asset": lambda a: (
-        (f"data class {a['data_class']}; rows grouped by {a['rows_by'] or '-'}; columns {_columns(a)}")
+        (
+            f"data class {a['data_class']}; rows grouped by {a['rows_by'] or '-'}; columns {_format_asset_columns(a)}"
+        )
         + _UNBOUND[a["unbound"]]
     ),
     "ballots": lambda value: "a quorum of members" if value else "all members",
@@ -369,45 +391,48 @@ _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
     "member": lambda m: f"namespaces {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
     "purpose": lambda p: (
-        f"columns {', '.join(map(named, p['columns'])) or '-'}"
-        + (f"; execution modes {', '.join(map(named, p['ways']))}" if p["ways"] else "")
+        f"columns {', '.join(map(quote_if_needed, p['columns'])) or '-'}"
+        + (f"; execution modes {', '.join(map(quote_if_needed, p['ways']))}" if p["ways"] else "")
     ),
-    "recognition": _recognition,
+    "recognition": _format_recognized_coalition,
     "releases": lambda value: (
-        "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
+        "; ".join(
+            f"{r['data_class']} to {_format_release_recipients(r)}, approved by {_format_release_approvers(r)}"
+            for r in value
+        )
         or "no restrictions on copies"
     ),
     "closed": lambda value: ", ".join(value) or "none",
-    "column_classes": lambda value: _classes(value) or "none",
+    "column_classes": lambda value: _format_column_classes(value) or "none",
     "sealed": lambda value: ", ".join(value) or "none",
     "observation_weight": lambda value: f"{value} ppm",
     "weight_min": lambda value: f"{value} ppm",
 }
 
 
-def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
+def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
     """Name the data that votes will refuse as an input, if the epoch was drafted longer ago than its engine allows.
 
     Spec: docs/spec/lineage.md section 3, row 4a. A genesis follows no epoch, so nothing was made before it.
     """
     from comity.attestation.bundles.engine_ids import ENGINES
-    from comity.node.coalition.epoch_signing import epoch_of
+    from comity.node.coalition.epoch_signing import decode_epoch
     from comity.node.signing.context import now
-    from comity.protocol.decision_inputs.editions import BOUNDS, engine_for
+    from comity.protocol.decision_inputs.editions import BOUNDS, select_engine
 
     if epoch is None or epoch.header.number == 0:
         return
-    body, before = epoch_of(epoch), epoch.header.number - 1
+    body, before = decode_epoch(epoch), epoch.header.number - 1
     started = body.started
     # Finding the engine takes a third of a second, and most drafts are signed within ten minutes.
-    late_s = BOUNDS[engine_for(body.engines, ENGINES)[1]].late_s if now() > started + LEASE_S else LEASE_S
+    late_s = BOUNDS[select_engine(body.engines, ENGINES)[1]].late_s if now() > started + LEASE_S else LEASE_S
     if now() <= started + late_s:
         return
     out.print(
-        f"Epoch {before + 1} was drafted at {when(started)}. Steps continue to run under epoch {before}"
+        f"Epoch {before + 1} was drafted at {format_time(started)}. Steps continue to run under epoch {before}"
         " until all members have signed it.",
         f"Once epoch {before + 1} takes effect, partners will refuse to accept as inputs any outputs created"
-        f" under epoch {before} between {when(started + late_s)} and now, until those outputs are"
+        f" under epoch {before} between {format_time(started + late_s)} and now, until those outputs are"
         " materialized again. If such an output has inputs from the same period, rematerialize the inputs"
         " first.",
     )

@@ -8,13 +8,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import naming
-from comity.node.cli.terminal.formatting import counted, when
-from comity.node.cli.terminal.options import CommonOptions, argument, number, option
-from comity.node.cli.terminal.output import Console, show, table, warn
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import prefix_errors_with_path
+from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    declare_argument,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
 from comity.node.clock import DAY_S
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SIGNING_S_MAX
 
@@ -23,12 +28,12 @@ if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.context import SigningContext
 
-app = new_app()
+app = create_command_group()
 
 DAYS: Final = 14
 ReasonOption = Annotated[
     str,
-    option(
+    declare_option(
         "CODE",
         "A lowercase reason code, such as policy_changed or partner_silent.",
         "--reason",
@@ -36,14 +41,14 @@ ReasonOption = Annotated[
 ]
 ProposalArgument = Annotated[
     str,
-    argument(
+    declare_argument(
         "PROPOSAL",
         "The draft's ID (a prefix of at least 6 characters is enough), or the path to its proposal file.",
     ),
 ]
 
 
-@command(
+@register_command(
     app,
     "propose",
     "comity coalition propose next.toml",
@@ -51,10 +56,10 @@ ProposalArgument = Annotated[
 )
 def propose(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "The coalition file that contains the draft.")],
+    file: Annotated[Path, declare_argument("FILE", "The coalition file that contains the draft.")],
     days: Annotated[
         int | None,
-        number(
+        declare_number_option(
             1,
             30,
             f"Number of days until the proposal expires. Defaults to {DAYS}. You can extend an open"
@@ -70,32 +75,36 @@ def propose(
     coalition uses ballots, the nodes adopt the draft as soon as a quorum has signed it. Otherwise, all
     members must sign.
     """
-    from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.file_verification import require_author, verified
+    from comity.node.coalition.coalition_file import read_coalition_file
+    from comity.node.coalition.file_verification import require_author_signature, verify_coalition_file
     from comity.node.signing.context import now
 
-    content = read_coalition(file)
-    hand = at.hand().within(content.coalition)
-    with naming(file):
-        verified(content)
-        require_author(content)
+    content = read_coalition_file(file)
+    hand = at.load_signing_context().with_coalition(content.coalition)
+    with prefix_errors_with_path(file):
+        verify_coalition_file(content)
+        require_author_signature(content)
         if content.draft is None:
-            raise ConfigError(_advice_without_draft(hand, content, file))
-    require_open(hand, content, "propose")
+            raise ConfigError(_explain_missing_draft(hand, content, file))
+    require_open_draft(hand, content, "propose")
     author = content.draft.header.member
-    is_own = author == hand.config().member
+    is_own = author == hand.read_config().member
     if not is_own and (days or reason):
-        warn([f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False)
-    before = _proposed_until(hand, content.draft.id)
+        print_warnings(
+            [f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False
+        )
+    before = _get_proposal_deadline(hand, content.draft.id)
     # The node refuses a time after the longest one, and its clock may be behind.
     lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
     until = now() + lasts if is_own and (days or not before) else 0
     value: Any = submit_draft(hand, content, until=until, reason=reason if is_own else "")
 
-    def say(out: Console) -> None:
-        _say_proposal(out, hand, value)
+    def print_result(out: Console) -> None:
+        _print_proposal(out, hand, value)
         if before and value["until"] > before:
-            out.print(f"This draft had already been proposed. Its previous deadline was {when(before)}.")
+            out.print(
+                f"This draft had already been proposed. Its previous deadline was {format_time(before)}."
+            )
         elif before:
             out.print("This draft had already been proposed. Its deadline is unchanged.")
             if is_own and days:
@@ -103,16 +112,16 @@ def propose(
                     "To close the proposal early, run:", f"  comity coalition withdraw {value['draft'][:16]}"
                 )
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-def _advice_without_draft(hand: SigningContext, content: CoalitionFile, file: Path) -> str:
+def _explain_missing_draft(hand: SigningContext, content: CoalitionFile, file: Path) -> str:
     newest = len(content.epochs) - 1
-    held = hand.coalition() if hand.home.coalition.exists() else None
+    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
     if content.epochs and (held is None or newest >= len(held.epochs)):
         return (
             f"There is nothing to propose, because epoch {newest} already has all required signatures. To"
-            f" activate it, run: comity coalition join {word(file)} --home {hand.home.word}"
+            f" activate it, run: comity coalition join {quote_for_shell(file)} --home {hand.home.quoted_path}"
         )
     return (
         "The file does not contain a draft. Create one with a command such as `comity policy publish` or"
@@ -120,24 +129,24 @@ def _advice_without_draft(hand: SigningContext, content: CoalitionFile, file: Pa
     )
 
 
-def _proposed_until(hand: SigningContext, draft: bytes) -> int:
+def _get_proposal_deadline(hand: SigningContext, draft: bytes) -> int:
     """The time until which a draft is proposed already; 0 if it is not, or not any more."""
-    for proposal in hand.reader().proposals():
+    for proposal in hand.create_reader_client().list_proposals():
         if proposal["draft"] == draft.hex() and proposal["state"] != "ended":
             # A draft that nobody has proposed is open for the longest time.
             return proposal["until"] if proposal["until"] < proposal["drafted"] + SIGNING_S_MAX else 0
     return 0
 
 
-def require_open(hand: SigningContext, file: CoalitionFile, deed: str) -> None:
+def require_open_draft(hand: SigningContext, file: CoalitionFile, deed: str) -> None:
     """Refuse a draft if this home has an epoch of its number already, or if its author has withdrawn it.
 
     Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
     """
     from comity.node.client import NodeError
-    from comity.node.coalition.epoch_signing import is_by_ballot
+    from comity.node.coalition.epoch_signing import requires_ballot
 
-    held = hand.coalition() if hand.home.coalition.exists() else None
+    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
     if held is None or file.draft is None or held.coalition != file.coalition:
         return
     number, again = file.draft.header.number, "To propose the change again, create a new draft."
@@ -153,14 +162,14 @@ def require_open(hand: SigningContext, file: CoalitionFile, deed: str) -> None:
         )
     known: list[EpochProposal] = []
     with suppress(NodeError, ConfigError):
-        known = hand.reader().proposals()
+        known = hand.create_reader_client().list_proposals()
     for proposal in known:
         if proposal["draft"] != file.draft.id.hex() or proposal["state"] != "withdrawn":
             continue
-        if deed != "sign" or is_by_ballot(file.draft):
+        if deed != "sign" or requires_ballot(file.draft):
             raise ConfigError(f"There is nothing to {deed}, because the proposal was withdrawn. {again}")
         # Those who have signed it can sign no other draft, so the others must be able to finish it.
-        warn(
+        print_warnings(
             [
                 (
                     f"{proposal['member']} has withdrawn this draft, but it will still take effect if all"
@@ -175,7 +184,9 @@ def require_proposal_file(hand: SigningContext, file: Path) -> None:
     """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
     from comity.node.node_dir.node_directory import NodeDirectory
 
-    folders = {home.proposals.resolve() for home in (NodeDirectory(hand.home.path), *hand.home.coalitions())}
+    folders = {
+        home.proposals.resolve() for home in (NodeDirectory(hand.home.path), *hand.home.list_coalitions())
+    }
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
             f"{file}: This proposal is no longer open. It was adopted, withdrawn, or superseded, or it has"
@@ -189,22 +200,22 @@ def submit_draft(
 ) -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
     from comity.node.client.governance_schemas import ProposalRequest
-    from comity.node.coalition.signed_successors import note_sent
+    from comity.node.coalition.signed_successors import mark_signature_sent
 
-    newest = file.newest
+    newest = file.latest_epoch_or_draft
     if newest is None:
         raise ConfigError("The file does not contain a configuration version (epoch).")
-    held = {record.id for record in hand.coalition().records}
+    held = {record.id for record in hand.read_coalition_file().records}
     lacked = (record for record in file.records if record.id not in held and record.header.kind != "epoch")
-    draft, *records = (base64.b64encode(r.encoded()).decode() for r in (newest, *lacked))
-    client = hand.operator()
+    draft, *records = (base64.b64encode(r.to_bytes()).decode() for r in (newest, *lacked))
+    client = hand.create_operator_client()
     # Nothing leaves while no node answers.
-    client.status()
-    note_sent(hand.home, newest)
-    return client.propose(ProposalRequest(draft, records, until, reason))
+    client.get_status()
+    mark_signature_sent(hand.home, newest)
+    return client.propose_epoch(ProposalRequest(draft, records, until, reason))
 
 
-@command(
+@register_command(
     app,
     "proposals",
     "comity coalition proposals",
@@ -217,24 +228,24 @@ def proposals(at: CommonOptions) -> None:
     The node stores a coalition file for each proposal in the `proposals` subdirectory of the node directory.
     Review a proposal with `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
     """
-    hand = at.hand()
-    entries = hand.reader().proposals()
+    hand = at.load_signing_context()
+    entries = hand.create_reader_client().list_proposals()
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         if not entries:
             out.print("No open proposals.")
             out.print(
                 "When a new epoch takes effect, all other proposals are closed. If you still need one of"
                 " those changes, create a new draft."
             )
-        say_proposals(out, hand, entries)
+        print_proposals(out, hand, entries)
         if sum(entry["state"] in ("signing", "ballot") for entry in entries) > 1:
             out.print("Only one of these proposals can take effect. The others will then be closed.")
 
-    show([*entries], at.as_json, say)
+    print_output([*entries], at.as_json, print_result)
 
 
-@command(
+@register_command(
     app,
     "withdraw",
     "comity coalition withdraw 3f9c21 --reason not_needed",
@@ -248,13 +259,15 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
     """
     from comity.node.client.governance_schemas import ProposalWithdrawalRequest
 
-    hand = at.hand()
-    draft = _whole_draft_id(proposal, [entry["draft"] for entry in hand.reader().proposals()])
-    value: Any = hand.operator().withdraw_proposal(ProposalWithdrawalRequest(draft, reason))
-    show(value, at.as_json, lambda out: _say_proposal(out, hand, value))
+    hand = at.load_signing_context()
+    draft = _resolve_draft_id(
+        proposal, [entry["draft"] for entry in hand.create_reader_client().list_proposals()]
+    )
+    value: Any = hand.create_operator_client().withdraw_proposal(ProposalWithdrawalRequest(draft, reason))
+    print_output(value, at.as_json, lambda out: _print_proposal(out, hand, value))
 
 
-def _whole_draft_id(text: str, drafts: Sequence[str]) -> str:
+def _resolve_draft_id(text: str, drafts: Sequence[str]) -> str:
     """The id of the one proposal that begins with these digits. The file of a proposal has them as its name."""
     from comity.node.signing.context import PREFIX_MIN
 
@@ -276,17 +289,17 @@ _STATES: Final = {
 }
 
 
-def newcomers_of(proposal: EpochProposal) -> set[str]:
+def get_joining_members(proposal: EpochProposal) -> set[str]:
     return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
 
 
-def say_proposals(out: Console, hand: SigningContext, proposals: Sequence[EpochProposal]) -> None:
+def print_proposals(out: Console, hand: SigningContext, proposals: Sequence[EpochProposal]) -> None:
     for proposal in proposals:
-        _say_proposal(out, hand, proposal)
+        _print_proposal(out, hand, proposal)
 
 
-def _say_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
-    from comity.node.maintenance.proposal_files import proposal_file
+def _print_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
+    from comity.node.maintenance.proposal_files import get_proposal_path
 
     why = f" ({proposal['reason']})" if proposal["reason"] else ""
     out.print(
@@ -303,10 +316,10 @@ def _say_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
     ]
     rows += declined.items()
     rows += [(member, "pending") for member in proposal["missing"] if member not in declined]
-    table(out, ("MEMBER", "RESPONSE"), rows, "No members have signed.")
+    print_table(out, ("MEMBER", "RESPONSE"), rows, "No members have signed.")
     if proposal["state"] == "signing":
-        out.print(f"The proposal requires signatures from {counted(proposal['needed'], 'member')}.")
-        newcomers = newcomers_of(proposal)
+        out.print(f"The proposal requires signatures from {format_count(proposal['needed'], 'member')}.")
+        newcomers = get_joining_members(proposal)
         if beside := newcomers.intersection(proposal["signed"]):
             out.print(
                 f"Signatures from new members do not count toward that number: {', '.join(sorted(beside))}."
@@ -324,13 +337,13 @@ def _say_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
         )
         out.print("To find out why, ask those members to run `comity node doctor`.")
     out.print(
-        f"Draft {proposal['draft'][:16]}, created {when(proposal['drafted'])}. Open until"
-        f" {when(proposal['until'])}."
+        f"Draft {proposal['draft'][:16]}, created {format_time(proposal['drafted'])}. Open until"
+        f" {format_time(proposal['until'])}."
     )
     if proposal["yours"]:
-        file = word(proposal_file(hand.home, bytes.fromhex(proposal["draft"])))
+        file = quote_for_shell(get_proposal_path(hand.home, bytes.fromhex(proposal["draft"])))
         out.print(f"To review it:   comity coalition show {file}")
-        out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.word}")
+        out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.quoted_path}")
         out.print(
-            f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {hand.home.word}"
+            f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {hand.home.quoted_path}"
         )

@@ -10,37 +10,42 @@ from typing import Any, Final
 
 from comity.node.cli.membership.coalition_output import (
     RULE_WARNINGS_MAX,
-    say_changes,
-    say_governance,
-    say_slow_draft,
-    say_standing,
-    say_warnings,
+    print_coalition_status,
+    print_coalition_warnings,
+    print_draft_changes,
+    print_epoch_rules,
+    warn_if_draft_is_old,
 )
 from comity.node.cli.membership.coalition_proposals import (
-    newcomers_of,
-    require_open,
+    get_joining_members,
+    require_open_draft,
     require_proposal_file,
     submit_draft,
 )
-from comity.node.cli.membership.draft_consequences import consequences
-from comity.node.cli.membership.invitation_steps import expected_digits, key_line
-from comity.node.cli.terminal.errors import naming, require_yes
-from comity.node.cli.terminal.invocation import running
+from comity.node.cli.membership.draft_consequences import describe_draft_consequences
+from comity.node.cli.membership.invitation_steps import format_key_line, parse_expected_key
+from comity.node.cli.terminal.errors import prefix_errors_with_path, require_confirmation
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, joined_messages, show, show_lines
+from comity.node.cli.terminal.output import Console, join_messages, print_output, show_lines
 from comity.node.client import NodeError
 from comity.node.client.governance_responses import EpochProposal
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.epoch_signing import epoch_of, sign_draft
-from comity.node.coalition.epoch_view import bodies_missing, changes_of, governance_of, standing_of
-from comity.node.coalition.file_verification import require_author, verified
-from comity.node.coalition.memberships import home_coalitions, require_new_name
-from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
-from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
-from comity.node.maintenance.proposal_files import proposal_file
-from comity.node.messages.escaping import word
-from comity.node.signing.context import SigningContext, is_prefix, now
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch, sign_draft
+from comity.node.coalition.epoch_view import (
+    list_draft_changes,
+    list_missing_policy_records,
+    summarize_coalition_status,
+    summarize_epoch,
+)
+from comity.node.coalition.file_verification import require_author_signature, verify_coalition_file
+from comity.node.coalition.memberships import list_all_coalitions, require_unique_coalition_name
+from comity.node.coalition.name_warnings import check_epoch_policies, lint_epoch_rules
+from comity.node.coalition.signed_successors import find_unsent_signature, record_signed_draft, undo_signature
+from comity.node.maintenance.proposal_files import get_proposal_path
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.signing.context import SigningContext, is_record_id_prefix, now
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -49,7 +54,7 @@ FILE_WAIT_S: Final = 30.0
 LOOK_EVERY_S: Final = 0.1
 
 
-def sign_named(
+def sign_file_or_proposal(
     at: SigningOptions, named: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
 ) -> None:
     """Sign a coalition file, or an open proposal that is named by its id or by the organization that it admits."""
@@ -60,7 +65,7 @@ def sign_named(
     if not newcomer or (yes and not expect_key):
         sign_file(at, file, days, out, yes=yes)
         return
-    expected, keys = expected_digits(at, expect_key), _keys_of(read_coalition(file), newcomer)
+    expected, keys = parse_expected_key(at, expect_key), _get_member_keys(read_coalition_file(file), newcomer)
     # A second key could be the inviter's own.
     for key in keys:
         if not key.value.hex().startswith(expected):
@@ -75,14 +80,16 @@ def sign_named(
         )
     ]
     lines += [
-        *(key_line(newcomer, key) for key in keys),
+        *(format_key_line(newcomer, key) for key in keys),
         "Do the keys match, and do you want to sign this draft?",
     ]
     sign_file(at, file, days, out, yes=bool(expected), question="\n".join(lines))
 
 
-def _keys_of(file: CoalitionFile, member: str) -> list[PublicKey]:
-    members = epoch_of(file.newest).members if file.newest is not None else ()
+def _get_member_keys(file: CoalitionFile, member: str) -> list[PublicKey]:
+    members = (
+        decode_epoch(file.latest_epoch_or_draft).members if file.latest_epoch_or_draft is not None else ()
+    )
     return [key for entry in members if entry.id == member for key in entry.keys]
 
 
@@ -92,18 +99,20 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     Raises:
         ConfigError: there is none, or several; or the newcomer's name would stand for further changes.
     """
-    hand = at.hand()
+    hand = at.load_signing_context()
     matches: list[tuple[Path, EpochProposal]] = []
-    for home, belonging in (home_coalitions(hand.home) if hand.home.config.exists() else {}).items():
+    for home, belonging in (list_all_coalitions(hand.home) if hand.home.config.exists() else {}).items():
         if at.coalition and home != hand.home:
             continue
         # A coalition that is out, or a node that is stopped, has no proposal to sign.
         with suppress(NodeError):
             matches += [
-                (proposal_file(home, bytes.fromhex(entry["draft"])), entry)
-                for entry in replace(hand, home=home, asks=belonging.coalition).reader().proposals()
-                if (is_prefix(name[:63]) and entry["draft"].startswith(name))
-                or (entry["state"] in ("signing", "ballot") and name in newcomers_of(entry))
+                (get_proposal_path(home, bytes.fromhex(entry["draft"])), entry)
+                for entry in replace(hand, home=home, asks=belonging.coalition)
+                .create_reader_client()
+                .list_proposals()
+                if (is_record_id_prefix(name[:63]) and entry["draft"].startswith(name))
+                or (entry["state"] in ("signing", "ballot") and name in get_joining_members(entry))
             ]
     if not matches:
         raise ConfigError(
@@ -113,20 +122,20 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
             command="comity coalition proposals",
         )
     if len(matches) > 1:
-        files = ", ".join(word(file) for file, _ in matches)
+        files = ", ".join(quote_for_shell(file) for file, _ in matches)
         raise ConfigError(f"{name} matches {len(matches)} proposals. Specify one of these files: {files}")
     ((file, proposal),) = matches
     ends = time.monotonic() + FILE_WAIT_S
     while not file.exists() and time.monotonic() < ends:
         time.sleep(LOOK_EVERY_S)
-    if name not in newcomers_of(proposal):
+    if name not in get_joining_members(proposal):
         return file, ""
     # A raised quorum ends by itself when the number of members changes.
     if others := [c["message"] for c in proposal["changes"] if c["member"] != name and c["what"] != "quorum"]:
         raise ConfigError(
             f"The proposal that admits {name} also makes other changes:"
-            f" {joined_messages(others).removesuffix('.')}. To review and sign the whole proposal, run:",
-            command=f"comity coalition sign {word(file)}",
+            f" {join_messages(others).removesuffix('.')}. To review and sign the whole proposal, run:",
+            command=f"comity coalition sign {quote_for_shell(file)}",
         )
     return file, name
 
@@ -140,49 +149,49 @@ def sign_file(
     yes: bool,
     question: str = "Sign this draft?",
 ) -> None:
-    hand = at.hand()
+    hand = at.load_signing_context()
     require_proposal_file(hand, file)
-    before = read_coalition(file)
-    hand = hand.within(before.coalition)
-    running().home = hand.home
-    with naming(file):
-        verified(before)
-        require_author(before)
-        require_new_name(hand.home, before)
-        require_open(hand, before, "sign")
-        changes = changes_of(before)
+    before = read_coalition_file(file)
+    hand = hand.with_coalition(before.coalition)
+    get_running_command().home = hand.home
+    with prefix_errors_with_path(file):
+        verify_coalition_file(before)
+        require_author_signature(before)
+        require_unique_coalition_name(hand.home, before)
+        require_open_draft(hand, before, "sign")
+        changes = list_draft_changes(before)
         _require_rules_in_file(before)
-    effects = consequences(hand, before)
+    effects = describe_draft_consequences(hand, before)
     if not at.as_json:
-        _say_draft(Console(), before, changes, hand, effects)
-    if before.draft is not None and not yes and at.can_ask:
-        require_yes(question, afresh=True)
-    author = hand.organization(at.organization_key, before.coalition)
-    with naming(file):
+        _print_draft_for_review(Console(), before, changes, hand, effects)
+    if before.draft is not None and not yes and at.is_interactive:
+        require_confirmation(question, afresh=True)
+    author = hand.load_organization_identity(at.organization_key, before.coalition)
+    with prefix_errors_with_path(file):
         signed = sign_draft(before, author, read_card(hand.home.card), now(), days=days)
-        keep_to_successor(hand.home, author.member, before.draft, file=out or file)
+        record_signed_draft(hand.home, author.member, before.draft, file=out or file)
         # A file that would not verify is never written: the members would be left without one.
-        value = standing_of(signed) | {
+        value = summarize_coalition_status(signed) | {
             "file": str(out or file),
             "changes": changes,
             "consequences": effects,
             "changed": signed != before,
-            "warnings": epoch_warnings(before) + rule_warnings(before),
+            "warnings": check_epoch_policies(before) + lint_epoch_rules(before),
         }
-    write_coalition(out or file, signed)
-    is_proposed = before.draft is not None and proposal_file(hand.home, before.draft.id).exists()
+    write_coalition_file(out or file, signed)
+    is_proposed = before.draft is not None and get_proposal_path(hand.home, before.draft.id).exists()
     value["node_told"] = (value["ballot"] or is_proposed) and _submit_signature(hand, signed)
 
-    show(value, at.as_json, lambda console: _say_signed(console, value, before, hand))
+    print_output(value, at.as_json, lambda console: _print_signing_result(console, value, before, hand))
 
 
-def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: SigningContext) -> None:
-    say_standing(console, value)
+def _print_signing_result(console: Console, value: Any, before: CoalitionFile, hand: SigningContext) -> None:
+    print_coalition_status(console, value)
     if value["node_told"]:
         console.print("The running node has received your signature and will send it to the other members.")
     if before.draft is not None:
         if not value["changed"]:
-            signed = f"{hand.config().member} has already signed epoch {before.draft.header.number}"
+            signed = f"{hand.read_config().member} has already signed epoch {before.draft.header.number}"
             console.print(f"Nothing changed, because {signed}.")
     elif value["changed"]:
         console.print(
@@ -190,12 +199,12 @@ def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Signi
         )
         console.print(
             "Next, install the updated file:",
-            f"  comity coalition join {value['file']} --home {hand.home.word}",
+            f"  comity coalition join {value['file']} --home {hand.home.quoted_path}",
         )
-        if hand.home.has_several:
+        if hand.home.has_multiple_coalitions:
             console.print(
                 "To also renew the certificate in your other coalitions, run:",
-                f"  comity coalition sign --home {hand.home.word}",
+                f"  comity coalition sign --home {hand.home.quoted_path}",
             )
         console.print("Then restart the node.")
     else:
@@ -209,21 +218,24 @@ def _submit_signature(hand: SigningContext, file: CoalitionFile) -> bool:
     """Give the signature to the running node. Return whether it has it."""
     if not hand.home.coalition.exists():
         return False
-    newest = file.newest
+    newest = file.latest_epoch_or_draft
     try:
-        hand.await_start()
+        hand.wait_for_node_startup()
         submit_draft(hand, file)
     except NodeError:
         # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
         with suppress(NodeError):
-            return newest is not None and hand.reader().coalition()["epoch_id"] == newest.id.hex()
+            return (
+                newest is not None
+                and hand.create_reader_client().get_coalition()["epoch_id"] == newest.id.hex()
+            )
         return False
     return True
 
 
 def _require_rules_in_file(file: CoalitionFile) -> None:
     """Refuse a draft whose rules are missing from the file, so that nobody signs rules that cannot be seen."""
-    missing = bodies_missing(file, file.draft) if file.draft is not None else []
+    missing = list_missing_policy_records(file, file.draft) if file.draft is not None else []
     if missing:
         raise ConfigError(
             f"The draft cannot be reviewed, because the file is missing {', '.join(missing)}. Ask the member"
@@ -231,7 +243,7 @@ def _require_rules_in_file(file: CoalitionFile) -> None:
         )
 
 
-def _say_draft(
+def _print_draft_for_review(
     console: Console,
     file: CoalitionFile,
     changes: list[dict[str, Any]],
@@ -241,36 +253,36 @@ def _say_draft(
     """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
     if file.draft is None:
         return
-    if hand.config().member not in file.in_force:
-        say_governance(console, governance_of(file, file.draft))
+    if hand.read_config().member not in file.current_members:
+        print_epoch_rules(console, summarize_epoch(file, file.draft))
     if file.epochs:
-        say_changes(console, changes, len(file.epochs) - 1)
+        print_draft_changes(console, changes, len(file.epochs) - 1)
     for sentence in effects:
         console.print(sentence)
-    say_warnings(console, epoch_warnings(file))
-    say_warnings(console, rule_warnings(file), RULE_WARNINGS_MAX)
-    say_slow_draft(console, file.draft)
+    print_coalition_warnings(console, check_epoch_policies(file))
+    print_coalition_warnings(console, lint_epoch_rules(file), RULE_WARNINGS_MAX)
+    warn_if_draft_is_old(console, file.draft)
     console.print("")
 
 
-def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
+def undo_unsent_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
     """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
-    hand = at.hand()
-    member = hand.config().member
-    is_id = is_prefix(str(named)[:63]) and not named.exists()
-    draft, files = unsent_signature(hand.home, member, str(named) if is_id else named)
+    hand = at.load_signing_context()
+    member = hand.read_config().member
+    is_id = is_record_id_prefix(str(named)[:63]) and not named.exists()
+    draft, files = find_unsent_signature(hand.home, member, str(named) if is_id else named)
     claim = (
         "no signed copy has left this machine and no other copy exists. If a copy does exist and all"
         " members sign both drafts, the coalition will split in two"
     )
-    if not yes and not at.can_ask:
+    if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was changed, because withdrawing a signature requires confirmation. Rerun the command"
             f" with --yes only if {claim}."
         )
     if not yes:
-        require_yes(f"Continue only if {claim}. Withdraw the signature?")
-    take_back(hand.home, draft, files)
+        require_confirmation(f"Continue only if {claim}. Withdraw the signature?")
+    undo_signature(hand.home, draft, files)
     deleted = f" and deleted {', '.join(map(str, files))}" if files else ""
     line = f"Withdrew your signature from draft {draft[:16]}{deleted}. You can now sign a different draft."
     show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, line)

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.node.cli.terminal.formatting import counted
+from comity.node.cli.terminal.formatting import format_count
 from comity.node.client import NodeError
 from comity.node.client.list_filters import LIMIT_MAX, ListFilter
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.coalition.epoch_view import policies_of
-from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.epoch_view import get_epoch_policies
+from comity.node.coalition.fault_tolerance import describe_fault_tolerance
+from comity.node.coalition.memberships import list_active_memberships
 from comity.node.signing.context import SigningContext
 from comity.protocol.bodies.governance import Epoch
-from comity.protocol.decision_inputs.editions import CHANGES, engine_for
+from comity.protocol.decision_inputs.editions import CHANGES, select_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 ALL_RECORDS: Final = (
     "This is your organization's single-member coalition. Any partner you admit can access all of its"
@@ -33,14 +33,15 @@ _STAY: Final = (
 )
 
 
-def consequences(hand: SigningContext, file: CoalitionFile) -> list[str]:
+def describe_draft_consequences(hand: SigningContext, file: CoalitionFile) -> list[str]:
     """The sentences to read before one signs the draft in a file."""
     if file.draft is None or not file.epochs:
-        return newly_shared(hand, file)
-    before, after = epoch_of(file.epochs[-1]), epoch_of(file.draft)
+        return describe_newly_shared_assets(hand, file)
+    before, after = decode_epoch(file.epochs[-1]), decode_epoch(file.draft)
     lines = [
         (
-            f"Fault tolerance in epoch {file.draft.header.number}: {tolerance(len(after.members), after.quorum)}."
+            f"Fault tolerance in epoch {file.draft.header.number}:"
+            f" {describe_fault_tolerance(len(after.members), after.quorum)}."
         )
     ]
     if before.ballot_keys and not after.ballot_keys:
@@ -58,62 +59,76 @@ def consequences(hand: SigningContext, file: CoalitionFile) -> list[str]:
         lines.append(
             "First install this version of Comity on all nodes. Older nodes cannot vote under the new rules."
         )
-    elif renewals := _dropped_key_effects(hand, file, before, after):
+    elif renewals := _describe_removed_key_effects(hand, file, before, after):
         lines += ["No nodes need to be upgraded.", *renewals]
     else:
         lines.append("No nodes need to be upgraded or restarted.")
     if after.engines != before.engines:
-        lines += _edition_changes(before, after)
-    if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
+        lines += _describe_edition_changes(before, after)
+    if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.read_config().member:
         lines.append(
             "The new members will be able to read these rules and all records, and will vote on every step"
             " that the rules cover. To keep your assets internal, create a separate coalition with them"
             " instead: comity coalition new"
         )
-    lines += newly_shared(hand, file)
+    lines += describe_newly_shared_assets(hand, file)
     staying = {member.id for member in after.members}
-    leaving = [member for member in file.in_force if member not in staying]
-    return lines + [sentence for member in leaving for sentence in _of_departure(hand, member)]
+    leaving = [member for member in file.current_members if member not in staying]
+    return lines + [sentence for member in leaving for sentence in _describe_departure_effects(hand, member)]
 
 
-def _edition_changes(before: Epoch, after: Epoch) -> list[str]:
-    old, new = (engine_for(epoch.engines, ENGINES)[1] for epoch in (before, after))
+def _describe_edition_changes(before: Epoch, after: Epoch) -> list[str]:
+    old, new = (select_engine(epoch.engines, ENGINES)[1] for epoch in (before, after))
     return [change for edition, changes in CHANGES.items() if old < edition <= new for change in changes]
 
 
-def newly_shared(hand: SigningContext, file: CoalitionFile) -> list[str]:
+def describe_newly_shared_assets(hand: SigningContext, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
 
-    def covers(epoch: SignedRecord, asset: str) -> bool:
-        return any(policy.entry_for(asset) for policy in policies_of(file, epoch).values())
+    def is_governed(epoch: SignedRecord, asset: str) -> bool:
+        return any(policy.find_entry(asset) for policy in get_epoch_policies(file, epoch).values())
 
     if file.draft is None or len(file.members) == 1:
         return []
     try:
-        own = [e.file.coalition for e in taken_part_in(hand.home) if len(e.file.members) == 1]
-        asked = [hand.within(e).reader().listed("intents", ListFilter(limit=LIMIT_MAX)).rows for e in own]
+        own = [e.file.coalition for e in list_active_memberships(hand.home) if len(e.file.members) == 1]
+        asked = [
+            hand.with_coalition(e)
+            .create_reader_client()
+            .get_list_page("intents", ListFilter(limit=LIMIT_MAX))
+            .rows
+            for e in own
+        ]
     except (NodeError, ConfigError):
         return []
     assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
-    new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
+    new = [
+        a
+        for a in assets
+        if is_governed(file.draft, a) and not any(is_governed(e, a) for e in file.epochs[-1:])
+    ]
     note = "Partners will vote on steps for the following assets and see their names, columns, and sizes"
-    return [f"{note}: {assets_as_written(first_of(new))}."] if new else []
+    return [f"{note}: {unescape_asset_names(format_truncated_list(new))}."] if new else []
 
 
-def _dropped_key_effects(hand: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
+def _describe_removed_key_effects(
+    hand: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch
+) -> list[str]:
     """The effects on votes, if the draft drops the key that certified a node."""
     had = {member.id: set(member.keys) for member in before.members}
-    certified = {(record.header.member, record.header.key) for record in file.of_kind("node_certificate")}
+    certified = {
+        (record.header.member, record.header.key) for record in file.get_records_by_kind("node_certificate")
+    }
     lines: list[str] = []
     for member in after.members:
         if not had.get(member.id, set()) - set(member.keys):
             continue
-        if member.id != hand.config().member:
+        if member.id != hand.read_config().member:
             lines.append(
                 f"{member.id} is removing a key. If that key signed its node's certificate, the node's votes"
                 f" will be ignored until {member.id} runs `comity key renew` and restarts the node."
             )
-        elif not any((member.id, key_id(key)) in certified for key in member.keys):
+        elif not any((member.id, compute_key_id(key)) in certified for key in member.keys):
             lines.append(
                 "Once the change takes effect, your node's votes will be ignored until you run `comity key"
                 " renew` and restart the node. In the meantime, the coalition will treat your node as"
@@ -128,10 +143,10 @@ def _dropped_key_effects(hand: SigningContext, file: CoalitionFile, before: Epoc
     return lines
 
 
-def _of_departure(hand: SigningContext, member: str) -> list[str]:
+def _describe_departure_effects(hand: SigningContext, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
     try:
-        known: Any = hand.reader().departure(member)
+        known: Any = hand.create_reader_client().get_departure_impact(member)
     except NodeError as exc:
         return [
             f"{member} will no longer be able to write new asset versions. {_STAY}",
@@ -145,18 +160,18 @@ def _of_departure(hand: SigningContext, member: str) -> list[str]:
             ),
         ]
     lines = [
-        f"{member} writes {counted(known['assets'], 'asset')} known to this node. {_STAY}",
+        f"{member} writes {format_count(known['assets'], 'asset')} known to this node. {_STAY}",
         (
-            f"Its {counted(known['credentials'], 'active credential')} will become invalid, and members will"
+            f"Its {format_count(known['credentials'], 'active credential')} will become invalid, and members will"
             " no longer vote on its intents."
         ),
     ]
     if known["shared"]:
         more = known["shared"] - len(known["shared_first"])
         first = ", ".join((*known["shared_first"], *((f"{more} more",) if more else ())))
-        if member == hand.config().member:
+        if member == hand.read_config().member:
             lines.append(
-                f"Your consent is required to use {counted(known['shared'], 'asset')} written by other"
+                f"Your consent is required to use {format_count(known['shared'], 'asset')} written by other"
                 f" members: {first}. After you leave, no one can read the current versions, regardless of"
                 " any consent you gave earlier. Before leaving, waive your consent right with `comity"
                 " waive`."

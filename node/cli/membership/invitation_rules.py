@@ -8,26 +8,31 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from comity.attestation.bundles.engine_ids import NEWEST, engine_id
+from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import joined_messages, warn
+from comity.node.cli.terminal.output import join_messages, print_warnings
 from comity.node.client.export_schemas import REVIEW
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.coalition import epoch_signing as drafts
-from comity.node.coalition.fault_tolerance import absence_tolerated
-from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
-from comity.node.coalition.initial_policy import RULES_FILE, TAXONOMY_FILE, shared_files, write_missing
-from comity.node.coalition.policy_editions import require_readable
-from comity.node.coalition.shared_policy_file import is_folder_name
-from comity.node.coalition.table_terms import table_doubts, terms_in_words
-from comity.node.messages.escaping import word
+from comity.node.coalition.fault_tolerance import describe_pooling_availability
+from comity.node.coalition.governance_files import PolicySource, lint_policies, read_policies, read_taxonomy
+from comity.node.coalition.initial_policy import (
+    RULES_FILE,
+    TAXONOMY_FILE,
+    generate_shared_policy_files,
+    write_missing_policy_files,
+)
+from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.coalition.shared_policy_file import is_safe_folder_name
+from comity.node.coalition.table_terms import describe_table_terms, lint_pooled_tables
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import Code as Word
-from comity.protocol.serialization.identifiers import ShortText, has_form
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import ShortText, matches_type
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +49,7 @@ class NewCoalitionSpec:
     edition: Edition = NEWEST
 
     @classmethod
-    def of(
+    def from_options(
         cls,
         name: str,
         assets: list[str],
@@ -61,50 +66,52 @@ class NewCoalitionSpec:
         Raises:
             ConfigError: a value or a file is wrong.
         """
-        if not has_form(name, ShortText):
+        if not matches_type(name, ShortText):
             raise ConfigError(
                 "Invalid value for --name. Use at most 255 characters and no control characters."
             )
-        if not has_form(purpose, Word):
+        if not matches_type(purpose, Word):
             raise ConfigError(
                 "Invalid value for --purpose. Use only lowercase letters, digits, and underscores."
             )
-        patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
-        files = shared_files(name, patterns, purpose, is_closed=is_closed, keep=keep)
+        patterns = dict.fromkeys(qualify_asset_pattern(asset, member="*") for asset in assets)
+        files = generate_shared_policy_files(name, patterns, purpose, is_closed=is_closed, keep=keep)
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables
         with TemporaryDirectory() as temporary:
             folder = Path(temporary)
-            write_missing(folder, files)
+            write_missing_policy_files(folder, files)
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
         names = [entry.name for entry in classes.classes]
-        doubts = (doubt for source in sources for doubt in table_doubts(source.policy, (), (), names))
+        doubts = (doubt for source in sources for doubt in lint_pooled_tables(source.policy, (), (), names))
         if (doubt := next(doubts, None)) is not None:
             raise ConfigError(
                 "No one would be able to approve a site's response:"
-                f" {joined_messages([doubt.message, doubt.hint])}"
+                f" {join_messages([doubt.message, doubt.hint])}"
             )
-        drafts.digests_of(sources)
-        require_readable(sources, [engine_id()])
-        warnings = warnings_of(sources, classes, None) if policies else []
-        warn([f"{note['file']}:{note['line']}: {note['message']}" for note in warnings], strict=False)
+        drafts.compute_policy_digests(sources)
+        require_supported_policies(sources, [compute_engine_id()])
+        warnings = lint_policies(sources, classes, None) if policies else []
+        print_warnings(
+            [f"{note['file']}:{note['line']}: {note['message']}" for note in warnings], strict=False
+        )
         if taxonomy is not None:
             del files[TAXONOMY_FILE]
         return cls(name, classes, sources, {} if policies else files)
 
-    def say_terms(self, at: SigningOptions, members: int, guesses: list[str]) -> None:
+    def print_table_definitions(self, at: SigningOptions, members: int, guesses: list[str]) -> None:
         """Print the terms of all tables, before anybody gets a code."""
         tables = [terms for source in self.policies for terms in source.policy.tables]
         for terms in tables:
-            lines = (f"  {line}" for line in terms_in_words(terms))
-            steps.tell(at, f"Table {terms.name} (for pooled queries):", *lines)
+            lines = (f"  {line}" for line in describe_table_terms(terms))
+            steps.print_unless_json(at, f"Table {terms.name} (for pooled queries):", *lines)
         if tables:
-            steps.tell(at, *guesses, absence_tolerated(members))
-        warn(guesses if at.as_json else [], strict=False)
+            steps.print_unless_json(at, *guesses, describe_pooling_availability(members))
+        print_warnings(guesses if at.as_json else [], strict=False)
 
-    def for_newcomers(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
+    def adapt_to_invitees(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
         """Rules that all newcomers can judge, by the newest edition of each. Says whether their exports are closed.
 
         Raises:
@@ -116,7 +123,7 @@ class NewCoalitionSpec:
             older = ", ".join(member for member, newest in editions.items() if newest < NEWEST)
             chosen = replace(self.fallback or self, edition=edition)
             try:
-                require_readable(chosen.policies, [engine_id(edition)])
+                require_supported_policies(chosen.policies, [compute_engine_id(edition)])
             except ConfigError as exc:
                 raise ConfigError(
                     f"The coalition was not created, because the older version of Comity used by {older}"
@@ -125,19 +132,19 @@ class NewCoalitionSpec:
                     " lists directly under [column_classes]."
                 ) from exc
             later = "After they upgrade, run `comity coalition upgrade`."
-            warn(
+            print_warnings(
                 [(f"The older version of Comity used by {older} does not support closed exports. {later}")],
                 strict=False,
             )
-        chosen._say_exports(at)  # noqa: SLF001  a copy
+        chosen._print_export_mode(at)  # noqa: SLF001  a copy
         return chosen
 
-    def _say_exports(self, at: SigningOptions) -> None:
-        review = f"{REVIEW} --coalition {word(self.name)}"
+    def _print_export_mode(self, at: SigningOptions) -> None:
+        review = f"{REVIEW} --coalition {quote_for_shell(self.name)}"
         closed = sorted({name for source in self.policies for name in source.policy.closed})
         is_listed = any(rule.export is not None for source in self.policies for rule in source.policy.assets)
         if closed:
-            steps.tell(
+            steps.print_unless_json(
                 at,
                 f"Exports are closed: assets with the class {' or '.join(closed)} store only allowlisted"
                 " columns.",
@@ -145,16 +152,16 @@ class NewCoalitionSpec:
                 f" asset must run it once and then run: {review}",
             )
         elif RULES_FILE in self.files:
-            steps.tell(
+            steps.print_unless_json(
                 at,
                 "Exports are open: columns whose names suggest PII are dropped, and all other columns are"
                 " exported.",
             )
 
-    def keep_files(self, at: SigningOptions) -> None:
+    def save_generated_files(self, at: SigningOptions) -> None:
         """Write proposed rules into the current project, where `comity policy publish --coalition` reads them."""
         folder = Path(RULES_FOLDER, self.name)
-        if not (self.files and is_folder_name(self.name)):
+        if not (self.files and is_safe_folder_name(self.name)):
             return
         # An asker needs no project, and has no other copy of the terms to edit.
         has_place = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
@@ -162,6 +169,8 @@ class NewCoalitionSpec:
             return
         # The coalition is founded, whether the project can be written or not.
         with suppress(ConfigError):
-            write_missing(folder, self.files)
-            publish = f"comity policy publish --coalition {word(self.name)}"
-            steps.tell(at, f"To change the coalition's rules, edit {folder / POLICY_FILE} and run: {publish}")
+            write_missing_policy_files(folder, self.files)
+            publish = f"comity policy publish --coalition {quote_for_shell(self.name)}"
+            steps.print_unless_json(
+                at, f"To change the coalition's rules, edit {folder / POLICY_FILE} and run: {publish}"
+            )

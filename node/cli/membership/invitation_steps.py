@@ -12,20 +12,28 @@ from typing import Any
 import typer
 
 from comity.attestation.bundles.roots import FINGERPRINT_DIGITS_MIN
-from comity.node.cli.terminal.errors import confirmed_afresh, described
-from comity.node.cli.terminal.formatting import when
-from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.errors import describe_error, flush_and_confirm
+from comity.node.cli.terminal.formatting import format_time
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_json
 from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card, read_card
-from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
-from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
-from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
+from comity.node.coalition.epoch_view import (
+    get_epoch_policies,
+    get_epoch_taxonomy,
+    summarize_coalition_status,
+)
+from comity.node.coalition.invitation_fingerprint import (
+    FINGERPRINT_DIGITS,
+    compute_founders_fingerprint,
+    format_fingerprint,
+)
 from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import is_local
 from comity.node.signing.context import SigningContext
 from comity.node.signing.credentials import CredentialOptions, sign_credential
@@ -33,16 +41,16 @@ from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
 
 
-def tell(at: SigningOptions, *lines: str) -> None:
+def print_unless_json(at: SigningOptions, *lines: str) -> None:
     """Print lines, unless a program reads the output."""
     if not at.as_json:
         Console().print(*lines)
 
 
-def expected_digits(at: SigningOptions, typed: str) -> str:
+def parse_expected_key(at: SigningOptions, typed: str) -> str:
     """The checked digits of `--expect-key`. They may be empty only if a person at the terminal compares the keys."""
     digits = "".join(typed.split()).lower()
-    if not typed and not at.can_ask:
+    if not typed and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because the keys cannot be confirmed interactively. Run the command in a"
             " terminal without --json, or pass the other organization's key with --expect-key."
@@ -54,17 +62,17 @@ def expected_digits(at: SigningOptions, typed: str) -> str:
     return digits
 
 
-def key_line(member: str, key: PublicKey) -> str:
+def format_key_line(member: str, key: PublicKey) -> str:
     """A key in groups of digits, to read aloud."""
     return f"  {key.value.hex(' ', -2)}  {member}"
 
 
-def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
+def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
     """Show both keys. Raise `Refused` unless the other begins with `expected`; if that is empty, ask the person."""
-    tell(
+    print_unless_json(
         at,
         "Organization keys (yours is listed first):",
-        *(key_line(c.member, c.organization_key) for c in (own, other)),
+        *(format_key_line(c.member, c.organization_key) for c in (own, other)),
     )
     key = other.organization_key.value.hex()
     if expected and not key.startswith(expected):
@@ -76,14 +84,16 @@ def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, 
             "invitation_declined", text, hint=("Someone may have copied or replaced the invitation code.")
         )
     if not expected:
-        tell(at, f"Ask {other.member} to read you their key over a separate channel, such as a phone call.")
-        if not confirmed_afresh(f"Do the keys match, and {question}?"):
+        print_unless_json(
+            at, f"Ask {other.member} to read you their key over a separate channel, such as a phone call."
+        )
+        if not flush_and_confirm(f"Do the keys match, and {question}?"):
             raise RequestRefusedError(
                 "invitation_declined", "You declined, so no configuration version was signed."
             )
 
 
-def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
+def parse_expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
     """The checked value of `--fingerprint`. It may be None only if a person at the terminal compares it."""
     source = (
         "To compute the fingerprint from all founding members' card files, run `comity coalition"
@@ -95,7 +105,7 @@ def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str)
             f" all keys. Use --fingerprint instead. {source}"
         )
     if typed is None:
-        if at.can_ask:
+        if at.is_interactive:
             return None
         raise ConfigError(
             "Nothing was signed, because the fingerprint cannot be confirmed interactively. Run the command"
@@ -107,31 +117,33 @@ def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str)
     return bytes.fromhex(digits)
 
 
-def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
+def print_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
     """Show the founders and their fingerprint, and return the fingerprint."""
-    fingerprint = founders_fingerprint(members)
-    tell(
+    fingerprint = compute_founders_fingerprint(members)
+    print_unless_json(
         at,
         f"All {len(members)} founding members have connected:",
         *(f"  {member.id} (asset namespaces: {', '.join(member.namespaces)})" for member in members),
-        f"Fingerprint of all keys: {in_groups(fingerprint)}",
+        f"Fingerprint of all keys: {format_fingerprint(fingerprint)}",
         "Compare the entire fingerprint with every founding member over a separate channel, such as a"
         " conference call.",
     )
     return fingerprint
 
 
-def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
+def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
     """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
-        if not confirmed_afresh(f"Does every founding member see {in_groups(fingerprint)}, and {question}?"):
+        if not flush_and_confirm(
+            f"Does every founding member see {format_fingerprint(fingerprint)}, and {question}?"
+        ):
             raise RequestRefusedError(
                 "invitation_declined", "You declined, so no configuration version was signed."
             )
     elif fingerprint != expected:
         raise RequestRefusedError(
             "invitation_declined",
-            f"The fingerprint of the founding members' keys is {in_groups(fingerprint)}, which does not"
+            f"The fingerprint of the founding members' keys is {format_fingerprint(fingerprint)}, which does not"
             " match --fingerprint. No configuration version was signed.",
             hint=(
                 "Check the card files that you used to compute the fingerprint. If they are correct,"
@@ -140,7 +152,7 @@ def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, questio
         )
 
 
-def own_card(hand: SigningContext, key: PublicKey, others: Sequence[str]) -> Card:
+def build_own_card(hand: SigningContext, key: PublicKey, others: Sequence[str]) -> Card:
     """The card with which this node enters a coalition. Loopback addresses stay only if `others` are such, too.
 
     Raises:
@@ -156,7 +168,7 @@ def own_card(hand: SigningContext, key: PublicKey, others: Sequence[str]) -> Car
     return replace(card, addresses=tuple(place for place in card.addresses if is_near or not is_local(place)))
 
 
-def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence[str]:
+def list_issuable_classes(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence[str]:
     """The classes of authority that a member may issue. `wanted`, from `--automation`, must be empty or among them."""
     classes = [c.name for c in (taxonomy.classes if taxonomy else ()) if not c.issuers or member in c.issuers]
     if wanted and wanted not in classes:
@@ -170,73 +182,85 @@ def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence
 def join_with_file(hand: SigningContext, file: CoalitionFile) -> JoinResult:
     """Join with a file, as `comity coalition join FILE` does."""
     with TemporaryDirectory(dir=hand.home.invitations) as folder:
-        write_coalition(path := Path(folder) / "coalition.toml", file)
+        write_coalition_file(path := Path(folder) / "coalition.toml", file)
         return join_coalition(hand, path, None)
 
 
-def finish(at: SigningOptions, hand: SigningContext, joined: JoinResult, automation: str) -> None:
+def finish_joining(at: SigningOptions, hand: SigningContext, joined: JoinResult, automation: str) -> None:
     """Say that the organization has joined, and offer the credential for automation."""
-    file, member = joined.file, hand.config().member
-    hand = hand.within(file.coalition)
-    running().home = hand.home
-    value: dict[str, Any] = standing_of(file) | {
+    file, member = joined.file, hand.read_config().member
+    hand = hand.with_coalition(file.coalition)
+    get_running_command().home = hand.home
+    value: dict[str, Any] = summarize_coalition_status(file) | {
         "stage": "joined",
         "credential": "",
         "home": str(hand.home.path),
     }
     value |= {"roots": str(hand.home.roots), "node_told": joined.told, "node_problem": joined.problem}
-    tell(
+    print_unless_json(
         at,
-        f"You are now a member of {file.name} (members: {', '.join(file.in_force)})."
+        f"You are now a member of {file.name} (members: {', '.join(file.current_members)})."
         f" {value['tolerance'].capitalize()}.",
     )
     if joined.problem:
-        tell(at, f"Restart the node, because it could not load the coalition while running: {joined.problem}")
+        print_unless_json(
+            at, f"Restart the node, because it could not load the coalition while running: {joined.problem}"
+        )
     elif joined.told:
-        tell(at, "The running node has loaded the coalition.")
+        print_unless_json(at, "The running node has loaded the coalition.")
     else:
-        tell(at, f"Next, start the node: comity node start --detach --home {hand.home.word}")
-    proposed = automation or next(iter(classes_for(member, taxonomy_of(file, file.epochs[-1]), "")), "")
+        print_unless_json(
+            at, f"Next, start the node: comity node start --detach --home {hand.home.quoted_path}"
+        )
+    proposed = automation or next(
+        iter(list_issuable_classes(member, get_epoch_taxonomy(file, file.epochs[-1]), "")), ""
+    )
     later = (
-        f"comity credential issue --coalition {word(file.name)} --kind automation --node-key --subject {AUTOMATION}"
+        f"comity credential issue --coalition {quote_for_shell(file.name)} --kind automation --node-key"
+        f" --subject {AUTOMATION}"
         f" --class {proposed or 'CLASS'}"
     )
     question = (
         "Your pipelines need a credential in this coalition. Issue one to this node with the authority"
         f" class {proposed}?"
     )
-    if automation or (proposed and at.can_ask and typer.confirm(question, default=True)):
+    if automation or (proposed and at.is_interactive and typer.confirm(question, default=True)):
         try:
-            value["credential"] = _issue(at, hand, proposed)
+            value["credential"] = _issue_automation_credential(at, hand, proposed)
         except ComityError as exc:
-            code, message, _ = described(exc)
+            code, message, _ = describe_error(exc)
             raise RequestRefusedError(
                 code,
                 f"You joined the coalition, but the credential could not be issued: {message}",
                 hint=later,
             ) from exc
     else:
-        tell(at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {later}")
-    for policy in policies_of(file, file.epochs[-1]).values():
+        print_unless_json(
+            at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {later}"
+        )
+    for policy in get_epoch_policies(file, file.epochs[-1]).values():
         for terms in policy.tables:
-            tell(
+            print_unless_json(
                 at,
                 "To make your data available for pooled queries, run:",
-                f"  comity offer FILE --as {word(terms.name)}",
+                f"  comity offer FILE --as {quote_for_shell(terms.name)}",
             )
     if at.as_json:
         print_json(value)
 
 
-def _issue(at: SigningOptions, hand: SigningContext, authority_class: str) -> str:
+def _issue_automation_credential(at: SigningOptions, hand: SigningContext, authority_class: str) -> str:
     options = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
     record, body = sign_credential(hand, options, organization_key=at.organization_key)
     try:
-        hand.await_start()
+        hand.wait_for_node_startup()
         hand.deliver(record, None)
     except NodeNotRunningError:
         # The node reads it from the coalition file when it starts.
-        file = hand.coalition()
+        file = hand.read_coalition_file()
         join_with_file(hand, replace(file, records=(*file.records, record)))
-    tell(at, f"Issued credential {record.id.hex()[:16]} to {AUTOMATION}, valid until {when(body.not_after)}.")
+    print_unless_json(
+        at,
+        f"Issued credential {record.id.hex()[:16]} to {AUTOMATION}, valid until {format_time(body.not_after)}.",
+    )
     return record.id.hex()

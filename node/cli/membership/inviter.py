@@ -15,31 +15,31 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.attestation.authority.signing import key_id, merge_signatures
-from comity.attestation.bundles.roots import fingerprint
-from comity.gossip.invitees import guest_key
+from comity.attestation.authority.signing import compute_key_id, merge_signatures
+from comity.attestation.bundles.roots import compute_roots_fingerprint
+from comity.gossip.invitees import derive_invitee_key
 from comity.node.cli.membership import invitation_steps as steps
-from comity.node.cli.membership.coalition_proposals import DAYS, require_open, submit_draft
-from comity.node.cli.membership.draft_consequences import consequences
+from comity.node.cli.membership.coalition_proposals import DAYS, require_open_draft, submit_draft
+from comity.node.cli.membership.draft_consequences import describe_draft_consequences
 from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
-from comity.node.cli.terminal.formatting import when
-from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.formatting import format_time
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import print_json, warn
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.output import print_json, print_warnings
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.governance_schemas import InvitationRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import DAY_S
 from comity.node.coalition import epoch_signing as drafts
-from comity.node.coalition.cards import Card, read_card, require_distinct
-from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
-from comity.node.coalition.file_verification import verified
+from comity.node.coalition.cards import Card, read_card, require_distinct_members
+from comity.node.coalition.coalition_file import CoalitionFile, format_coalition_file
+from comity.node.coalition.file_verification import verify_coalition_file
 from comity.node.coalition.invitation_code import (
     FINGERPRINT_BYTES,
     SECRET_BYTES,
     InvitationCode,
-    format_code,
-    seed_of,
+    derive_transport_seed,
+    format_invitation_code,
 )
 from comity.node.coalition.invitation_messages import (
     Founders,
@@ -49,17 +49,17 @@ from comity.node.coalition.invitation_messages import (
     InviteeRequest,
     SignedCard,
 )
-from comity.node.coalition.memberships import taken_part_in
-from comity.node.coalition.name_warnings import epoch_warnings
-from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.signed_successors import keep_to_successor
+from comity.node.coalition.memberships import list_active_memberships
+from comity.node.coalition.name_warnings import check_epoch_policies
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from comity.node.coalition.signed_successors import record_signed_draft
 from comity.node.node_dir.address import is_local
-from comity.node.signing.context import SigningContext, decoded, now
+from comity.node.signing.context import SigningContext, now, parse_signed_record
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.serialization.envelope import Signature, SignedRecord
-from comity.protocol.serialization.identifiers import MemberId, has_form
+from comity.protocol.serialization.identifiers import MemberId, matches_type
 
 LOOK_EVERY_S: Final = 0.1
 """Seconds between two looks at the node's note of the invitation."""
@@ -76,25 +76,31 @@ class _OpenInvitation:
     context: bytes
     via: str
 
-    def offer(self, author: SigningIdentity, own: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+    def send_draft(
+        self, author: SigningIdentity, own: Card, file: CoalitionFile, draft: SignedRecord
+    ) -> None:
         """Give the newcomer the draft, without the inviter's signature."""
         blank = tuple(replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures)
-        offered = format_coalition(replace(file, draft=replace(draft, signatures=blank)))
+        offered = format_coalition_file(replace(file, draft=replace(draft, signatures=blank)))
         self.folder.write(
-            InvitationOffer(SignedCard.of(own, author.signer, self.context + draft.id), offered)
+            InvitationOffer(SignedCard.from_card(own, author.signer, self.context + draft.id), offered)
         )
 
 
 @contextmanager
-def _open_code(
+def _open_invitation(
     hand: SigningContext, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
 ) -> Generator[_OpenInvitation]:
     secret = secrets.token_bytes(SECRET_BYTES)
-    key = guest_key(seed_of(secret))
-    folder = InvitationFolder.of(hand.home, key)
-    with folder.attended():
-        way = hand.operator().invite(InvitationRequest(key.hex(), until, hand.asks if held else ""))
-        pin = (fingerprint(held.roots()) if held else key_id(own.organization_key))[:FINGERPRINT_BYTES]
+    key = derive_invitee_key(derive_transport_seed(secret))
+    folder = InvitationFolder.from_key(hand.home, key)
+    with folder.acquire_lock():
+        way = hand.create_operator_client().open_invitation(
+            InvitationRequest(key.hex(), until, hand.asks if held else "")
+        )
+        pin = (
+            compute_roots_fingerprint(held.build_roots()) if held else compute_key_id(own.organization_key)
+        )[:FINGERPRINT_BYTES]
         via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
         code = InvitationCode(own.transport_key, via_key, addresses, pin, until, secret, founder)
         yield _OpenInvitation(code, folder, key + own.transport_key, way["via"])
@@ -104,35 +110,37 @@ def run_invitation(
     at: SigningOptions, founding: NewCoalitionSpec | None, minutes: int, expect_key: str, automation: str
 ) -> None:
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
-    hand, expected = at.hand(), steps.expected_digits(at, expect_key)
+    hand, expected = at.load_signing_context(), steps.parse_expected_key(at, expect_key)
     if founding is None:
-        hand = _admitting_coalition(at, hand)
+        hand = _select_target_coalition(at, hand)
     else:
-        _require_foundable(hand, founding, automation)
-    held = hand.coalition() if founding is None else None
-    author = hand.organization(at.organization_key, held.coalition if held else None)
-    own = _card_of(hand, author, held)
+        _validate_new_coalition(hand, founding, automation)
+    held = hand.read_coalition_file() if founding is None else None
+    author = hand.load_organization_identity(at.organization_key, held.coalition if held else None)
+    own = _build_inviter_card(hand, author, held)
     until = now() + 60 * minutes
-    with _open_code(hand, own, held, until) as opened:
-        _say_code(at, opened.code, own, opened.via)
-        _, request = _await_request(at, {"the invitee": opened.folder}, until, to_sign=False)
-        card = request.newcomer.proven(opened.context)
+    with _open_invitation(hand, own, held, until) as opened:
+        _print_invitation_code(at, opened.code, own, opened.via)
+        _, request = _wait_for_request(at, {"the invitee": opened.folder}, until, to_sign=False)
+        card = request.newcomer.verify(opened.context)
         domains = ", ".join(card.namespaces)
-        _say_arrived(at, card, f"{card.member} has used the code. It will write assets under {domains}.")
+        _report_invitee_arrived(
+            at, card, f"{card.member} has used the code. It will write assets under {domains}."
+        )
         if founding is not None:
-            founding = founding.for_newcomers(at, {card.member: request.edition})
-        steps.require_compared(at, own, card, expected, f"do you want to admit {card.member}")
+            founding = founding.adapt_to_invitees(at, {card.member: request.edition})
+        steps.confirm_partner_key(at, own, card, expected, f"do you want to admit {card.member}")
         file, draft = _draft_and_sign(hand, author, own, [card], founding)
-        _say_draft(at, hand, file, card.member)
-        opened.offer(author, own, file, draft)
-        _, request = _await_request(at, {card.member: opened.folder}, until, to_sign=True)
-        file = _with_signature(file, draft, card, request)
+        _print_draft_warnings(at, hand, file, card.member)
+        opened.send_draft(author, own, file, draft)
+        _, request = _wait_for_request(at, {card.member: opened.folder}, until, to_sign=True)
+        file = _add_invitee_signature(file, draft, card, request)
         if founding is None:
-            _propose(at, hand, file, card.member)
+            _propose_admission(at, hand, file, card.member)
             return
         joined = steps.join_with_file(hand, file)
-    steps.finish(at, hand, joined, automation)
-    founding.keep_files(at)
+    steps.finish_joining(at, hand, joined, automation)
+    founding.save_generated_files(at)
 
 
 def invite_founders(
@@ -144,40 +152,40 @@ def invite_founders(
     automation: str,
 ) -> None:
     """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
-    hand = at.hand()
-    _require_newcomers(names, hand.config().member)
-    _require_foundable(hand, founding, automation)
-    author = hand.organization(at.organization_key, None)
-    own, until = _card_of(hand, author, None), now() + 60 * minutes
+    hand = at.load_signing_context()
+    _validate_invitees(names, hand.read_config().member)
+    _validate_new_coalition(hand, founding, automation)
+    author = hand.load_organization_identity(at.organization_key, None)
+    own, until = _build_inviter_card(hand, author, None), now() + 60 * minutes
     with ExitStack() as stack:
-        codes = {name: stack.enter_context(_open_code(hand, own, None, until, name)) for name in names}
-        _say_codes(at, codes)
-        cards, editions = _await_cards(at, codes, until)
-        founding = founding.for_newcomers(at, editions)
-        members = tuple(card.entry().member() for card in (own, *cards.values()))
-        _announce(codes, Founders(members))
-        compared = steps.show_founders(at, members)
-        _report_stage(
+        codes = {name: stack.enter_context(_open_invitation(hand, own, None, until, name)) for name in names}
+        _print_invitation_codes(at, codes)
+        cards, editions = _wait_for_cards(at, codes, until)
+        founding = founding.adapt_to_invitees(at, editions)
+        members = tuple(card.to_member_entry().to_member() for card in (own, *cards.values()))
+        _publish_founders(codes, Founders(members))
+        compared = steps.print_founders(at, members)
+        _print_invitation_progress(
             at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()}
         )
-        steps.require_same_fingerprint(
+        steps.confirm_fingerprint(
             compared, expected, f"do you want to create {founding.name} with these members"
         )
         file, draft = _draft_and_sign(hand, author, own, list(cards.values()), founding)
-        _say_draft(at, hand, file, "each invitee")
+        _print_draft_warnings(at, hand, file, "each invitee")
         for opened in codes.values():
-            opened.offer(author, own, file, draft)
-        for name, request in _replies(at, codes, until, members):
-            file = _with_signature(file, file.draft or draft, cards[name], request)
-            _report_stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
+            opened.send_draft(author, own, file, draft)
+        for name, request in _iter_invitee_requests(at, codes, until, members):
+            file = _add_invitee_signature(file, file.draft or draft, cards[name], request)
+            _print_invitation_progress(at, {"stage": "signed", "member": name}, f"{name} has signed.")
         joined = steps.join_with_file(hand, file)
-    steps.finish(at, hand, joined, automation)
-    founding.keep_files(at)
+    steps.finish_joining(at, hand, joined, automation)
+    founding.save_generated_files(at)
 
 
-def _require_newcomers(names: list[str], inviter: str) -> None:
+def _validate_invitees(names: list[str], inviter: str) -> None:
     for name in names:
-        if not has_form(name, MemberId):
+        if not matches_type(name, MemberId):
             raise ConfigError(
                 f"Invalid value for --member: {name}. Specify one organization's domain, in lowercase."
             )
@@ -197,23 +205,23 @@ def _require_newcomers(names: list[str], inviter: str) -> None:
         )
 
 
-def _require_foundable(hand: SigningContext, founding: NewCoalitionSpec, automation: str) -> None:
-    names = [held.file.name for held in taken_part_in(hand.home) if held.belonging.part == "member"]
+def _validate_new_coalition(hand: SigningContext, founding: NewCoalitionSpec, automation: str) -> None:
+    names = [held.file.name for held in list_active_memberships(hand.home) if held.belonging.part == "member"]
     if founding.name in names:
         raise ConfigError(
             f"You already belong to a coalition named {founding.name}. To invite a member to it, omit --name."
         )
-    steps.classes_for(hand.config().member, founding.taxonomy, automation)
+    steps.list_issuable_classes(hand.read_config().member, founding.taxonomy, automation)
 
 
-def _await_cards(
+def _wait_for_cards(
     at: SigningOptions, codes: dict[str, _OpenInvitation], until: int
 ) -> tuple[dict[str, Card], dict[str, int]]:
     """Wait for each newcomer's card and edition. Raise `Refused` if an organization has used another one's code."""
     cards: dict[str, Card] = {}
     editions: dict[str, int] = {}
-    for name, request in _replies(at, codes, until, ()):
-        card = cards[name] = request.newcomer.proven(codes[name].context)
+    for name, request in _iter_invitee_requests(at, codes, until, ()):
+        card = cards[name] = request.newcomer.verify(codes[name].context)
         if card.member != name:
             raise RequestRefusedError(
                 "invitation_used",
@@ -224,46 +232,46 @@ def _await_cards(
                 ),
             )
         editions[name] = request.edition
-        _say_arrived(at, card, f"{name} has used its code.")
+        _report_invitee_arrived(at, card, f"{name} has used its code.")
     return dict(sorted(cards.items())), editions
 
 
-def _announce(codes: dict[str, _OpenInvitation], founders: Founders) -> None:
+def _publish_founders(codes: dict[str, _OpenInvitation], founders: Founders) -> None:
     for opened in codes.values():
         opened.folder.write(founders)
 
 
-def _replies(
+def _iter_invitee_requests(
     at: SigningOptions, codes: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, InviteeRequest]]:
     """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
     awaited = {name: opened.folder for name, opened in codes.items()}
     while awaited:
-        _announce(codes, Founders(members, tuple(awaited)))
-        name, request = _await_request(at, awaited, until, to_sign=bool(members))
+        _publish_founders(codes, Founders(members, tuple(awaited)))
+        name, request = _wait_for_request(at, awaited, until, to_sign=bool(members))
         del awaited[name]
         yield name, request
 
 
-def _admitting_coalition(at: SigningOptions, hand: SigningContext) -> SigningContext:
+def _select_target_coalition(at: SigningOptions, hand: SigningContext) -> SigningContext:
     """The coalition that the newcomer is to enter: the named one, or the only one with partners.
 
     Raises:
         ConfigError: it has no partners, or cannot take a member now.
     """
-    joined = [entry for entry in taken_part_in(hand.home) if entry.belonging.part == "member"]
-    shared = [entry for entry in joined if len(entry.file.in_force) > 1]
+    joined = [entry for entry in list_active_memberships(hand.home) if entry.belonging.part == "member"]
+    shared = [entry for entry in joined if len(entry.file.current_members) > 1]
     if len(shared) == 1 and not at.coalition:
-        hand = hand.within(shared[0].file.coalition)
-    if not shared or len(hand.coalition().in_force) == 1:
+        hand = hand.with_coalition(shared[0].file.coalition)
+    if not shared or len(hand.read_coalition_file().current_members) == 1:
         raise ConfigError(
             "You cannot invite a partner to your single-member coalition, because the partner could then"
             " access all of your internal records. Select a coalition that already has partners, or create"
             " a new one:",
             command="comity coalition invite --name NAME --asset ASSET",
         )
-    running().home, held = hand.home, hand.coalition()
-    hand = hand.within(held.coalition)
+    get_running_command().home, held = hand.home, hand.read_coalition_file()
+    hand = hand.with_coalition(held.coalition)
     if hand.home not in [entry.home for entry in shared]:
         raise ConfigError(f"You no longer participate in {held.name}.")
     if hand.home.coalition.stat().st_size > FILE_BYTES_MAX:
@@ -271,7 +279,7 @@ def _admitting_coalition(at: SigningOptions, hand: SigningContext) -> SigningCon
             f"The coalition file for {held.name} is too large to send in an invitation. Use `comity"
             " coalition admit` instead."
         )
-    if len(held.in_force) >= MEMBERS_MAX:
+    if len(held.current_members) >= MEMBERS_MAX:
         raise ConfigError(f"{held.name} already has the maximum of {MEMBERS_MAX} members.")
     _require_no_proposal(hand)
     return hand
@@ -282,10 +290,10 @@ def _require_no_proposal(hand: SigningContext) -> None:
 
     Only one draft of a configuration version comes into force, and without ballots each member signs only one.
     """
-    has_ballots = bool(drafts.epoch_of(hand.coalition().epochs[-1]).ballot_keys)
-    for proposal in hand.reader().proposals():
+    has_ballots = bool(drafts.decode_epoch(hand.read_coalition_file().epochs[-1]).ballot_keys)
+    for proposal in hand.create_reader_client().list_proposals():
         if proposal["state"] in ("signing", "ballot") or not (
-            has_ballots or proposal["member"] == hand.config().member
+            has_ballots or proposal["member"] == hand.read_config().member
         ):
             raise ConfigError(
                 f"{proposal['member']} has already proposed the next configuration version (epoch), and only"
@@ -295,10 +303,10 @@ def _require_no_proposal(hand: SigningContext) -> None:
             )
 
 
-def _card_of(hand: SigningContext, author: SigningIdentity, held: CoalitionFile | None) -> Card:
+def _build_inviter_card(hand: SigningContext, author: SigningIdentity, held: CoalitionFile | None) -> Card:
     """The inviter's card, with the key that signs. A member may use any of its keys."""
-    card, key = read_card(hand.home.card), author.signer.public
-    if held is not None and key in held.keys_of(card.member):
+    card, key = read_card(hand.home.card), author.signer.public_key
+    if held is not None and key in held.get_member_keys(card.member):
         return replace(card, organization_key=key)
     if held is not None:
         raise ConfigError(
@@ -310,46 +318,46 @@ def _card_of(hand: SigningContext, author: SigningIdentity, held: CoalitionFile 
             "This node has no address, so invitees cannot connect to it. Ask the other organization to"
             " invite you instead, or start the node with --address HOST:PORT."
         )
-    return steps.own_card(hand, key, card.addresses)
+    return steps.build_own_card(hand, key, card.addresses)
 
 
-def _report_stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
+def _print_invitation_progress(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
     if at.as_json:
         print_json(value)
-    steps.tell(at, *lines)
+    steps.print_unless_json(at, *lines)
 
 
-def _say_arrived(at: SigningOptions, card: Card, line: str) -> None:
-    _report_stage(
+def _report_invitee_arrived(at: SigningOptions, card: Card, line: str) -> None:
+    _print_invitation_progress(
         at, {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}, line
     )
 
 
-def _say_code(at: SigningOptions, code: InvitationCode, own: Card, via: str) -> None:
-    text, key = format_code(code), own.organization_key
-    _report_stage(
+def _print_invitation_code(at: SigningOptions, code: InvitationCode, own: Card, via: str) -> None:
+    text, key = format_invitation_code(code), own.organization_key
+    _print_invitation_progress(
         at,
         {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},
         text,
         "Send this code only to the invitee, who passes it to `comity coalition join CODE`. It can be used"
-        f" once and expires at {when(code.until)}.",
+        f" once and expires at {format_time(code.until)}.",
         f"The invitee will connect to {' or '.join(code.addresses)}"
         + (f", relayed by {via}." if via else "."),
         "Keep this command running, and read your organization key to the invitee:",
-        steps.key_line(own.member, key),
+        steps.format_key_line(own.member, key),
     )
     _warn_if_local(code)
 
 
-def _say_codes(at: SigningOptions, codes: dict[str, _OpenInvitation]) -> None:
-    texts = {name: format_code(opened.code) for name, opened in codes.items()}
+def _print_invitation_codes(at: SigningOptions, codes: dict[str, _OpenInvitation]) -> None:
+    texts = {name: format_invitation_code(opened.code) for name, opened in codes.items()}
     first = next(iter(codes.values())).code
-    _report_stage(
+    _print_invitation_progress(
         at,
         {"stage": "invited", "codes": texts, "until": first.until},
         *(line for name, text in texts.items() for line in (f"For {name}:", text)),
         "Send each code only to its invitee, who passes it to `comity coalition join CODE`. Each code can"
-        f" be used once and expires at {when(first.until)}.",
+        f" be used once and expires at {format_time(first.until)}.",
         f"The invitees will connect to {' or '.join(first.addresses)}.",
         "Keep this command running. Once all invitees have connected, everyone will see a fingerprint to"
         " compare.",
@@ -357,10 +365,15 @@ def _say_codes(at: SigningOptions, codes: dict[str, _OpenInvitation]) -> None:
     _warn_if_local(first)
 
 
-def _say_draft(at: SigningOptions, hand: SigningContext, file: CoalitionFile, receiver: str) -> None:
-    notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
-    steps.tell(at, *notes, f"Sending the member list and rules to {receiver}.")
-    warn(notes if at.as_json else [], strict=False)
+def _print_draft_warnings(
+    at: SigningOptions, hand: SigningContext, file: CoalitionFile, receiver: str
+) -> None:
+    notes = [
+        *describe_draft_consequences(hand, file),
+        *(warning["message"] for warning in check_epoch_policies(file)),
+    ]
+    steps.print_unless_json(at, *notes, f"Sending the member list and rules to {receiver}.")
+    print_warnings(notes if at.as_json else [], strict=False)
 
 
 def _warn_if_local(code: InvitationCode) -> None:
@@ -369,15 +382,15 @@ def _warn_if_local(code: InvitationCode) -> None:
             "To invite a remote partner, start the node with --address HOST:PORT, or ask the partner to"
             " invite you instead."
         )
-        warn([f"This code works only on this machine. {cure}"], strict=False)
+        print_warnings([f"This code works only on this machine. {cure}"], strict=False)
 
 
-def _await_request(
+def _wait_for_request(
     at: SigningOptions, folders: dict[str, InvitationFolder], until: int, *, to_sign: bool
 ) -> tuple[str, InviteeRequest]:
     """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
     whom = ", ".join(folders) + (" to sign" if to_sign else "")
-    with work(f"Waiting for {whom}", as_json=at.as_json):
+    with show_progress(f"Waiting for {whom}", as_json=at.as_json):
         while now() < until:
             for name, folder in folders.items():
                 noted = folder.read(Invitation)
@@ -401,10 +414,10 @@ def _draft_and_sign(
     cards: list[Card],
     founding: NewCoalitionSpec | None,
 ) -> tuple[CoalitionFile, SignedRecord]:
-    require_distinct([own, *cards])
+    require_distinct_members([own, *cards])
     if founding is None:
         _require_no_proposal(hand)
-        file = draft_successor(hand.coalition(), author, now(), cards=cards)
+        file = draft_next_epoch(hand.read_coalition_file(), author, now(), cards=cards)
     else:
         file = drafts.draft_genesis(
             founding.name,
@@ -421,7 +434,7 @@ def _draft_and_sign(
     return file, file.draft
 
 
-def _with_signature(
+def _add_invitee_signature(
     file: CoalitionFile, draft: SignedRecord, card: Card, request: InviteeRequest
 ) -> CoalitionFile:
     """Take the newcomer's signature and certificate into the inviter's own file, and verify them.
@@ -435,30 +448,30 @@ def _with_signature(
             "invitation_declined", f"{card.member} declined the invitation. Nothing was changed."
         )
     key = card.organization_key
-    certificate = decoded(request.certificate, f"the certificate from {card.member}")
-    if certificate.header.member != card.member or not drafts.certificate_for(
+    certificate = parse_signed_record(request.certificate, f"the certificate from {card.member}")
+    if certificate.header.member != card.member or not drafts.find_node_certificate(
         [certificate], card.node, card.node_key
     ):
         raise ConfigError(f"{card.member} did not send a certificate for the node listed in its card.")
-    signed = replace(draft, signatures=(Signature(key_id(key), key.suite, request.signature),))
+    signed = replace(draft, signatures=(Signature(compute_key_id(key), key.suite, request.signature),))
     records = {record.id: record for record in (certificate, *file.records)}
-    file = drafts.completed(
+    file = drafts.finalize_draft_if_signed(
         replace(file, records=tuple(records.values()), draft=merge_signatures(draft, signed))
     )
-    verified(file)
+    verify_coalition_file(file)
     return file
 
 
-def _propose(at: SigningOptions, hand: SigningContext, file: CoalitionFile, newcomer: str) -> None:
-    require_open(hand, file, "propose")
+def _propose_admission(at: SigningOptions, hand: SigningContext, file: CoalitionFile, newcomer: str) -> None:
+    require_open_draft(hand, file, "propose")
     _require_no_proposal(hand)
-    keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)
+    record_signed_draft(hand.home, hand.read_config().member, file.draft, drafted_now=True)
     entry = submit_draft(hand, file, until=now() + DAYS * DAY_S)
     others = ", ".join(entry["missing"])
-    _report_stage(
+    _print_invitation_progress(
         at,
         {"stage": "proposed", "newcomer": newcomer, **entry},
-        f"You and {newcomer} have signed. The proposal is open until {when(entry['until'])}.",
+        f"You and {newcomer} have signed. The proposal is open until {format_time(entry['until'])}.",
         f"It requires signatures from {entry['needed']} existing members. Ask {others} to verify the key"
         f" with {newcomer} and then run:",
         f"  comity coalition sign {newcomer}",

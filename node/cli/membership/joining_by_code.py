@@ -13,27 +13,36 @@ import msgspec
 import trio
 
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES, NEWEST
-from comity.attestation.bundles.roots import fingerprint
-from comity.gossip.invitees import InviteeRequestError, guest_key
+from comity.attestation.bundles.roots import compute_roots_fingerprint
+from comity.gossip.invitees import InviteeRequestError, derive_invitee_key
 from comity.gossip.transport import ConnectionFault
 from comity.node.cli.membership import invitation_steps as steps
-from comity.node.cli.membership.coalition_output import RULE_WARNINGS_MAX, say_governance, say_warnings
-from comity.node.cli.membership.draft_consequences import newly_shared
-from comity.node.cli.terminal.formatting import when
+from comity.node.cli.membership.coalition_output import (
+    RULE_WARNINGS_MAX,
+    print_coalition_warnings,
+    print_epoch_rules,
+)
+from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, warn
-from comity.node.cli.terminal.progress import ProgressLine, work
+from comity.node.cli.terminal.output import Console, print_warnings
+from comity.node.cli.terminal.progress import ProgressLine, show_progress
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.cards import Card
-from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
-from comity.node.coalition.epoch_signing import certificate_for, epoch_of, sign_draft
-from comity.node.coalition.epoch_view import bodies_missing, governance_of, policies_of, taxonomy_of
-from comity.node.coalition.fault_tolerance import absence_tolerated
-from comity.node.coalition.file_verification import verified
-from comity.node.coalition.invitation_code import InvitationCode, parse_code, seed_of
-from comity.node.coalition.invitation_fingerprint import founders_fingerprint
+from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch, find_node_certificate, sign_draft
+from comity.node.coalition.epoch_view import (
+    get_epoch_policies,
+    get_epoch_taxonomy,
+    list_missing_policy_records,
+    summarize_epoch,
+)
+from comity.node.coalition.fault_tolerance import describe_pooling_availability
+from comity.node.coalition.file_verification import verify_coalition_file
+from comity.node.coalition.invitation_code import InvitationCode, derive_transport_seed, parse_invitation_code
+from comity.node.coalition.invitation_fingerprint import compute_founders_fingerprint
 from comity.node.coalition.invitation_messages import (
     Founders,
     InvitationFolder,
@@ -42,12 +51,12 @@ from comity.node.coalition.invitation_messages import (
     InviterResponse,
     SignedCard,
     SignedDraftNote,
-    unpacked,
+    decode_invitation_message,
 )
 from comity.node.coalition.invitations import PENDING_S_MAX
-from comity.node.coalition.memberships import memberships, require_new_name
-from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
-from comity.node.node_dir.peer_proxy import connector
+from comity.node.coalition.memberships import list_memberships, require_unique_coalition_name
+from comity.node.coalition.name_warnings import check_epoch_policies, lint_epoch_rules
+from comity.node.node_dir.peer_proxy import build_peer_connector
 from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -66,132 +75,143 @@ def join_by_code(
     at: SigningOptions, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> None:
     """Get the draft, show it, sign it, and wait for the file in which it is in force."""
-    code, hand = parse_code(text), at.hand()
-    hand.require_made()
-    _require_fitting(code, hand, expect_fingerprint)
-    key = guest_key(seed_of(code.secret))
-    folder, visit = InvitationFolder.of(hand.home, key), _InviterClient(at, hand, code)
+    code, hand = parse_invitation_code(text), at.load_signing_context()
+    hand.require_node_directory()
+    _require_applicable_code(code, hand, expect_fingerprint)
+    key = derive_invitee_key(derive_transport_seed(code.secret))
+    folder, visit = InvitationFolder.from_key(hand.home, key), _InviterClient(at, hand, code)
     signed = folder.read(SignedDraftNote)
     if signed is None:
         if now() >= code.until:
-            raise _expired_error(code)
-        signed = _sign(visit, key + code.host_key, expect_key, expect_fingerprint, automation)
-        folder.make()
+            raise _build_expired_error(code)
+        signed = _review_and_sign_draft(
+            visit, key + code.host_key, expect_key, expect_fingerprint, automation
+        )
+        folder.create()
         folder.write(signed)
-    for membership in memberships(hand.home):
+    for membership in list_memberships(hand.home):
         if any(epoch.id == signed.draft for epoch in membership.file.epochs):
             message = f"This node has already used the code to join {membership.file.name}."
             raise RequestRefusedError(
                 "invitation_used", message, hint="To see your coalitions, run: comity coalition list"
             )
-    steps.tell(
+    steps.print_unless_json(
         at,
         "You have signed. If you interrupt this command, you can resume later by running it with the same"
         " code.",
     )
-    file = parse_coalition(visit.until("admitted", signed.request).file, "the inviter's file")
+    file = parse_coalition_file(visit.wait_for_stage("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
         raise ConfigError(
             "The inviter sent a different coalition from the one you signed, so you have not joined it."
         )
-    joined = steps.join_with_file(hand, replace(file, name=epoch_of(file.epochs[-1]).coalition_name))
-    visit.end(msgspec.structs.replace(signed.request, ended="joined"))
-    steps.finish(at, hand, joined, automation)
+    joined = steps.join_with_file(hand, replace(file, name=decode_epoch(file.epochs[-1]).coalition_name))
+    visit.send_final_status(msgspec.structs.replace(signed.request, ended="joined"))
+    steps.finish_joining(at, hand, joined, automation)
 
 
-def _require_fitting(code: InvitationCode, hand: SigningContext, expect_fingerprint: str | None) -> None:
+def _require_applicable_code(
+    code: InvitationCode, hand: SigningContext, expect_fingerprint: str | None
+) -> None:
     if code.founder is None:
         if expect_fingerprint is not None:
             raise ConfigError(
                 "--fingerprint does not apply to this invitation, because the code already includes the"
                 " fingerprint. Pass the inviter's key with --expect-key instead."
             )
-    elif code.founder != hand.config().member:
+    elif code.founder != hand.read_config().member:
         raise RequestRefusedError(
             "code_wrong",
-            f"This code was issued for {code.founder}, but your organization is {hand.config().member}.",
+            f"This code was issued for {code.founder}, but your organization is {hand.read_config().member}.",
             hint="Ask the inviter for your own code. This attempt did not use up the code.",
         )
 
 
-def _expired_error(code: InvitationCode) -> RequestRefusedError:
+def _build_expired_error(code: InvitationCode) -> RequestRefusedError:
     return RequestRefusedError(
-        "invitation_expired", f"The invitation code expired at {when(code.until)}.", hint=_NEW
+        "invitation_expired", f"The invitation code expired at {format_time(code.until)}.", hint=_NEW
     )
 
 
-def _sign(
+def _review_and_sign_draft(
     visit: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> SignedDraftNote:
     """Introduce this organization, and sign the draft if the person, or the expected value, agrees."""
     at, hand, code = visit.at, visit.hand, visit.code
-    expected_key = "" if code.founder else steps.expected_digits(at, expect_key)
-    expected = steps.expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
-    author = hand.organization(at.organization_key, None)
-    own = steps.own_card(hand, author.signer.public, code.addresses)
+    expected_key = "" if code.founder else steps.parse_expected_key(at, expect_key)
+    expected = steps.parse_expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
+    author = hand.load_organization_identity(at.organization_key, None)
+    own = steps.build_own_card(hand, author.signer.public_key, code.addresses)
     if own.transport_key == code.host_key:
         raise ConfigError(
             "This code was created by your own node. Send it to the organization that you want to invite."
         )
-    request = InviteeRequest(SignedCard.of(own, author.signer, context), edition=NEWEST)
+    request = InviteeRequest(SignedCard.from_card(own, author.signer, context), edition=NEWEST)
     compared = None
     if code.founder:
-        steps.tell(
+        steps.print_unless_json(
             at,
             "Keep this command running. Once all founding members have connected, it will show a"
             " fingerprint to compare.",
         )
-        compared = _shown_fingerprint(at, visit.until(_GATHERED, request).founders, own)
+        compared = _verify_and_print_founders(at, visit.wait_for_stage(_GATHERED, request).founders, own)
     else:
-        steps.tell(
-            at, "Read your organization key to the inviter:", steps.key_line(own.member, own.organization_key)
+        steps.print_unless_json(
+            at,
+            "Read your organization key to the inviter:",
+            steps.format_key_line(own.member, own.organization_key),
         )
-    inviter, file, draft = _checked(visit.until("offered", request).offer, code, context, own, compared)
+    inviter, file, draft = _validate_offered_draft(
+        visit.wait_for_stage("offered", request).offer, code, context, own, compared
+    )
     try:
-        require_new_name(hand.home, file)
+        require_unique_coalition_name(hand.home, file)
     except ComityError:
         # The same code can never work, so the inviter need not wait.
-        visit.end(InviteeRequest(request.newcomer, ended="declined"))
+        visit.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    steps.classes_for(own.member, taxonomy_of(file, draft), automation)
+    steps.list_issuable_classes(own.member, get_epoch_taxonomy(file, draft), automation)
     if not at.as_json:
-        _say_offer(Console(), inviter, file, draft)
-    warn(newly_shared(hand, file), strict=False)
+        _print_offered_draft(Console(), inviter, file, draft)
+    print_warnings(describe_newly_shared_assets(hand, file), strict=False)
     question = "do you want to sign this member list and these rules"
     try:
         if compared is None:
-            steps.require_compared(at, own, inviter, expected_key, question)
+            steps.confirm_partner_key(at, own, inviter, expected_key, question)
         else:
-            steps.require_same_fingerprint(compared, expected, question)
+            steps.confirm_fingerprint(compared, expected, question)
     except RequestRefusedError:
-        visit.end(InviteeRequest(request.newcomer, ended="declined"))
+        visit.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    return SignedDraftNote(draft.id, _signed_request(request, file, author, own))
+    return SignedDraftNote(draft.id, _build_signed_request(request, file, author, own))
 
 
-def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> bytes:
+def _verify_and_print_founders(at: SigningOptions, founders: Founders, own: Card) -> bytes:
     """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
-    if own.entry().member() not in founders.members:
+    if own.to_member_entry().to_member() not in founders.members:
         raise ConfigError(
             "Nothing was signed, because the inviter's list of founding members does not include"
             f" {own.member} with your key. Tell the inviter that someone may have replaced the code."
         )
-    return steps.show_founders(at, founders.members)
+    return steps.print_founders(at, founders.members)
 
 
-def _signed_request(
+def _build_signed_request(
     request: InviteeRequest, file: CoalitionFile, author: SigningIdentity, own: Card
 ) -> InviteeRequest:
     # Only members of the epoch before are bound to one draft. So the newcomer notes none, and can be invited again.
     file = sign_draft(file, author, own, now())
-    newest, certificate = file.newest, certificate_for(file.records, own.node, own.node_key)
+    newest, certificate = (
+        file.latest_epoch_or_draft,
+        find_node_certificate(file.records, own.node, own.node_key),
+    )
     if newest is None or certificate is None:
         raise ConfigError("The draft was not signed.")
     signature = next(entry.value for entry in newest.signatures if entry.key == author.signer.key_id)
-    return InviteeRequest(request.newcomer, signature, certificate.encoded())
+    return InviteeRequest(request.newcomer, signature, certificate.to_bytes())
 
 
-def _checked(
+def _validate_offered_draft(
     offer: InvitationOffer | None,
     code: InvitationCode,
     context: bytes,
@@ -199,22 +219,24 @@ def _checked(
     compared: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
     """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
-    file = parse_coalition(offer.file, "the inviter's file") if offer else None
+    file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
         raise ConfigError("The inviter did not send a draft.")
-    draft, body = file.draft, epoch_of(file.draft)
-    inviter = offer.inviter.proven(context + draft.id)
+    draft, body = file.draft, decode_epoch(file.draft)
+    inviter = offer.inviter.verify(context + draft.id)
     key = inviter.organization_key
     if file.epochs:
-        verified(replace(file, draft=None))
-    pins = [fingerprint(file.roots(number)) for number in range(len(file.epochs))] or [key_id(key)]
+        verify_coalition_file(replace(file, draft=None))
+    pins = [compute_roots_fingerprint(file.build_roots(number)) for number in range(len(file.epochs))] or [
+        compute_key_id(key)
+    ]
     keys = [k for member in body.members if member.id == inviter.member for k in member.keys]
-    is_author = (draft.header.member, draft.header.key) == (inviter.member, key_id(key))
+    is_author = (draft.header.member, draft.header.key) == (inviter.member, compute_key_id(key))
     if compared is None:
         founders = {member.id for member in body.members}
         are_compared = bool(file.epochs) or founders <= {own.member, inviter.member}
     else:
-        are_compared = founders_fingerprint(body.members) == compared
+        are_compared = compute_founders_fingerprint(body.members) == compared
     is_pinned = any(pin.startswith(code.fingerprint) for pin in pins)
     problems = {
         "its founding members differ from those whose keys you are comparing": not are_compared,
@@ -222,11 +244,11 @@ def _checked(
         "it does not match the fingerprint in the code": not is_pinned,
         f"it was not drafted by {inviter.member}": not is_author or key not in keys,
         f"{inviter.member} is not a member with the key it presented": file.epochs
-        and key not in file.keys_of(inviter.member),
-        f"it does not list {own.member} with the details from your card": own.entry().member()
+        and key not in file.get_member_keys(inviter.member),
+        f"it does not list {own.member} with the details from your card": own.to_member_entry().to_member()
         not in body.members,
-        f"{own.member} is already a member": own.member in file.in_force,
-        "some of its rules are missing": bodies_missing(file, draft),
+        f"{own.member} is already a member": own.member in file.current_members,
+        "some of its rules are missing": list_missing_policy_records(file, draft),
         "it requires a different version of Comity": not any(engine in ENGINES for engine in body.engines),
     }
     if problem := next((text for text, holds in problems.items() if holds), ""):
@@ -234,18 +256,24 @@ def _checked(
     return inviter, replace(file, name=body.coalition_name), draft
 
 
-def _say_offer(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+def _print_offered_draft(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRecord) -> None:
     out.print(
         f"{inviter.member} has invited you to {'join' if file.epochs else 'create'} the coalition"
         f" {file.name}."
     )
     out.print("Members and their organization keys:")
-    out.print(*(steps.key_line(member.id, key) for member in epoch_of(draft).members for key in member.keys))
-    say_governance(out, governance_of(file, draft), full=True)
-    if any(policy.tables for policy in policies_of(file, draft).values()):
-        out.print(absence_tolerated(len(epoch_of(draft).members), epoch_of(draft).quorum))
-    say_warnings(out, epoch_warnings(file))
-    say_warnings(out, rule_warnings(file), RULE_WARNINGS_MAX)
+    out.print(
+        *(
+            steps.format_key_line(member.id, key)
+            for member in decode_epoch(draft).members
+            for key in member.keys
+        )
+    )
+    print_epoch_rules(out, summarize_epoch(file, draft), full=True)
+    if any(policy.tables for policy in get_epoch_policies(file, draft).values()):
+        out.print(describe_pooling_availability(len(decode_epoch(draft).members), decode_epoch(draft).quorum))
+    print_coalition_warnings(out, check_epoch_policies(file))
+    print_coalition_warnings(out, lint_epoch_rules(file), RULE_WARNINGS_MAX)
 
 
 @dataclass
@@ -257,60 +285,62 @@ class _InviterClient:
     code: InvitationCode
     has_answered: bool = False
 
-    def until(self, stage: str, request: InviteeRequest) -> InviterResponse:
+    def wait_for_stage(self, stage: str, request: InviteeRequest) -> InviterResponse:
         """Repeat a request until the invitation is at a stage.
 
         Raises:
             Refused: the invitation has ended, or the node is not reached at first.
         """
-        with work("Connecting to the inviter", as_json=self.at.as_json) as shown:
-            return trio.run(self._until, stage, request, shown)
+        with show_progress("Connecting to the inviter", as_json=self.at.as_json) as shown:
+            return trio.run(self._poll_until_stage, stage, request, shown)
 
-    def end(self, request: InviteeRequest) -> None:
+    def send_final_status(self, request: InviteeRequest) -> None:
         """Tell the inviter the end, if its node answers. Otherwise the invitation expires there."""
         with suppress(RequestRefusedError, ConfigError):
-            trio.run(replace(self, has_answered=False)._until, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
+            trio.run(replace(self, has_answered=False)._poll_until_stage, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
 
-    async def _until(self, stage: str, request: InviteeRequest, shown: ProgressLine) -> InviterResponse:
-        from comity.gossip.libp2p_invitees import visit
+    async def _poll_until_stage(
+        self, stage: str, request: InviteeRequest, shown: ProgressLine
+    ) -> InviterResponse:
+        from comity.gossip.libp2p_invitees import connect_to_inviter
 
         code, began = self.code, trio.current_time()
-        is_warned, proxy = False, connector(self.hand.home.path, self.hand.config())
+        is_warned, proxy = False, build_peer_connector(self.hand.home.path, self.hand.read_config())
         while now() < code.until + (PENDING_S_MAX if request.signature else 0):
             try:
-                async with visit(
-                    seed_of(code.secret), code.host_key, code.addresses, code.via_key, proxy
+                async with connect_to_inviter(
+                    derive_transport_seed(code.secret), code.host_key, code.addresses, code.via_key, proxy
                 ) as ask:
                     while True:
                         reply = await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S)
-                        answer = unpacked(reply, InviterResponse)
+                        answer = decode_invitation_message(reply, InviterResponse)
                         self.has_answered = True
                         if stage in ("", answer.stage, _GATHERED if answer.founders.members else ""):
                             return answer
-                        shown.told(f"Waiting for {self._awaited(answer)}")
+                        shown.update(f"Waiting for {self._describe_pending_parties(answer)}")
                         await trio.sleep(min((trio.current_time() - began) / 10, PAUSE_S_MAX))
             except InviteeRequestError as exc:
                 # A newcomer that has signed may be a member soon, so it waits for a node that restarts.
                 is_forgotten = exc.fault is ConnectionFault.TURNED_AWAY and code.via_key is None
                 if not (self.has_answered or (stage and request.signature and not is_forgotten)):
-                    raise _unreachable_error(exc) from exc
+                    raise _build_unreachable_error(exc) from exc
                 if not is_warned:
                     or_file = _OR_FILE if request.signature else ""
-                    warn(
+                    print_warnings(
                         [
                             (
                                 f"The connection failed and will be retried.{or_file}"
-                                f" {_unreachable_error(exc).message}"
+                                f" {_build_unreachable_error(exc).message}"
                             )
                         ],
                         strict=False,
                     )
                 is_warned = True
-                shown.told("Waiting for the inviter's node")
+                shown.update("Waiting for the inviter's node")
                 await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))
-        raise _expired_error(code)
+        raise _build_expired_error(code)
 
-    def _awaited(self, answer: InviterResponse) -> str:
+    def _describe_pending_parties(self, answer: InviterResponse) -> str:
         """Name whom the newcomer waits for. Raise `Refused` if the invitation has ended."""
         match answer.stage:
             case "waiting" if answer.founders.awaited:
@@ -338,7 +368,7 @@ class _InviterClient:
                 )
                 raise RequestRefusedError("invitation_withdrawn", message, hint=_NEW)
             case "expired":
-                raise _expired_error(self.code)
+                raise _build_expired_error(self.code)
             case _:
                 raise ConfigError(
                     "The inviter's node is not compatible with yours. Install the same version of Comity on"
@@ -346,7 +376,7 @@ class _InviterClient:
                 )
 
 
-def _unreachable_error(exc: InviteeRequestError) -> RequestRefusedError:
+def _build_unreachable_error(exc: InviteeRequestError) -> RequestRefusedError:
     reason = {
         ConnectionFault.OTHER_KEY: "The node at the address in the code is not the inviter's node",
         ConnectionFault.TURNED_AWAY: (

@@ -8,25 +8,25 @@ from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comity.node.coalition.personal_column_names import looking_personal
-from comity.node.messages.escaping import named
+from comity.node.coalition.personal_column_names import list_possibly_personal_columns
+from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import LEAST_GROUP
-from comity.protocol.serialization.identifiers import ClassName, Code, has_form
+from comity.protocol.serialization.identifiers import ClassName, Code, matches_type
 
 if TYPE_CHECKING:
     from comity.steps.pooling.proposed_terms import ProposedTable
 
 
-def proposed_tables(
+def generate_table_definitions(
     samples: Sequence[str], persons: Sequence[str], approval: str, encoding: str = ""
 ) -> tuple[str, list[str]]:
     """Check the options and samples. Return the tables in TOML, and sentences on the guesses in them."""
     if not samples and (persons or approval or encoding):
         raise ConfigError("--person, --approval, and --encoding apply only to tables. Add --table FILE.")
-    if approval and not has_form(approval, ClassName):
+    if approval and not matches_type(approval, ClassName):
         raise ConfigError("--approval must be an authority class, such as data-protection-officer.")
-    files = dict(map(_name_and_file, samples))
+    files = dict(map(_parse_table_option, samples))
     if len(files) < len(samples):
         raise ConfigError(
             "Two samples have the same table name. Give each table a unique name, as in --table visits=FILE."
@@ -35,12 +35,12 @@ def proposed_tables(
         raise ConfigError("Pass --person either once for all tables, or once per --table in the same order.")
     text, notes = "", list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
-        table, assumed = _propose_from_sample(name, path, person, encoding)
+        table, assumed = _infer_table_from_sample(name, path, person, encoding)
         notes += [f"{name}: {sentence}" for sentence in assumed]
-        text += _in_toml(name, table, approval)
+        text += _format_table_toml(name, table, approval)
         if not person:
             guess = (
-                f"{named(table.person)} identifies a person"
+                f"{quote_if_needed(table.person)} identifies a person"
                 if table.person
                 else "every row represents a different person"
             )
@@ -49,11 +49,13 @@ def proposed_tables(
                 " --person COLUMN."
             )
         if table.left_out:
-            columns = ", ".join(f"{named(column)} ({reason})" for column, reason in table.left_out.items())
+            columns = ", ".join(
+                f"{quote_if_needed(column)} ({reason})" for column, reason in table.left_out.items()
+            )
             notes.append(f"{name}: The table definition omits {columns}.")
         if table.unlisted:
             notes.append(
-                f"{name}: The allowed values for {', '.join(map(named, table.unlisted))} were not added to"
+                f"{name}: The allowed values for {', '.join(map(quote_if_needed, table.unlisted))} were not added to"
                 " the table definition and will not be validated, because at least one value is shared by"
                 f" fewer than {LEAST_GROUP} people in the sample. Agree on the values with all sites, or"
                 " list them in the table definition."
@@ -61,11 +63,11 @@ def proposed_tables(
     return text, notes
 
 
-def _name_and_file(sample: str) -> tuple[str, Path]:
+def _parse_table_option(sample: str) -> tuple[str, Path]:
     name, _, file = sample.partition("=")
     if not file or Path(sample).exists():
         name, file = re.sub("[ -]+", "_", Path(sample).name.partition(".")[0].lower()), sample
-    if not has_form(name, Code):
+    if not matches_type(name, Code):
         raise ConfigError(
             f"--table {sample}: A table name must start with a letter and contain only lowercase letters (a"
             " to z), digits, and underscores. Set the name explicitly, as in --table visits=FILE."
@@ -73,20 +75,22 @@ def _name_and_file(sample: str) -> tuple[str, Path]:
     return name, Path(file).expanduser()
 
 
-def _propose_from_sample(
+def _infer_table_from_sample(
     name: str, path: Path, person: str, encoding: str
 ) -> tuple[ProposedTable, list[str]]:
     try:
-        from comity.steps.pooling.offered_files import assumed_encoding, read_offered
+        from comity.steps.pooling.offered_files import describe_assumed_encoding, read_offered_file
         from comity.steps.pooling.proposed_terms import propose_table
     except ModuleNotFoundError as exc:
         raise ConfigError(
             f"--table requires the {exc.name} package. Install Comity with the `tables` and `duckdb` extras."
         ) from exc
-    sample = read_offered(path, encoding)
+    sample = read_offered_file(path, encoding)
     try:
         table = propose_table(
-            sample, person, dict.fromkeys(looking_personal(name, sample.column_names), "personal")
+            sample,
+            person,
+            dict.fromkeys(list_possibly_personal_columns(name, sample.column_names), "personal"),
         )
     except ConfigError as exc:
         raise ConfigError(f"{path}: {exc}") from exc
@@ -95,11 +99,11 @@ def _propose_from_sample(
             f"{path}: None of the columns can be used as a key or a measure. Provide a sample with more"
             " rows, or define [[tables]] in a policy file and pass it with --policy."
         )
-    return table, assumed_encoding(sample)
+    return table, describe_assumed_encoding(sample)
 
 
-def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
-    from comity.protocol.serialization.toml_values import quote
+def _format_table_toml(name: str, table: ProposedTable, approval: str) -> str:
+    from comity.protocol.serialization.toml_values import quote_toml_string
 
     settings = {"name": name, "person": table.person, "approval": approval}
     lines = [
@@ -107,11 +111,11 @@ def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
         "# Generated from a sample. Pooled queries can group and filter by keys, and sum measures.",
         "[[tables]]",
     ]
-    lines += (f"{key} = {quote(value)}" for key, value in settings.items() if value)
+    lines += (f"{key} = {quote_toml_string(value)}" for key, value in settings.items() if value)
     for role, columns in (("keys", table.keys), ("measures", table.measures)):
         lines += ["", f"[tables.{role}]"]
         lines += (
-            f"{column if has_form(column, Code) else quote(column)} = {entry}"
+            f"{column if matches_type(column, Code) else quote_toml_string(column)} = {entry}"
             for column, entry in columns.items()
         )
     return "\n".join([*lines, ""])

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import show_lines
 
-app = new_app("config", "Validate a node's configuration.")
+app = create_command_group("config", "Validate a node's configuration.")
 
 
-@command(app, "check", "comity config check", "comity config check --home NODE_DIR")
+@register_command(app, "check", "comity config check", "comity config check --home NODE_DIR")
 def check(at: CommonOptions) -> None:
     """Validate the settings, keys, tokens, card.toml, and coalition file that a node needs to start.
 
@@ -17,10 +17,10 @@ def check(at: CommonOptions) -> None:
     closest valid name for a misspelled setting. If single sign-on is configured, the command also contacts
     the identity provider.
     """
-    from comity.node.maintenance.config_check import check_home
+    from comity.node.maintenance.config_check import check_node_directory
 
-    hand = at.hand()
-    checked = check_home(hand.home)
+    hand = at.load_signing_context()
+    checked = check_node_directory(hand.home)
     value = {
         "home": str(hand.home.path),
         "node": checked.config.node,

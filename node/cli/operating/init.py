@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.rule_proposals import DagsterOption, propose_rules, say_proposed_rules
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.rules.rule_proposals import DagsterOption, print_proposed_rules, propose_rules
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     ClosedOption,
     CommonOptions,
     NewOrganizationKeyOption,
     PassphraseOption,
-    argument,
-    option,
+    declare_argument,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show
-from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import Console, print_output
+from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, find_local_node_for_code
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from comity.node.node_dir.signing_devices import SigningDevice
     from comity.node.signing.context import SigningContext
 
-app = new_app()
+app = create_command_group()
 
 PORTS: Final = range(14_000, 20_000)
 """The ports of nodes without --listen. They lie below those that systems give to outgoing connections."""
 InitialListenOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "ADDRESS",
         "Address (host:port) on which the node listens for partners. If you pass neither this option nor"
         " --address, the node listens on localhost, using a free port derived from your organization's"
@@ -48,7 +48,7 @@ InitialListenOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "init",
     "comity init clinic-north.example --closed",
@@ -60,7 +60,7 @@ def init(
     at: CommonOptions,
     member: Annotated[
         str | None,
-        argument("DOMAIN", "Your organization's domain. If omitted, you are prompted for it."),
+        declare_argument("DOMAIN", "Your organization's domain. If omitted, you are prompted for it."),
     ] = None,
     dagster: DagsterOption = None,
     closed: ClosedOption = None,
@@ -88,36 +88,36 @@ def init(
     coalitions with partners later.
     """
     from comity.node.coalition.initial_policy import TAXONOMY_FILE
-    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, require_new
-    from comity.node.maintenance.own_address import listen_for
+    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, validate_new_node_directory
+    from comity.node.maintenance.own_address import derive_listen_address
     from comity.node.maintenance.service_unit import write_service_unit
     from comity.node.node_dir.signing_devices import SigningDevice
 
-    hand = at.hand(passphrase_file)
-    home, key = hand.home, None if organization_key is None else hand.place(organization_key)
+    hand = at.load_signing_context(passphrase_file)
+    home, key = hand.home, None if organization_key is None else hand.resolve_key_location(organization_key)
     if home.config.exists():
         raise ConfigError(
             f"{home.path} already contains a node, so nothing was changed. To generate a policy for a"
             " project, run:",
             command=f"comity policy template {RULES_FOLDER} --dagster .",
         )
-    named = member or _ask_for_domain(at)
+    named = member or _prompt_for_domain(at)
     if "." not in named:
         raise ConfigError(
             f"{named} does not look like a domain, because it contains no dot. Use your organization's"
             " domain, such as clinic-north.example. It cannot be changed later."
         )
-    fitting = listen_for(address) if address else _free_address(named)
+    fitting = derive_listen_address(address) if address else _choose_listen_address(named)
     wanted = NodeDirectoryOptions(
         member=named, node="n1", listen=listen or fitting, addresses=tuple(address or ())
     )
-    require_new(home, wanted)
+    validate_new_node_directory(home, wanted)
     if isinstance(key, SigningDevice):
-        key.check()
+        key.check_can_sign()
     base = dagster.parent if dagster is not None and dagster.is_file() else dagster or Path()
     # Rules can be above the project, up to the root of the repository.
-    held = local_node_for(base)
-    folder = Path(os.path.relpath(held.rules)) if held.ruled else base / RULES_FOLDER
+    held = find_local_node_for_code(base)
+    folder = Path(os.path.relpath(held.rules_dir)) if held.ruled else base / RULES_FOLDER
     proposed = propose_rules(folder, dagster, as_json=at.as_json, closed=closed)
     _create_node(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
     value: dict[str, Any] = {
@@ -127,30 +127,30 @@ def init(
         "service": str(write_service_unit(home) or ""),
         **proposed,
     }
-    show(value, at.as_json, lambda out: _say_made(out, value, home, key))
+    print_output(value, at.as_json, lambda out: _print_setup_summary(out, value, home, key))
 
 
-def _ask_for_domain(at: CommonOptions) -> str:
-    if not at.can_ask:
+def _prompt_for_domain(at: CommonOptions) -> str:
+    if not at.is_interactive:
         raise ConfigError(
             "Specify your organization's domain. For example:", command="comity init clinic-north.example"
         )
     return str(typer.prompt("Your organization's domain (for example, clinic-north.example)")).strip()
 
 
-def _free_address(member: str) -> str:
+def _choose_listen_address(member: str) -> str:
     """An address of this machine. The port follows from the name, because the node of another home may not run yet."""
-    from comity.node.dev.coalition_setup import LOOPBACK, free_ports
-    from comity.node.node_dir.address import bind_problem
+    from comity.node.dev.coalition_setup import LOOPBACK, find_free_ports
+    from comity.node.node_dir.address import find_bind_problem
 
     port = PORTS[int.from_bytes(sha256(member.encode(errors="replace"))[:4]) % len(PORTS)]
-    return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
+    return f"{LOOPBACK}:{port if find_bind_problem(LOOPBACK, port) is None else find_free_ports(1)[0]}"
 
 
 def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Path, taxonomy: Path) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
-    from comity.node.maintenance.new_coalition import CoalitionOptions, found_coalition
+    from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition
 
     classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
     # The steps of today keep their purpose when the policy gets another one.
@@ -158,11 +158,11 @@ def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Pat
     classes_held = (classes.classes[0].name,)
     coalition = CoalitionOptions(wanted.member, classes, [source], classes_held, consents=False)
     home = hand.home
-    is_new, folders = home.is_free(), (home.keys, home.tokens, home.path)
+    is_new, folders = home.is_unused(), (home.keys, home.tokens, home.path)
     before = {path for folder in folders for path in folder.glob("*")}
     wanted = replace(wanted, purpose=purpose, require_published_rules=True)
     try:
-        found_coalition(coalition, [(home, wanted)], hand.passphrase)
+        create_coalition(coalition, [(home, wanted)], hand.passphrase)
     except BaseException:
         # A home is whole, or it is missing. Otherwise the next try would find a node there.
         added = {path for folder in folders for path in folder.glob("*")} - before
@@ -171,7 +171,7 @@ def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Pat
         raise
 
 
-def _say_made(
+def _print_setup_summary(
     out: Console, value: dict[str, Any], home: NodeDirectory, key: Path | SigningDevice | None
 ) -> None:
     from comity.node.maintenance.service_unit import SYSTEM_UNITS
@@ -183,7 +183,7 @@ def _say_made(
     )
     if key is None or isinstance(key, Path):
         out.print(
-            f"Back up {key or home.key(ORGANIZATION_KEY)} in a separate location. This key signs on behalf"
+            f"Back up {key or home.get_key_path(ORGANIZATION_KEY)} in a separate location. This key signs on behalf"
             " of your organization."
         )
     else:
@@ -194,17 +194,17 @@ def _say_made(
         f"The policy in {value['policy']} is now active"
         + ("." if value["written"] else ". The existing file was not modified.")
     )
-    say_proposed_rules(out, value)
+    print_proposed_rules(out, value)
     out.print("Changes to the policy take effect only after you publish them:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print("Next, set the path to the node directory. Dagster also needs this variable:")
-        out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")
+        out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
     out.print("Start the node. It will run in the background until you run `comity node stop`:")
     out.print("  comity node start --detach")
     if value["service"]:
         out.print("Alternatively, run it as a systemd service:")
-        out.print(f"  sudo install -m 0644 {word(value['service'])} {SYSTEM_UNITS}/")
+        out.print(f"  sudo install -m 0644 {quote_for_shell(value['service'])} {SYSTEM_UNITS}/")
         out.print("  sudo systemctl enable --now comity-node")
     out.print(
         "For pooled queries, continue with docs/offer.md or docs/pool.md. The remaining steps apply to"
@@ -227,6 +227,6 @@ def _say_made(
         out.print("  comity adopt '*' --file FILE    # FILE is your definitions file")
     for location in locations:
         if location.endswith(".py"):
-            out.print(f"  comity adopt '*' --file {word(os.path.relpath(location))}")
+            out.print(f"  comity adopt '*' --file {quote_for_shell(os.path.relpath(location))}")
         else:
             out.print(f"  comity adopt '*' --module {location}")

@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity import __version__
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     CommonOptions,
     JsonOption,
     NewHomeArgument,
     NewOrganizationKeyOption,
     PassphraseOption,
-    flag,
-    hand_of,
-    option,
+    declare_flag,
+    declare_option,
+    load_signing_context,
 )
-from comity.node.cli.terminal.output import Console, print_json, show, show_lines
+from comity.node.cli.terminal.output import Console, print_json, print_output, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from comity.node.node_dir.node_directory import NodeDirectory
     from comity.node.run import NodeDirectoryContents, NodeReadyInfo, TransportFactory
 
-app = new_app("node", "Create, run, check, and back up a node.")
+app = create_command_group("node", "Create, run, check, and back up a node.")
 
 
 AddressesOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "ADDRESS",
         "Address that other nodes use to reach this node, if different from the listen address. Can be"
         " repeated. Pass `none` to make only outbound connections, without opening a port.",
@@ -46,7 +46,7 @@ AddressesOption = Annotated[
 ]
 PartnersAddressOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "HOST:PORT",
         "Address that partners use to reach the node. The node listens on that port on all interfaces. Can"
         " be repeated. Pass `none` to make only outbound connections, without opening a port. The setting"
@@ -55,11 +55,11 @@ PartnersAddressOption = Annotated[
 ]
 ListenOption = Annotated[
     str | None,
-    option("ADDRESS", "Address to listen on, if different from the one implied by --address."),
+    declare_option("ADDRESS", "Address to listen on, if different from the one implied by --address."),
 ]
 DetachOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--detach",
         "Run the node in the background and return once it is ready. Logs are written to logs/node.log in"
         " the node directory unless you pass --log-file.",
@@ -67,7 +67,7 @@ DetachOption = Annotated[
 ]
 NamespacesOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "DOMAIN",
         "An additional domain that your organization can use as the prefix of its asset names. Can be"
         " repeated.",
@@ -75,7 +75,7 @@ NamespacesOption = Annotated[
 ]
 LogFileOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Append logs to this file instead of writing them to standard error. The file can be rotated"
         " while the node is running.",
@@ -84,7 +84,7 @@ LogFileOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "init",
     "comity node init --member clinic-north.example ~/.comity",
@@ -94,13 +94,14 @@ LogFileOption = Annotated[
 )
 def init(
     member: Annotated[
-        str, option("DOMAIN", "Your organization's domain in lowercase, such as clinic-north.example.")
+        str,
+        declare_option("DOMAIN", "Your organization's domain in lowercase, such as clinic-north.example."),
     ],
     home: NewHomeArgument = None,
-    node: Annotated[str, option("NAME", "Name of the node within your organization.")] = "n1",
+    node: Annotated[str, declare_option("NAME", "Name of the node within your organization.")] = "n1",
     listen: Annotated[
         str | None,
-        option(
+        declare_option(
             "ADDRESS",
             "Address (host:port) on which the node listens for other nodes. Defaults to 127.0.0.1:4001.",
         ),
@@ -109,12 +110,14 @@ def init(
     namespace: NamespacesOption = None,
     organization_key: NewOrganizationKeyOption = None,
     encrypt: Annotated[
-        bool, flag("--encrypt", "Encrypt the new organization key with a passphrase.")
+        bool, declare_flag("--encrypt", "Encrypt the new organization key with a passphrase.")
     ] = False,
-    purpose: Annotated[str, option("NAME", "Default purpose for steps that do not specify one.")] = "",
+    purpose: Annotated[
+        str, declare_option("NAME", "Default purpose for steps that do not specify one.")
+    ] = "",
     observe: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--observe",
             "Put all assets in audit mode, so that they run without enforcement until you run `comity"
             " audit-mode end`.",
@@ -129,10 +132,10 @@ def init(
     never needs this key, so move the key out of the node directory once you have used it to sign the node's
     certificate.
     """
-    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
+    from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
     from comity.node.maintenance.own_address import NONE
 
-    hand = hand_of(home, passphrase_file)
+    hand = load_signing_context(home, passphrase_file)
     wanted = NodeDirectoryOptions(
         member=member,
         node=node,
@@ -144,7 +147,7 @@ def init(
         encrypt=encrypt,
         observe=observe,
     )
-    card, notes = make_home(hand.home, wanted, hand.passphrase)
+    card, notes = create_node_directory(hand.home, wanted, hand.passphrase)
     if "." not in card.member:
         notes.append(
             f"{card.member} does not look like a domain, because it contains no dot. Organizations are"
@@ -161,14 +164,14 @@ def init(
         "notes": notes,
     }
 
-    show(value, as_json, lambda out: _say_made(out, hand.home, card, notes))
+    print_output(value, as_json, lambda out: _print_init_summary(out, hand.home, card, notes))
 
 
-def _say_made(out: Console, home: NodeDirectory, card: Card, notes: list[str]) -> None:
+def _print_init_summary(out: Console, home: NodeDirectory, card: Card, notes: list[str]) -> None:
     out.print(f"Created the node directory {home.path} for {card.node}.")
     out.print(f"  Public card:  {home.card}")
     out.print(
-        f"  Settings:     {home.config} (validate changes with `comity config check --home {home.word}`)"
+        f"  Settings:     {home.config} (validate changes with `comity config check --home {home.quoted_path}`)"
     )
     for note in notes:
         out.print(f"  Note: {note}")
@@ -179,12 +182,12 @@ def _say_made(out: Console, home: NodeDirectory, card: Card, notes: list[str]) -
     out.print("Alternatively, collect the other members' card files and create the coalition yourself:")
     out.print("  comity policy template site/")
     out.print(
-        f"  comity coalition new --home {home.word} --name NAME --card {home.card} --card OTHER.toml"
+        f"  comity coalition new --home {home.quoted_path} --name NAME --card {home.card} --card OTHER.toml"
         " --taxonomy site/taxonomy.toml --policy site/policy.toml"
     )
 
 
-@command(
+@register_command(
     app,
     "start",
     "comity node start --detach",
@@ -197,7 +200,7 @@ def start(
     log_file: LogFileOption = None,
     until_eof: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--until-eof",
             "Stop the node when standard input is closed. Use this when the node is started by a parent"
             " process that might be killed.",
@@ -216,49 +219,49 @@ def start(
     `log_format` setting). They never contain record bodies, tokens, or keys. To see which members the node
     can reach, run `comity node status`.
     """
-    place = at.hand().home
+    place = at.load_signing_context().home
     if detach:
         options = [f"--address={host}" for host in address or ()]
         options += [f"--listen={listen}"] if listen else []
         options += ["--until-eof"] if until_eof else []
-        _detach(place, log_file, options, as_json=at.as_json)
+        _start_in_background(place, log_file, options, as_json=at.as_json)
         return
-    _claim_home(place, address or [], listen)
-    from comity.node.dev.lifeline import end_with_input
-    from comity.node.node_dir.tokens import make_tokens
+    _save_addresses_and_lock(place, address or [], listen)
+    from comity.node.dev.lifeline import exit_when_stdin_closes
+    from comity.node.node_dir.tokens import create_missing_tokens
 
     if until_eof:
-        end_with_input()
+        exit_when_stdin_closes()
     if place.tokens.is_dir():
         # Make tokens that are missing. Programs that had a copy read the new one.
-        make_tokens(place)
-    _begin_log(place, log_file)
+        create_missing_tokens(place)
+    _start_logging(place, log_file)
     # These imports take seconds on a busy machine, so the log has begun before.
     import trio
 
-    from comity.node.run import read_home_contents, run_node
+    from comity.node.run import read_node_directory, run_node
     from comity.node.telemetry.systemd import SystemdNotifier
 
-    contents = read_home_contents(place)
-    readiness = SystemdNotifier.of_environment(os.environ)
+    contents = read_node_directory(place)
+    readiness = SystemdNotifier.from_environment(os.environ)
 
-    def ready(readiness: NodeReadyInfo) -> None:
+    def on_ready(readiness: NodeReadyInfo) -> None:
         # The objects of the start stay, so Python need look for garbage only among later ones.
         gc.freeze()
         gc.set_threshold(20_000, 20, 20)
         # The log says the same. A full disk or a closed pipe behind the output does not end the node.
         with suppress(OSError):
-            _say_ready(_ready_value(readiness), as_json=at.as_json)
+            _print_ready_message(_build_ready_message(readiness), as_json=at.as_json)
 
     try:
-        transport = transport_for(contents)
-        trio.run(partial(run_node, contents, ready=ready, make_transport=transport, readiness=readiness))
+        transport = select_transport_factory(contents)
+        trio.run(partial(run_node, contents, ready=on_ready, make_transport=transport, readiness=readiness))
     except KeyboardInterrupt:
         # The interrupt came before the node was ready.
         raise typer.Exit(130) from None
 
 
-@command(app, "stop", "comity node stop", "comity node stop --home NODE_DIR --json")
+@register_command(app, "stop", "comity node stop", "comity node stop --home NODE_DIR --json")
 def stop(at: CommonOptions) -> None:
     """Stop the node and wait for it to exit.
 
@@ -267,14 +270,16 @@ def stop(at: CommonOptions) -> None:
     """
     from comity.node.cli.operating.node_detach_and_stop import stop_node
 
-    hand = at.hand()
-    hand.require_made()
+    hand = at.load_signing_context()
+    hand.require_node_directory()
     was_running = stop_node(hand.home)
     sentence = f"The node in {hand.home.path} {'has stopped' if was_running else 'is not running'}."
     show_lines({"home": str(hand.home.path), "stopped": was_running}, at.as_json, sentence)
 
 
-def _detach(home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
+def _start_in_background(
+    home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool
+) -> None:
     from comity.node.cli.operating.node_detach_and_stop import start_detached
     from comity.node.node_dir.config import read_config
 
@@ -282,12 +287,12 @@ def _detach(home: NodeDirectory, log_file: Path | None, options: list[str], *, a
     home.require_private()
     read_config(home.config)
     log = (log_file or home.logs / "node.log").absolute()
-    _say_ready(start_detached(home, log, options, as_json=as_json), as_json=as_json)
+    _print_ready_message(start_detached(home, log, options, as_json=as_json), as_json=as_json)
     if not as_json:
         Console().print(f"Logs are written to {log}.")
 
 
-def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
+def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(ready)
     else:
@@ -296,9 +301,9 @@ def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
         print(f"{ready['node']} is ready: {where}, local API at {ready['socket']}", flush=True)  # noqa: T201
 
 
-def _claim_home(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
+def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
     """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
-    from comity.node.os_utils.process_lock import hold_process_lock
+    from comity.node.os_utils.process_lock import acquire_process_lock
 
     if not home.config.exists():
         return
@@ -306,22 +311,22 @@ def _claim_home(home: NodeDirectory, addresses: list[str], listen: str | None) -
         from comity.node.maintenance.own_address import set_address
 
         set_address(home, addresses, listen)
-    hold_process_lock(home.process_lock)
+    acquire_process_lock(home.process_lock)
 
 
-def transport_for(contents: NodeDirectoryContents) -> TransportFactory:
+def select_transport_factory(contents: NodeDirectoryContents) -> TransportFactory:
     """Return what connects a node with other members: libp2p. A coalition of one also works without that package."""
     from comity.gossip.no_peers import NullTransport
-    from comity.node.run import libp2p_transport
+    from comity.node.run import create_libp2p_transport
 
     files = [part.file for part in (contents, *contents.further) if not part.is_past]
-    is_alone = all(len(file.in_force) == 1 for file in files)
+    is_alone = all(len(file.current_members) == 1 for file in files)
     if is_alone and importlib.util.find_spec("libp2p") is None:
         return lambda _house, _handler: NullTransport()
-    return libp2p_transport
+    return create_libp2p_transport
 
 
-def _begin_log(home: NodeDirectory, file: Path | None) -> None:
+def _start_logging(home: NodeDirectory, file: Path | None) -> None:
     """Send the log to a file, or to the error output, and write its first line. From now on, it may be rotated.
 
     Raises:
@@ -331,7 +336,7 @@ def _begin_log(home: NodeDirectory, file: Path | None) -> None:
 
     from comity.node.node_dir.config import read_config
     from comity.node.telemetry.log_lines import LogFileHandler, configure_log
-    from comity.node.telemetry.signals import outlast_signals
+    from comity.node.telemetry.signals import ignore_log_rotation_signals
 
     home.require_private()
     config = read_config(home.config)
@@ -340,12 +345,12 @@ def _begin_log(home: NodeDirectory, file: Path | None) -> None:
     except OSError as exc:
         raise ConfigError(f"Cannot write to the log file {file}: {exc.strerror}") from exc
     configure_log(config.log_level, to, config.log_format)
-    outlast_signals()
+    ignore_log_rotation_signals()
     log = structlog.get_logger("comity.node")
     log.info("node_starting", home=str(home.path.absolute()), version=__version__)
 
 
-def _ready_value(readiness: NodeReadyInfo) -> dict[str, object]:
+def _build_ready_message(readiness: NodeReadyInfo) -> dict[str, object]:
     return {
         "ready": True,
         "address": readiness.addresses[0] if readiness.addresses else "",

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.authority.key import renewed_value, say_renewed
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.formatting import short, when
+from comity.node.cli.authority.key import convert_key_renewal_to_json, print_key_renewal
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import require_confirmation
+from comity.node.cli.terminal.formatting import format_time, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
@@ -20,26 +20,26 @@ from comity.node.cli.terminal.options import (
     NodeDaysOption,
     OrganizationKeyOption,
     PassphraseOption,
-    argument,
-    flag,
-    hand_of,
+    declare_argument,
+    declare_flag,
+    load_signing_context,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines
-from comity.node.cli.terminal.progress import work
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import Console, print_output, show_lines
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.node.maintenance.restores import RestoreReport
     from comity.node.signing.context import SigningContext
 
-app = new_app()
+app = create_command_group()
 
 MIB: Final = 1_048_576
 
 
-@command(
+@register_command(
     app,
     "backup",
     "comity node backup comity-2026-01-31.backup",
@@ -47,11 +47,11 @@ MIB: Final = 1_048_576
 )
 def backup(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "Path of the backup file to write.")],
+    file: Annotated[Path, declare_argument("FILE", "Path of the backup file to write.")],
     force: ForceOption = False,
     new_secret: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--new-secret",
             "Generate a new secret for sealing future asset versions. Existing secrets are retained.",
         ),
@@ -68,10 +68,10 @@ def backup(
     """
     from comity.node.maintenance.backup import write_backup
 
-    hand = at.hand()
-    hand.require_made()
-    with work("creating a backup", as_json=at.as_json) as shown:
-        manifest = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.told)
+    hand = at.load_signing_context()
+    hand.require_node_directory()
+    with show_progress("creating a backup", as_json=at.as_json) as shown:
+        manifest = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.update)
     size = file.stat().st_size
     value = {
         "file": str(file),
@@ -84,27 +84,27 @@ def backup(
     show_lines(
         value,
         at.as_json,
-        f"Wrote {file}, a backup of {manifest.node} as of {when(manifest.made)} ({size / MIB:.1f} MiB).",
+        f"Wrote {file}, a backup of {manifest.node} as of {format_time(manifest.made)} ({size / MIB:.1f} MiB).",
         "The backup does not include signing keys. To restore it, you will also need the organization key:",
         f"  comity node restore {file} NODE_DIR --organization-key FILE",
     )
 
 
-@command(
+@register_command(
     app,
     "restore",
     "comity node restore comity.backup NODE_DIR --organization-key /media/stick/organization.pem",
     "comity node restore --confirm --home NODE_DIR",
 )
 def restore(
-    file: Annotated[Path | None, argument("FILE", "The backup file to restore.")] = None,
+    file: Annotated[Path | None, declare_argument("FILE", "The backup file to restore.")] = None,
     place: NewHomeArgument = None,
     days: NodeDaysOption = 365,
     organization_key: OrganizationKeyOption = None,
     passphrase_file: PassphraseOption = None,
     confirm: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--confirm",
             "After a restore, show the credentials, row filter lists, and shared assets that the node"
             " paused as a precaution, and reactivate them.",
@@ -138,30 +138,30 @@ def restore(
         raise ConfigError(
             "The node directory was specified twice. Use either the NODE_DIR argument or --home."
         )
-    hand = hand_of(place or home, passphrase_file)
+    hand = load_signing_context(place or home, passphrase_file)
     if confirm:
-        _confirm(hand, as_json=as_json)
+        _confirm_restore(hand, as_json=as_json)
     elif file is None:
         raise ConfigError(
             "Specify the backup file to restore:",
             command="comity node restore FILE NODE_DIR --organization-key FILE",
         )
     else:
-        _restore(hand, file, organization_key, days=days, as_json=as_json)
+        _restore_from_backup(hand, file, organization_key, days=days, as_json=as_json)
 
 
-def _restore(
+def _restore_from_backup(
     hand: SigningContext, file: Path, organization_key: str | None, *, days: int, as_json: bool
 ) -> None:
-    from comity.node.coalition.epoch_signing import epoch_of
-    from comity.node.coalition.memberships import memberships
-    from comity.node.maintenance.backup import restoring, unpack_backup
-    from comity.node.maintenance.key_renewal import renew
-    from comity.node.maintenance.restores import after_restore, note_restore
-    from comity.node.node_dir.remembered_devices import remember
-    from comity.node.node_dir.restore_history import confirm_command
+    from comity.node.coalition.epoch_signing import decode_epoch
+    from comity.node.coalition.memberships import list_memberships
+    from comity.node.maintenance.backup import stage_restore, unpack_backup
+    from comity.node.maintenance.key_renewal import renew_node_keys
+    from comity.node.maintenance.restores import build_restore_report, record_restore
+    from comity.node.node_dir.remembered_devices import remember_device
+    from comity.node.node_dir.restore_history import format_confirm_command
     from comity.node.node_dir.signing_devices import SigningDevice
-    from comity.node.node_dir.tokens import make_tokens
+    from comity.node.node_dir.tokens import create_missing_tokens
     from comity.node.signing.context import SigningContext
 
     if not organization_key:
@@ -169,29 +169,33 @@ def _restore(
             "The organization key is required to certify the restored node, and backups do not include it."
             " Specify it with --organization-key FILE."
         )
-    key = hand.place(organization_key)
+    key = hand.resolve_key_location(organization_key)
     if isinstance(key, SigningDevice):
-        key.check()
-    with work("restoring", as_json=as_json) as shown, restoring(hand.home) as new_home:
-        manifest = unpack_backup(file, new_home, shown.told)
-        make_tokens(new_home)
-        renewed = renew(SigningContext(new_home, hand.passphrase), key, days=days)
+        key.check_can_sign()
+    with show_progress("restoring", as_json=as_json) as shown, stage_restore(hand.home) as new_home:
+        manifest = unpack_backup(file, new_home, shown.update)
+        create_missing_tokens(new_home)
+        renewed = renew_node_keys(SigningContext(new_home, hand.passphrase), key, days=days)
         if isinstance(key, SigningDevice):
-            remember(new_home, key, hand.home)
-        note_restore(new_home, manifest.made)
-        aftermath = after_restore(new_home)
-    value = {"home": str(hand.home.path), "node": manifest.node, "made": manifest.made} | renewed_value(
-        renewed
-    )
+            remember_device(new_home, key, hand.home)
+        record_restore(new_home, manifest.made)
+        aftermath = build_restore_report(new_home)
+    value = {
+        "home": str(hand.home.path),
+        "node": manifest.node,
+        "made": manifest.made,
+    } | convert_key_renewal_to_json(renewed)
     value |= asdict(aftermath)
-    has_ballots = all(epoch_of(entry.file.epochs[-1]).ballot_keys for entry in memberships(hand.home))
+    has_ballots = all(
+        decode_epoch(entry.file.epochs[-1]).ballot_keys for entry in list_memberships(hand.home)
+    )
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         out.print(
-            f"Restored {manifest.node} to {hand.home.path} as of {when(manifest.made)}, with a new node key."
+            f"Restored {manifest.node} to {hand.home.path} as of {format_time(manifest.made)}, with a new node key."
         )
-        say_renewed(out, hand, renewed)
-        _say_after_restore(out, hand, aftermath)
+        print_key_renewal(out, hand, renewed)
+        _print_paused_items(out, hand, aftermath)
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(
@@ -199,31 +203,31 @@ def _restore(
                 " different draft of the same configuration version (epoch)."
             )
         out.print("Then check and start the restored node:")
-        out.print(f"  comity node doctor --home {hand.home.word}")
-        out.print(f"  comity node start --home {hand.home.word}")
+        out.print(f"  comity node doctor --home {hand.home.quoted_path}")
+        out.print(f"  comity node start --home {hand.home.quoted_path}")
         out.print(
             "Reapply the changes made since the backup. Then confirm the lists, credentials, shares,"
             " copies, and keys that are on hold:"
         )
-        out.print(f"  {confirm_command(hand.home)}")
+        out.print(f"  {format_confirm_command(hand.home)}")
 
-    show(value, as_json, say)
+    print_output(value, as_json, print_result)
 
 
-def _confirm(hand: SigningContext, *, as_json: bool) -> None:
-    from comity.node.maintenance.restores import after_restore, confirm
+def _confirm_restore(hand: SigningContext, *, as_json: bool) -> None:
+    from comity.node.maintenance.restores import build_restore_report, confirm_restore
 
-    hand.require_made()
-    aftermath = after_restore(hand.home)
+    hand.require_node_directory()
+    aftermath = build_restore_report(hand.home)
     if not as_json:
-        _say_after_restore(Console(), hand, aftermath)
+        _print_paused_items(Console(), hand, aftermath)
         if (aftermath.lists or aftermath.credentials) and sys.stdin.isatty():
-            require_yes(
+            require_confirmation(
                 "Are all of these lists up to date, and should all of these credentials be reactivated?"
             )
         if aftermath.shares and sys.stdin.isatty():
-            require_yes("Allow these partners to fetch these assets again?")
-    is_new = confirm(hand.home)
+            require_confirmation("Allow these partners to fetch these assets again?")
+    is_new = confirm_restore(hand.home)
     line = "Nothing in this node directory is waiting for confirmation."
     if is_new and (aftermath.lists or aftermath.credentials):
         line = "Confirmed. The lists and credentials that were on hold are active again."
@@ -236,8 +240,8 @@ def _confirm(hand: SigningContext, *, as_json: bool) -> None:
     show_lines(value, as_json, line)
 
 
-def _say_after_restore(out: Console, hand: SigningContext, aftermath: RestoreReport) -> None:
-    from comity.node.maintenance.restores import revocation_command
+def _print_paused_items(out: Console, hand: SigningContext, aftermath: RestoreReport) -> None:
+    from comity.node.maintenance.restores import format_revocation_command
 
     for sentence in aftermath.undone:
         out.print(sentence)
@@ -247,22 +251,22 @@ def _say_after_restore(out: Console, hand: SigningContext, aftermath: RestoreRep
             " it:"
         )
     for asset in aftermath.lists:
-        out.print(f"  {assets_as_written(asset)}")
+        out.print(f"  {unescape_asset_names(asset)}")
     if aftermath.credentials:
         out.print(
             "These credentials may have been revoked or suspended since the backup. Each is on hold until"
             " you reissue or confirm it:"
         )
     for credential in aftermath.credentials:
-        out.print(f"  {short(credential.credential)} for {credential.subject} in {credential.coalition}")
+        out.print(f"  {shorten_id(credential.credential)} for {credential.subject} in {credential.coalition}")
     if aftermath.shares:
         out.print(
             "These shares were restored from the backup but may have been stopped since then. They are on"
             " hold until you confirm them:"
         )
     for share in aftermath.shares:
-        name = AssetName.of_id(share.asset).written_path
-        stop = f"comity share {word(name)} --stop --home {hand.home.word}"
+        name = AssetName.from_id(share.asset).unescaped_path
+        stop = f"comity share {quote_for_shell(name)} --stop --home {hand.home.quoted_path}"
         out.print(
             f"  {name}, shared with {', '.join(share.to)}. To stop sharing, run this while the node is"
             " running:",
@@ -274,4 +278,6 @@ def _say_after_restore(out: Console, hand: SigningContext, aftermath: RestoreRep
             " to record that again:"
         )
     for credential in aftermath.taken_back:
-        out.print(f"  {credential.subject} ({credential.state}): {revocation_command(hand.home, credential)}")
+        out.print(
+            f"  {credential.subject} ({credential.state}): {format_revocation_command(hand.home, credential)}"
+        )

@@ -17,12 +17,12 @@ from typing import Any, Final
 
 import typer
 
-from comity.node.cli.terminal.errors import fail
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.terminal.errors import exit_with_error
+from comity.node.cli.terminal.output import print_warnings
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.process_lock import has_process, listening_process
+from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.protocol.errors import ConfigError
 
 LOOK_EVERY_S: Final = 0.05
@@ -53,12 +53,12 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
                 start_new_session=True,
             )
         try:
-            line = _await_json_line(process, output.fileno())
+            line = _wait_for_json_line(process, output.fileno())
         except BaseException:
             process.terminate()
             raise
     if line.get("ready"):
-        warn(logout_warnings(), strict=False)
+        print_warnings(get_logout_warnings(), strict=False)
         return line | {"pid": process.pid, "log": str(log)}
     status = process.wait()
     if "error" not in line:
@@ -69,12 +69,12 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
     error = line["error"]
     refusal = RequestRefusedError(error["code"], error["message"], hint=error["hint"])
     try:
-        fail(refusal, as_json=as_json)
+        exit_with_error(refusal, as_json=as_json)
     except typer.Exit:
         raise typer.Exit(status) from None
 
 
-def logout_warnings(root: Path = Path("/")) -> list[str]:
+def get_logout_warnings(root: Path = Path("/")) -> list[str]:
     """A warning if systemd's logind is set to end this user's processes at logout; otherwise empty."""
     folders = [root / top / "systemd" for top in ("usr/lib", "usr/local/lib", "run", "etc")]
     drop_ins = {file.name: file for folder in folders for file in folder.glob("logind.conf.d/*.conf")}
@@ -105,7 +105,7 @@ def logout_warnings(root: Path = Path("/")) -> list[str]:
     return [warning] if kills else []
 
 
-def _await_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
+def _wait_for_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
     """Wait for the first JSON object that a process prints; empty if the process ends without one."""
     while True:
         has_ended = process.poll() is not None
@@ -127,7 +127,7 @@ def stop_node(home: NodeDirectory) -> bool:
         NodeUnreachableError: the node still runs after `STOP_S`.
     """
     deadline, was_running, pid = time.monotonic() + STOP_S, False, None
-    while has_process(home.path):
+    while is_node_process_running(home.path):
         was_running = True
         if time.monotonic() > deadline:
             cure = (
@@ -140,14 +140,14 @@ def stop_node(home: NodeDirectory) -> bool:
                 hint=(f"Check the node's log. {cure}"),
             )
         if pid is None:
-            pid = _signal_listener(home)
+            pid = _terminate_listening_process(home)
         time.sleep(LOOK_EVERY_S)
     return was_running
 
 
-def _signal_listener(home: NodeDirectory) -> int | None:
+def _terminate_listening_process(home: NodeDirectory) -> int | None:
     """Send SIGTERM to the node, and return its process id; None while it starts or ends."""
-    pid = listening_process(home.socket)
+    pid = find_listening_pid(home.socket)
     if pid is None:
         return None
     if pid <= 0:

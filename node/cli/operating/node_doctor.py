@@ -8,42 +8,42 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.invocation import VerbatimText, local_home
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.invocation import VerbatimText, find_local_node_directory
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import Console, print_output
 from comity.node.clock import SystemClock
 
 if TYPE_CHECKING:
     from comity.node.maintenance.doctor_findings import DoctorFinding
 
-app = new_app()
+app = create_command_group()
 
 _MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "ERROR    ", "not tried": "skipped  "}
 
 
-@command(app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json")
+@register_command(app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json")
 def doctor(at: CommonOptions) -> None:
     """Diagnose problems with a node and its directory, and suggest commands to fix them.
 
     This command does not change anything. If the node is not running, checks that require it are reported as
     skipped. Exits with status 1 if any check finds an error. Warnings alone do not affect the exit status.
     """
-    from comity.node.maintenance.doctor import examine
-    from comity.node.node_dir.node_directory import find_home
+    from comity.node.maintenance.doctor import run_doctor
+    from comity.node.node_dir.node_directory import find_node_directory
 
-    place = find_home(local_home(at.home) or at.home, os.environ)
-    findings = examine(place, SystemClock(), os.environ)
+    place = find_node_directory(find_local_node_directory(at.home) or at.home, os.environ)
+    findings = run_doctor(place, SystemClock(), os.environ)
     wrong = any(finding.verdict == "wrong" for finding in findings)
     value = {"home": str(place.path), "sound": not wrong, "checks": [asdict(finding) for finding in findings]}
-    show(value, at.as_json, lambda out: _say(out, findings))
+    print_output(value, at.as_json, lambda out: _print_findings(out, findings))
     if wrong:
         raise typer.Exit(NEGATIVE)
 
 
-def _say(out: Console, findings: list[DoctorFinding]) -> None:
+def _print_findings(out: Console, findings: list[DoctorFinding]) -> None:
     for finding in findings:
         about = f" {finding.about}:" if finding.about else ""
         out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
@@ -51,7 +51,7 @@ def _say(out: Console, findings: list[DoctorFinding]) -> None:
             out.print(VerbatimText(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]
     errors, warnings = (
-        counted(verdicts.count("wrong"), "error"),
-        counted(verdicts.count("warning"), "warning"),
+        format_count(verdicts.count("wrong"), "error"),
+        format_count(verdicts.count("warning"), "warning"),
     )
     out.print(f"{errors}, {warnings}, {verdicts.count('not tried')} skipped.")

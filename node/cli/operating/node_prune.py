@@ -8,16 +8,21 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.formatting import counted, when
-from comity.node.cli.terminal.options import CommonOptions, flag, number, option
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import require_confirmation
+from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+)
 from comity.node.cli.terminal.output import Console, show_lines
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
-app = new_app()
+app = create_command_group()
 
 DAYS_MIN: Final = 30
 """An undecided intent is asked for during a week, and a permit is used within an hour."""
@@ -25,7 +30,7 @@ MIB: Final = 1_048_576
 ASSETS_SHOWN: Final = 5
 OutOfDateOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "STORE",
         "Instead of pruning records, delete data that became out of date when a person withdrew consent."
         " Pass the directory or DuckDB file that contains the data.",
@@ -33,7 +38,7 @@ OutOfDateOption = Annotated[
 ]
 SnapshotsOption = Annotated[
     str,
-    option(
+    declare_option(
         "TABLE",
         "Delete old snapshots of this Delta table (a directory or URL) or Iceberg table, instead of"
         " pruning records.",
@@ -41,7 +46,7 @@ SnapshotsOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "prune",
     "comity node prune --older-than 365",
@@ -53,19 +58,23 @@ def prune(
     at: CommonOptions,
     older_than: Annotated[
         int | None,
-        number(
+        declare_number_option(
             DAYS_MIN, 36_500, "Remove decisions older than this many days.", "--older-than", metavar="DAYS"
         ),
     ] = None,
     out_of_date: OutOfDateOption = None,
     snapshots: SnapshotsOption = "",
-    asset: Annotated[str, option("ASSET", "With --snapshots, the asset that is stored in the table.")] = "",
+    asset: Annotated[
+        str, declare_option("ASSET", "With --snapshots, the asset that is stored in the table.")
+    ] = "",
     catalog: Annotated[
         str,
-        option("NAME", "With --snapshots, the name of the Iceberg catalog in your PyIceberg configuration."),
+        declare_option(
+            "NAME", "With --snapshots, the name of the Iceberg catalog in your PyIceberg configuration."
+        ),
     ] = "",
     yes: Annotated[
-        bool, flag("--yes", "Remove the records or files without prompting for confirmation.")
+        bool, declare_flag("--yes", "Remove the records or files without prompting for confirmation.")
     ] = False,
 ) -> None:
     """Remove old decision records, out-of-date data, or old table snapshots.
@@ -109,21 +118,21 @@ def prune(
 
         prune_snapshots(at, snapshots, catalog, asset, yes=yes)
     elif out_of_date is not None:
-        from comity.node.cli.operating.node_prune_out_of_date import delete_old_files
+        from comity.node.cli.operating.node_prune_out_of_date import delete_out_of_date_data
 
-        delete_old_files(at, out_of_date, yes=yes)
+        delete_out_of_date_data(at, out_of_date, yes=yes)
     elif older_than is not None:
         _prune_records(at, older_than, yes=yes)
 
 
 def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
-    from comity.node.maintenance.pruning_plan import open_store, plan
+    from comity.node.maintenance.pruning_plan import open_store, plan_pruning
     from comity.node.node_dir.config import read_config
-    from comity.node.offline_signing import prune_stopped
+    from comity.node.offline_signing import prune_stopped_node
     from comity.node.signing.context import now
 
-    home = at.hand().home
-    path = home.store_at(read_config(home.config).store)
+    home = at.load_signing_context().home
+    path = home.resolve_store_path(read_config(home.config).store)
     before = now() - older_than * DAY_S
     with open_store(path) as store:
         if yes and not store.is_free:
@@ -131,8 +140,8 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
                 "Nothing was removed, because the node is running. Stop the node, run this command again,"
                 " and then restart the node."
             )
-        with work("reading the store", as_json=at.as_json) as shown:
-            planned = plan(store, before, shown.told)
+        with show_progress("reading the store", as_json=at.as_json) as shown:
+            planned = plan_pruning(store, before, shown.update)
         value: dict[str, Any] = {
             "before": before,
             "records": planned.records,
@@ -143,8 +152,8 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
             "removed": False,
         }
         if not at.as_json:
-            _say(Console(), value)
-        if not yes and not (at.can_ask and planned.records and store.is_free):
+            _print_prune_plan(Console(), value)
+        if not yes and not (at.is_interactive and planned.records and store.is_free):
             left = (
                 "Nothing was removed. To remove these records,"
                 f" {'add --yes' if store.is_free else 'stop the node first'}."
@@ -153,9 +162,9 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
             show_lines(value, at.as_json, end)
             return
         if not yes:
-            require_yes("Remove these records?")
-        with work("removing records", as_json=at.as_json):
-            compacted = prune_stopped(home, store, planned)
+            require_confirmation("Remove these records?")
+        with show_progress("removing records", as_json=at.as_json):
+            compacted = prune_stopped_node(home, store, planned)
     value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}
     done = "Removed." if planned.records else "There was nothing to remove."
     lines = [f"{done} The store is now {value['store_bytes'] / MIB:.1f} MiB."]
@@ -167,12 +176,12 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
     show_lines(value, at.as_json, *lines)
 
 
-def _say(out: Console, value: dict[str, Any]) -> None:
+def _print_prune_plan(out: Console, value: dict[str, Any]) -> None:
     out.print(
-        f"{counted(value['decisions'], 'decision')} from before {when(value['before'])} can be removed"
-        f" ({counted(value['records'], 'record')}, {value['bytes'] / MIB:.1f} MiB)."
+        f"{format_count(value['decisions'], 'decision')} from before {format_time(value['before'])} can be removed"
+        f" ({format_count(value['records'], 'record')}, {value['bytes'] / MIB:.1f} MiB)."
     )
-    out.print(f"{counted(value['decisions_stay'], 'decision')} from before that time must be retained.")
+    out.print(f"{format_count(value['decisions_stay'], 'decision')} from before that time must be retained.")
     versions = list(value["versions_stay"].items())
     if versions:
         out.print(
@@ -180,6 +189,6 @@ def _say(out: Console, value: dict[str, Any]) -> None:
             " because other versions were derived from them:"
         )
     for asset, count in versions[:ASSETS_SHOWN]:
-        out.print(f"  {asset}: {counted(count, 'version')}")
+        out.print(f"  {asset}: {format_count(count, 'version')}")
     if len(versions) > ASSETS_SHOWN:
-        out.print(f"  and {counted(len(versions) - ASSETS_SHOWN, 'other asset')}")
+        out.print(f"  and {format_count(len(versions) - ASSETS_SHOWN, 'other asset')}")

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from comity.node.cli.terminal.errors import NEGATIVE, require_yes
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.last_step import newest_lineage, same_step
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.last_step import fetch_latest_lineage, rebuild_step_request
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.client import CodedReason, NodeClient, PermittedOutput
 from comity.node.client.column_schemas import ColumnCopy
-from comity.node.messages.reason_text import with_columns_as_written
-from comity.node.signing.step_options import StepOptions, step_form
-from comity.protocol.decision_inputs.column_classes import WITHOUT_CLASS, column_key
+from comity.node.messages.reason_text import restore_column_names
+from comity.node.signing.step_options import StepOptions, build_step_request
+from comity.protocol.decision_inputs.column_classes import WITHOUT_CLASS, compute_column_key
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 from comity.steps.lakes.delta_history import DeltaHistory
-from comity.steps.lakes.history import TableHistory, without_partition_values
+from comity.steps.lakes.history import TableHistory, redact_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.searching import WithheldDataSearch
 from comity.steps.storage.interfaces import LAKE_TABLE
@@ -44,21 +44,26 @@ _RECORD_IT: Final = (
 def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
     """Say what can go, ask, delete it, and search the rest."""
 
-    def opened() -> TableHistory:
+    def open_history() -> TableHistory:
         return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
 
-    versions = newest_lineage(at.hand().reader(), asset)
-    permits = _permits(at, asset, versions)
-    with _library_errors(name), work("reading the table", as_json=at.as_json):
-        history = opened()
-        old, is_recorded = history.old_files(), _is_recorded(history, versions)
-        outside = history.outside()
-    keys = set(map(column_key, _withheld_copies(at.hand().reader(), asset, versions)))
+    versions = fetch_latest_lineage(at.load_signing_context().create_reader_client(), asset)
+    permits = _collect_permitted_outputs(at, asset, versions)
+    with _translate_library_errors(name), show_progress("reading the table", as_json=at.as_json):
+        history = open_history()
+        old, is_recorded = history.find_obsolete_files(), _matches_recorded_version(history, versions)
+        outside = history.find_old_external_files()
+    keys = set(
+        map(
+            compute_column_key,
+            _find_withheld_column_copies(at.load_signing_context().create_reader_client(), asset, versions),
+        )
+    )
     recorded = versions[0]["columns"] if versions else []
     if is_recorded and recorded:
         # The record lacks the columns that were withheld as copies, or by a class of the definition.
-        in_table = {column_key(column_spelled(column)) for column in history.lake.schema.names}
-        keys |= in_table.difference(map(column_key, recorded))
+        in_table = {compute_column_key(escape_column_name(column)) for column in history.lake.schema.names}
+        keys |= in_table.difference(map(compute_column_key, recorded))
     lacking = b"".join(keys).hex()
     permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
     value: dict[str, Any] = {
@@ -71,63 +76,71 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     if not at.as_json:
         tags = "".join(f", the tag {tag}" for tag in history.tags)
         past = (
-            f"{counted(history.snapshots, 'old snapshot')}{tags} and {counted(len(old), 'file')} can be"
+            f"{format_count(history.snapshots, 'old snapshot')}{tags} and {format_count(len(old), 'file')} can be"
             " deleted"
         )
         Console().print(f"In {history.lake.name}, {past if has_past else 'there is nothing to remove'}.")
-    removes = has_past and (yes or at.can_ask)
+    removes = has_past and (yes or at.is_interactive)
     if is_recorded is False:
         removes = False
     # After the expiry, no later run could name such files. Those of other tables have an owner.
-    value["outside"] = [without_partition_values(file) for file in outside if file not in history.shared]
+    value["outside"] = [redact_partition_values(file) for file in outside if file not in history.shared]
     if value["outside"]:
         removes = False
     if removes and not yes:
-        require_yes("Delete them? Earlier versions of the table will no longer be readable.")
-    with _library_errors(name), work("scanning files", as_json=at.as_json) as shown:
+        require_confirmation("Delete them? Earlier versions of the table will no longer be readable.")
+    with _translate_library_errors(name), show_progress("scanning files", as_json=at.as_json) as shown:
         if removes:
-            old, history = history.remove(shown.told), opened()
-        withheld = list(map(column_as_written, _beyond_permit(versions[0]) if versions else ()))
+            old, history = history.prune_snapshots(shown.update), open_history()
+        withheld = list(map(unescape_column_name, _list_forbidden_columns(versions[0]) if versions else ()))
         search = WithheldDataSearch(history, permits, withheld, frozenset(() if removes else old))
-        findings, elsewhere = search.findings(shown.told), [*outside, *history.elsewhere()]
+        findings, elsewhere = (
+            search.scan_files(shown.update),
+            [*outside, *history.describe_unsearched_locations()],
+        )
     codes = {term.code for permitted in permits for term in permitted.obligations}
     value |= {
-        "files": list(map(without_partition_values, old)),
+        "files": list(map(redact_partition_values, old)),
         "removed": removes,
         "searched": len(search.searched),
         "findings": [
-            asdict(finding) | {"file": without_partition_values(finding.file)} for finding in findings
+            asdict(finding) | {"file": redact_partition_values(finding.file)} for finding in findings
         ],
-        "not_searched": list(map(without_partition_values, [*search.not_searched(), *elsewhere])),
+        "not_searched": list(map(redact_partition_values, [*search.list_unsearched_files(), *elsewhere])),
         "not_checked": sorted(codes - {*REPLACEMENTS, WITHOUT_FLAGGED}),
     }
-    show(value, at.as_json, lambda out: _say(out, value, asset, has_past=has_past))
+    print_output(value, at.as_json, lambda out: _print_prune_result(out, value, asset, has_past=has_past))
     if any((findings, elsewhere, is_recorded is False)):
         raise typer.Exit(NEGATIVE)
 
 
-def _beyond_permit(version: LineageVersion) -> list[str]:
+def _list_forbidden_columns(version: LineageVersion) -> list[str]:
     """The columns that a version must not have. Older files may have one that its own step did not return."""
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
 
-def _withheld_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
+def _find_withheld_column_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
     """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
     since = versions[0]["made_at"] if versions else 0
     # An earlier intent may be under a policy that no longer holds.
-    intents = [intent for intent in client.why(slot)["intents"] if intent["intent"]["at"] >= since]
+    intents = [
+        intent for intent in client.get_explanation(slot)["intents"] if intent["intent"]["at"] >= since
+    ]
     copies = {(copy["asset"], copy["column"]) for intent in intents for copy in intent["column_copies"]}
     return [
-        column_spelled(column)
+        escape_column_name(column)
         for owner, column in copies
-        if asset in (owner, AssetName.of_id(owner).path)
-        if any(_withholds(intent, owner, column) for intent in client.why(slot, column)["intents"])
+        if asset in (owner, AssetName.from_id(owner).path)
+        if any(
+            _is_column_withheld(intent, owner, column)
+            for intent in client.get_explanation(slot, column)["intents"]
+        )
     ]
 
 
-def _withholds(intent: ExplainedIntent, asset: str, column: str) -> bool:
+def _is_column_withheld(intent: ExplainedIntent, asset: str, column: str) -> bool:
     if intent["classes_withheld"]:
         return True
     outputs = intent["decision"]["outputs"] if intent["decision"] else ()
@@ -135,30 +148,34 @@ def _withholds(intent: ExplainedIntent, asset: str, column: str) -> bool:
     return any(column not in columns for columns in lists if columns)
 
 
-def _permits(at: CommonOptions, asset: str, versions: list[LineageVersion]) -> list[PermittedOutput]:
+def _collect_permitted_outputs(
+    at: CommonOptions, asset: str, versions: list[LineageVersion]
+) -> list[PermittedOutput]:
     """The permit that the asset would get now, and that of its newest version."""
-    form = step_form(None, StepOptions((asset,)))
+    form = build_step_request(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
-        form = same_step(asset, versions)
+        form = rebuild_step_request(asset, versions)
         # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
         outputs = [replace(output, keeps_rows=True) for output in form.outputs]
         copies = [
             ColumnCopy(copy["asset"], copy["column"], copy["source"], [])
-            for intent in at.hand().reader().why(newest["actuation"])["intents"]
+            for intent in at.load_signing_context()
+            .create_reader_client()
+            .get_explanation(newest["actuation"])["intents"]
             for copy in intent["column_copies"]
         ]
         form = replace(form, outputs=outputs, column_copies=copies)
-    answer = at.hand().bridge().explain(form)
+    answer = at.load_signing_context().create_bridge_client().explain(form)
     permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
     if versions:
         version = versions[0]
         # Without today's classes, only the recorded columns are known to be permitted.
-        columns = [] if permits else [column_as_written(name) for name in version["columns"]]
-        withheld = _beyond_permit(version) if permits else []
-        keys = "".join(column_key(name).hex() for name in withheld)
+        columns = [] if permits else [unescape_column_name(name) for name in version["columns"]]
+        withheld = _list_forbidden_columns(version) if permits else []
+        keys = "".join(compute_column_key(name).hex() for name in withheld)
         terms = [
-            CodedReason(term["code"], with_columns_as_written(term["parameters"]))
+            CodedReason(term["code"], restore_column_names(term["parameters"]))
             for term in version.get("obligations", [])
             if term["code"] != WITHOUT_CLASS
         ]
@@ -171,17 +188,17 @@ def _permits(at: CommonOptions, asset: str, versions: list[LineageVersion]) -> l
     return permits
 
 
-def _is_recorded(history: TableHistory, versions: list[LineageVersion]) -> bool | None:
+def _matches_recorded_version(history: TableHistory, versions: list[LineageVersion]) -> bool | None:
     """Whether the table is the newest version; None if no record hashes the files of the whole table."""
     if not versions or versions[0]["partition"]:
         return None
     if not versions[0]["media_type"].startswith(LAKE_TABLE):
         return None
-    return history.lake.content().digest == versions[0]["digest"]
+    return history.lake.measure_content().digest == versions[0]["digest"]
 
 
 @contextmanager
-def _library_errors(name: str) -> Generator[None]:
+def _translate_library_errors(name: str) -> Generator[None]:
     try:
         yield
     except UnwritableError as exc:
@@ -196,9 +213,9 @@ def _library_errors(name: str) -> Generator[None]:
         ) from None
 
 
-def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> None:
+def _print_prune_result(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> None:
     if value["removed"]:
-        out.print(f"Deleted {counted(len(value['files']), 'file')}.")
+        out.print(f"Deleted {format_count(len(value['files']), 'file')}.")
     elif value["recorded"] is False:
         out.print(
             f"Nothing was deleted, because the table does not match the recorded version of {asset}. First,"
@@ -206,13 +223,13 @@ def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> 
         )
     elif value["outside"]:
         out.print(
-            f"Nothing was deleted, because old snapshots reference {counted(len(value['outside']), 'file')}"
+            f"Nothing was deleted, because old snapshots reference {format_count(len(value['outside']), 'file')}"
             " outside the table's directory. Delete any of those files that no other table needs, and then"
             " prune again. Alternatively, prune the table with its own engine."
         )
     elif has_past:
         out.print("Nothing was deleted. To delete the old snapshots and files, add --yes.")
-    out.print(f"Scanned {counted(value['searched'], 'remaining file')} containing rows or statistics.")
+    out.print(f"Scanned {format_count(value['searched'], 'remaining file')} containing rows or statistics.")
     if not value["findings"]:
         partly = "No withheld data was found in those files, but the scan was incomplete."
         out.print(partly if value["not_searched"] else "No withheld data was found in those files.")
@@ -222,7 +239,7 @@ def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> 
             (finding["file"], ", ".join(finding["columns"]) or "may contain deleted rows")
             for finding in alike
         )
-        table(out, ("CURRENT FILE" if is_current else "FILE", "WITHHELD DATA"), rows, "")
+        print_table(out, ("CURRENT FILE" if is_current else "FILE", "WITHHELD DATA"), rows, "")
         if is_current:
             out.print(f"To rewrite these files: {remedy}", f"Then {_RECORD_IT}, and prune again.")
         else:

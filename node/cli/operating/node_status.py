@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE, fail
-from comity.node.cli.terminal.formatting import counted, short, term, when
-from comity.node.cli.terminal.options import CommonOptions, number
-from comity.node.cli.terminal.output import Console, print_json, show, table
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE, exit_with_error
+from comity.node.cli.terminal.formatting import format_count, format_reason, format_time, shorten_id
+from comity.node.cli.terminal.options import CommonOptions, declare_number_option
+from comity.node.cli.terminal.output import Console, print_json, print_output, print_table
+from comity.node.cli.terminal.progress import show_progress
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
         NodeStatus,
     )
 
-app = new_app()
+app = create_command_group()
 
 POLL_S: Final = 0.2
 WITHIN_S_MAX: Final = 3_600.0
 _PRINTED_APART: Final = ("quorum", "node", "engine", "peer", "log", "coalition")
 
 
-@command(
+@register_command(
     app, "status", "comity node status", "comity node status --until all --within 30 --json", in_each=True
 )
 def status(
@@ -47,7 +47,10 @@ def status(
         ),
     ] = None,
     within: Annotated[
-        float, number(0.0, WITHIN_S_MAX, "With --until, the maximum time to wait.", metavar="SECONDS")
+        float,
+        declare_number_option(
+            0.0, WITHIN_S_MAX, "With --until, the maximum time to wait.", metavar="SECONDS"
+        ),
     ] = 30.0,
 ) -> None:
     """Show the node's status: reachable members, quorum availability, and open intents.
@@ -58,27 +61,37 @@ def status(
     from comity.node.client import NodeError
     from comity.node.core.covered_assets import OUT
 
-    if at.as_json and until is None and not at.coalition and at.hand().home.undecided is not None:
+    if (
+        at.as_json
+        and until is None
+        and not at.coalition
+        and at.load_signing_context().home.undecided is not None
+    ):
         print_json(_fetch_statuses(at))
         return
     try:
-        with work("waiting", as_json=at.as_json) as shown:
-            view = awaited_status(at.hand().reader(), until, within if until is not None else 0.0, shown.told)
+        with show_progress("waiting", as_json=at.as_json) as shown:
+            view = wait_for_status(
+                at.load_signing_context().create_reader_client(),
+                until,
+                within if until is not None else 0.0,
+                shown.update,
+            )
     except NodeError as exc:
         if exc.code == OUT and until is not None:
             # This coalition decides nothing, however well the others do.
-            fail(exc, as_json=at.as_json)
+            exit_with_error(exc, as_json=at.as_json)
         raise
-    is_late = until is not None and not _is_reached(view, until)
+    is_late = until is not None and not _is_wait_condition_met(view, until)
 
-    def say(out: Console) -> None:
-        _say_status(out, view)
+    def print_result(out: Console) -> None:
+        _print_node_status(out, view)
         for coalition in view.get("coalitions_out", ()):
             out.print(f"Coalition {coalition['name']} is unavailable: {coalition['problem']}")
         if until is not None and is_late:
-            _say_late(out, view, until)
+            _print_timeout_advice(out, view, until)
 
-    show(view, at.as_json, say)
+    print_output(view, at.as_json, print_result)
     if is_late:
         raise typer.Exit(NEGATIVE)
 
@@ -86,17 +99,17 @@ def status(
 def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
     """Fetch every coalition's status. An unavailable one is only listed: the node still serves the others."""
     from comity.node.client import NodeError
-    from comity.node.client.coalition_choice import UNKNOWN, label, present
-    from comity.node.coalition.memberships import home_coalitions
+    from comity.node.client.coalition_choice import UNKNOWN, filter_active_coalitions, get_coalition_label
+    from comity.node.coalition.memberships import list_all_coalitions
     from comity.node.core.covered_assets import OUT
 
-    hand = at.hand()
-    client, coalitions = hand.reader(), list(home_coalitions(hand.home).values())
+    hand = at.load_signing_context()
+    client, coalitions = hand.create_reader_client(), list(list_all_coalitions(hand.home).values())
     result: CoalitionStatuses = {"statuses": {}, "unavailable": {}}
-    for entry in present(coalitions):
-        name = label(entry, coalitions)
+    for entry in filter_active_coalitions(coalitions):
+        name = get_coalition_label(entry, coalitions)
         try:
-            result["statuses"][name] = client.within(entry.coalition or entry.name).status()
+            result["statuses"][name] = client.with_coalition(entry.coalition or entry.name).get_status()
         except NodeError as exc:
             # UNKNOWN: the coalition was just joined, and the node has not loaded it yet.
             if exc.code not in (OUT, UNKNOWN):
@@ -105,7 +118,7 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
     return result
 
 
-def awaited_status(
+def wait_for_status(
     client: NodeClient, until: str | None, within_s: float, on_wait: Callable[[str], None] = lambda _: None
 ) -> NodeStatus:
     """Poll the status until it is as wanted, the node is no member, or time is up. `on_wait` gets each reason."""
@@ -116,7 +129,7 @@ def awaited_status(
     while True:
         late = time.monotonic() >= deadline
         try:
-            state = client.status()
+            state = client.get_status()
         except NodeNotRunningError as exc:
             # The user may have started the node a moment ago.
             if late and until is not None and isinstance(exc, NodeStartingError):
@@ -128,9 +141,9 @@ def awaited_status(
                 raise
             on_wait("waiting for the node to start")
         else:
-            if late or until is None or _is_reached(state, until) or not _is_member(state):
+            if late or until is None or _is_wait_condition_met(state, until) or not _is_member(state):
                 return state
-            on_wait(f"waiting: {_wait_reason(state, until)}")
+            on_wait(f"waiting: {_describe_wait_reason(state, until)}")
         time.sleep(POLL_S)
 
 
@@ -138,11 +151,11 @@ def _is_member(status: NodeStatus) -> bool:
     return any(member["self"] for member in status["members"])
 
 
-def _is_set_back(status: NodeStatus) -> bool:
+def _is_disk_reverted(status: NodeStatus) -> bool:
     return (log := status.get("log")) is not None and log["set_back"]
 
 
-def _is_reached(status: NodeStatus, until: str) -> bool:
+def _is_wait_condition_met(status: NodeStatus, until: str) -> bool:
     if not (status["governance_complete"] and status["votes"] and _is_member(status)):
         return False
     if status.get("undecidable"):
@@ -152,40 +165,42 @@ def _is_reached(status: NodeStatus, until: str) -> bool:
     return status["reachable"] == len(status["members"])
 
 
-def _wait_reason(status: NodeStatus, until: str) -> str:
+def _describe_wait_reason(status: NodeStatus, until: str) -> str:
     if not status["governance_complete"]:
         return "the node has not received the taxonomy and policies yet"
-    if _is_set_back(status):
+    if _is_disk_reverted(status):
         return "the node's disk was reverted to an earlier state, so no decisions can be made"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
         return "some members cannot connect to each other, so no decisions can be made"
     wanted = status["quorum"] if until == "quorum" else len(status["members"])
     if status["reachable"] < wanted:
-        return f"{counted(status['reachable'], 'member')} reachable, {wanted} required"
+        return f"{format_count(status['reachable'], 'member')} reachable, {wanted} required"
     if until == "quorum" and not status["quorum_reachable"]:
-        return _votes_missing(status)
+        return _describe_uncounted_votes(status)
     return "the node is still syncing records from other members and cannot vote yet"
 
 
-def _quorum_in_words(status: NodeStatus) -> str:
+def _describe_quorum(status: NodeStatus) -> str:
     if status["quorum_reachable"]:
         return "quorum available"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
         return "no decisions can be made"
-    return "quorum unavailable" if status["reachable"] < status["quorum"] else _votes_missing(status)
+    return (
+        "quorum unavailable" if status["reachable"] < status["quorum"] else _describe_uncounted_votes(status)
+    )
 
 
-def _votes_missing(status: NodeStatus) -> str:
+def _describe_uncounted_votes(status: NodeStatus) -> str:
     """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
     silent = [peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]]
     return f"votes from {', '.join(silent)} are not being counted, so no decisions can be made"
 
 
-def _say_late(out: Console, status: NodeStatus, until: str) -> None:
+def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
     """Say why the node is not as wanted yet, and what to do next."""
     if not _is_member(status):
         return
-    out.print(f"Timed out: {_wait_reason(status, until)}.")
+    out.print(f"Timed out: {_describe_wait_reason(status, until)}.")
     away = [member["member"] for member in status["members"] if not member["connected"]]
     is_in_reach = status["reachable"] >= status["quorum"]
     if is_in_reach and (status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])):
@@ -200,23 +215,23 @@ def _say_late(out: Console, status: NodeStatus, until: str) -> None:
         )
 
 
-def _why_no_vote(others: int) -> str:
+def _explain_not_voting(others: int) -> str:
     """Say why a member's node does not vote yet. `others` are the members whose records it needs."""
     if not others:
         return "The node has just started and will begin voting in a few seconds."
     return (
-        f"The node cannot vote until it has synced records from {counted(others, 'other member')}. It will"
+        f"The node cannot vote until it has synced records from {format_count(others, 'other member')}. It will"
         " not vote on requests made before it started."
     )
 
 
-def _say_obstacles(out: Console, status: NodeStatus) -> None:
+def _print_voting_blockers(out: Console, status: NodeStatus) -> None:
     if status.get("undecidable"):
         out.print(f"No decisions can be made: {status['undecidable']}")
     for sentence in status.get("meeting", ()):
         out.print(f"Connections: {sentence}")
-    if not status["votes"] and not _is_set_back(status):
-        out.print(_why_no_vote(status["quorum"] - 1))
+    if not status["votes"] and not _is_disk_reverted(status):
+        out.print(_explain_not_voting(status["quorum"] - 1))
     if not status["governance_complete"]:
         out.print("The node has not received the taxonomy or policies yet, so it cannot evaluate any steps.")
     if not status["engine_accepted"]:
@@ -226,14 +241,14 @@ def _say_obstacles(out: Console, status: NodeStatus) -> None:
         )
 
 
-def _how_reached(member: MemberStatus) -> str:
+def _describe_reachability(member: MemberStatus) -> str:
     if relay := member.get("relay"):
         return f"via {relay}"
     return "this node" if member["self"] else "yes" if member["connected"] else "no"
 
 
-def _say_status(out: Console, status: NodeStatus) -> None:
-    out.print(f"{status['node']} has been running since {when(status['started'])}")
+def _print_node_status(out: Console, status: NodeStatus) -> None:
+    out.print(f"{status['node']} has been running since {format_time(status['started'])}")
     if not _is_member(status):
         out.print(
             f"{status['member']} is not a member of {status['coalition_name']} in epoch {status['epoch']}."
@@ -244,18 +259,18 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         return
     out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
     out.print(
-        f"{status['reachable']} of {counted(len(status['members']), 'member')} reachable"
-        f" ({status['quorum']} required for a quorum): {_quorum_in_words(status)}."
+        f"{status['reachable']} of {format_count(len(status['members']), 'member')} reachable"
+        f" ({status['quorum']} required for a quorum): {_describe_quorum(status)}."
     )
-    _say_obstacles(out, status)
-    table(
+    _print_voting_blockers(out, status)
+    print_table(
         out,
         ("MEMBER", "REACHABLE", "SINCE", "VERSION"),
         (
             (
                 member["member"],
-                _how_reached(member),
-                when(member["since"]) if member["since"] else "not seen since this node started",
+                _describe_reachability(member),
+                format_time(member["since"]) if member["since"] else "not seen since this node started",
                 # A node that was not restarted since the upgrade may not say it.
                 ", ".join(member.get("versions", ())) or "unknown",
             )
@@ -280,9 +295,9 @@ def _say_status(out: Console, status: NodeStatus) -> None:
             if member["cure"]:
                 out.print(f"  {member['cure']}")
         if member["misbehaviour"]["count"]:
-            _say_misbehaviour(out, member["member"], member["misbehaviour"], counted=member["counted"])
+            _print_misbehavior(out, member["member"], member["misbehaviour"], counted=member["counted"])
     for name, proofs in status["misbehaviour_of_others"].items():
-        _say_misbehaviour(out, name, proofs, counted=True)
+        _print_misbehavior(out, name, proofs, counted=True)
     # The lines above have the problems of members and votes.
     for problem in (
         problem for problem in status.get("problems", ()) if problem["check"] not in _PRINTED_APART
@@ -291,26 +306,26 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         if problem["command"]:
             out.print(f"  {problem['command']}")
     if log := status.get("log"):
-        _say_log(out, log)
+        _print_log_status(out, log)
     listed = ", ".join(f"{count} {standing}" for standing, count in status["intents"].items())
     out.print(f"Your organization's intents: {listed or 'none'}.")
     for waits in status["waiting"]:
-        needs = " and ".join(term(need) for need in waits["needs"])
+        needs = " and ".join(format_reason(need) for need in waits["needs"])
         out.print(
-            f"  {short(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
+            f"  {shorten_id(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
             + (f"; requires {needs}" if needs else "")
         )
     if status["waiting"]:
         out.print("Run `comity waiting` to see why these intents are waiting and what to do.")
 
 
-def _say_log(out: Console, log: LogStatus) -> None:
+def _print_log_status(out: Console, log: LogStatus) -> None:
     out.print(f"Log: {log['summary']}")
     if failing := [f"{row['witness']} ({row['problem']})" for row in log["witnesses"] if row["problem"]]:
         out.print(f"Witnesses that are not cosigning the log: {', '.join(failing)}.")
 
 
-def _say_misbehaviour(out: Console, member: str, misbehaviour: MemberMisbehavior, *, counted: bool) -> None:
+def _print_misbehavior(out: Console, member: str, misbehaviour: MemberMisbehavior, *, counted: bool) -> None:
     proofs = misbehaviour["proofs"]
     rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
     held = (
@@ -325,7 +340,7 @@ def _say_misbehaviour(out: Console, member: str, misbehaviour: MemberMisbehavior
     out.print(f"{member} has signed contradictory records ({rules}). {held}.")
     if "two_histories" in misbehaviour:
         out.print(f"{misbehaviour['two_histories'].removesuffix('.')}.")
-    first = short(proofs[0]["id"])
+    first = shorten_id(proofs[0]["id"])
     out.print(
         "To export a proof that anyone can verify, run:",
         f"  comity lineage export {first} --out proof.bundle",

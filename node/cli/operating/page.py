@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import CommonOptions, flag
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import CommonOptions, declare_flag
 from comity.node.cli.terminal.output import show_lines
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "page", "comity page", "comity page --read-only", "comity page --home NODE_DIR")
+@register_command(app, "page", "comity page", "comity page --read-only", "comity page --home NODE_DIR")
 def page(
     at: CommonOptions,
     look_only: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--read-only",
             "Grant read-only access, so that the browser cannot submit signed records.",
             former="--look-only",
@@ -34,8 +34,8 @@ def page(
     Logging in does not allow anyone to sign records. Approvers use their own private keys, in the browser, to
     sign approvals.
     """
-    hand = at.hand()
-    link = (hand.reader() if look_only else hand.operator()).page_link()
+    hand = at.load_signing_context()
+    link = (hand.create_reader_client() if look_only else hand.create_operator_client()).create_web_ui_link()
     does = (
         "The session is read-only"
         if link["role"] == "reader"

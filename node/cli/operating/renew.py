@@ -5,21 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import SigningOptions, argument, flag, option
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import SigningOptions, declare_argument, declare_flag, declare_option
 from comity.protocol.errors import ConfigError
 
-app = new_app()
+app = create_command_group()
 
 
-@command(
+@register_command(
     app, "renew", "comity renew", "comity renew officer/1 visits --yes", "comity renew --let-expire etl-1"
 )
 def renew(
     at: SigningOptions,
     names: Annotated[
         list[str] | None,
-        argument(
+        declare_argument(
             "[NAME]...",
             "Names or IDs of additional items to renew, as shown by `comity renew --check`. Pass `all` to"
             " renew every listed item.",
@@ -27,7 +27,7 @@ def renew(
     ] = None,
     let_end: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--let-expire",
             "Silence expiration warnings for the specified items instead of renewing them.",
             former="--let-end",
@@ -35,16 +35,18 @@ def renew(
     ] = False,
     key: Annotated[
         Path | None,
-        option("FILE", "Private key of the delegator, reviewer, or approver who signed the item.", "--key"),
+        declare_option(
+            "FILE", "Private key of the delegator, reviewer, or approver who signed the item.", "--key"
+        ),
     ] = None,
     check: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--check",
             "List items without renewing them. Exits with status 1 if any item has expired or expires soon.",
         ),
     ] = False,
-    yes: Annotated[bool, flag("--yes", "Do not prompt for confirmation.")] = False,
+    yes: Annotated[bool, declare_flag("--yes", "Do not prompt for confirmation.")] = False,
 ) -> None:
     """Renew certificates, credentials, and consents that have expired or will expire within 30 days.
 
@@ -55,7 +57,7 @@ def renew(
 
     To renew a delegation, a code review, or a person's approval, pass the key that signed it with --key.
     """
-    from comity.node.cli.operating.renew_workflow import renew_endings
+    from comity.node.cli.operating.renew_workflow import renew_expiring_items
 
     if check and (yes or let_end or names):
         raise ConfigError(
@@ -66,4 +68,4 @@ def renew(
             "--let-expire requires the ID or name of at least one item. To list expiring items, run:",
             command="comity renew --check",
         )
-    renew_endings(at, names or [], key, lets_end=let_end, check=check, yes=yes)
+    renew_expiring_items(at, names or [], key, lets_end=let_end, check=check, yes=yes)

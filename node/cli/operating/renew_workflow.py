@@ -12,20 +12,20 @@ from typing import Any, Final, Literal
 import typer
 
 from comity.attestation.authority.authoring import SigningIdentity
-from comity.node.cli.terminal.errors import NEGATIVE, require_yes
-from comity.node.cli.terminal.formatting import counted, minute
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
+from comity.node.cli.terminal.formatting import format_count, format_time_to_minute
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, show, table, warn
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
 from comity.node.client import NodeError, NodeNotRunningError
 from comity.node.client.expiry_schemas import RENEWAL_S, ExpiringItem
-from comity.node.coalition.expiry_messages import renewal_command
+from comity.node.coalition.expiry_messages import format_renewal_command
 from comity.node.maintenance import expiry_renewal
-from comity.node.maintenance.key_renewal import author_in
-from comity.node.messages.escaping import word
-from comity.node.node_dir.expiry_dismissals import note_let_end
+from comity.node.maintenance.key_renewal import get_coalition_identity
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.node_dir.expiry_dismissals import add_expiry_dismissals
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.signing.context import SigningContext, is_id, is_prefix, now
-from comity.node.signing.counterparts import hands_of
+from comity.node.signing.context import SigningContext, is_record_id, is_record_id_prefix, now
+from comity.node.signing.counterparts import list_coalition_contexts
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 from comity.protocol.serialization.envelope import SignedRecord
 
@@ -51,54 +51,63 @@ class _RenewalRow:
         return self.ending.is_noticed and self.ending.is_due(now(), RENEWAL_S)
 
 
-def renew_endings(
+def renew_expiring_items(
     at: SigningOptions, names: Sequence[str], key: Path | None, *, lets_end: bool, check: bool, yes: bool
 ) -> None:
-    hand = at.hand()
-    hand.require_made()
-    known, is_running, failures = _all_endings(hand, [hand] if at.coalition else hands_of(hand))
-    warn(failures, strict=False)
-    for row in (row for name in names for row in _named(known, name)):
+    hand = at.load_signing_context()
+    hand.require_node_directory()
+    known, is_running, failures = _fetch_expiring_items(
+        hand, [hand] if at.coalition else list_coalition_contexts(hand)
+    )
+    print_warnings(failures, strict=False)
+    for row in (row for name in names for row in _find_rows_by_name(known, name)):
         row.action = "let end" if lets_end else "renew"
     for row in known:
         if not lets_end and row.is_due and row.ending.is_default:
             row.action = "renew"
     rows = [row for row in known if row.is_due or row.action != "none"]
     chosen = [row for row in rows if row.action != "none"]
-    may_act = not check and (yes or at.can_ask)
+    may_act = not check and (yes or at.is_interactive)
     if not at.as_json:
-        _say_plan(Console(), rows, known)
+        _print_renewal_plan(Console(), rows, known)
     if chosen and may_act and not yes:
-        things = counted(len(chosen), "item")
-        require_yes(
+        things = format_count(len(chosen), "item")
+        require_confirmation(
             f"Let {things} expire without further warnings?"
             if lets_end
             else f"Renew {things} with the same terms?"
         )
     if may_act and lets_end:
-        note_let_end(hand.home, (row.ending.id for row in chosen))
+        add_expiry_dismissals(hand.home, (row.ending.id for row in chosen))
         for row in chosen:
             row.is_done = True
     elif may_act:
-        _renew(at, chosen, key, is_running=is_running)
-    value = {"endings": list(map(_plain, rows)), "running": is_running, "warnings": failures}
-    show(value, at.as_json, lambda out: _say_result(out, rows, has_acted=may_act, is_running=is_running))
+        _renew_rows(at, chosen, key, is_running=is_running)
+    value = {"endings": list(map(_convert_row_to_dict, rows)), "running": is_running, "warnings": failures}
+    print_output(
+        value,
+        at.as_json,
+        lambda out: _print_renewal_results(out, rows, has_acted=may_act, is_running=is_running),
+    )
     if failures or (rows if check else not all(row.is_done for row in chosen)):
         raise typer.Exit(NEGATIVE)
 
 
-def _all_endings(
+def _fetch_expiring_items(
     hand: SigningContext, hands: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
     """The endings in some coalitions, whether the node runs, and a sentence for each coalition that gave none."""
     rows, failures = list[_RenewalRow](), list[str]()
-    hand.await_start()
+    hand.wait_for_node_startup()
     for within in hands:
-        name = within.coalition().name
+        name = within.read_coalition_file().name
         try:
-            rows += (_RenewalRow(within, name, ending) for ending in within.reader().endings())
+            rows += (
+                _RenewalRow(within, name, ending)
+                for ending in within.create_reader_client().list_expiring_items()
+            )
         except NodeNotRunningError:
-            return _of_stopped_node(hand.home, hands)
+            return _read_items_from_stopped_node(hand.home, hands)
         except NodeError as exc:
             failures.append(
                 f"Could not get the expiring items in {name} from the node. Restart the node and try again."
@@ -107,29 +116,36 @@ def _all_endings(
     return rows, True, failures
 
 
-def _of_stopped_node(
+def _read_items_from_stopped_node(
     home: NodeDirectory, hands: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
-    from comity.node.coalition.expiring_items import own_endings
-    from comity.node.offline_signing import stopped_node
+    from comity.node.coalition.expiring_items import list_expiring_items
+    from comity.node.offline_signing import open_stopped_node
 
     rows, failures = list[_RenewalRow](), list[str]()
-    with stopped_node(home) as opened:
+    with open_stopped_node(home) as opened:
         cores = {core.coalition: core for core in opened.values()}
         for within in hands:
-            core, name = cores.get(within.coalition_id()), within.coalition().name
+            core, name = cores.get(within.read_coalition_id()), within.read_coalition_file().name
             if core is None:
                 failures.append(f"Could not open coalition {name}. Run `comity node doctor` to find out why.")
             else:
-                rows += (_RenewalRow(within, name, ending) for ending in own_endings(core, for_renewal=True))
+                rows += (
+                    _RenewalRow(within, name, ending)
+                    for ending in list_expiring_items(core, for_renewal=True)
+                )
     return rows, False, failures
 
 
-def _named(known: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
+def _find_rows_by_name(known: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
     """The rows with an id or a name. A name means the things that are due, if any of them is."""
     if name == ALL:
         return [row for row in known if row.is_due]
-    by_id = [row for row in known if (is_prefix(name) or is_id(name)) and row.ending.id.startswith(name)]
+    by_id = [
+        row
+        for row in known
+        if (is_record_id_prefix(name) or is_record_id(name)) and row.ending.id.startswith(name)
+    ]
     by_name = [
         row
         for row in known
@@ -150,7 +166,9 @@ def _named(known: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
     return rows
 
 
-def _renew(at: SigningOptions, rows: Sequence[_RenewalRow], key: Path | None, *, is_running: bool) -> None:
+def _renew_rows(
+    at: SigningOptions, rows: Sequence[_RenewalRow], key: Path | None, *, is_running: bool
+) -> None:
     by_hand = defaultdict[SigningContext, list[_RenewalRow]](list)
     for row in rows:
         row.problem = row.ending.obstacle
@@ -159,25 +177,27 @@ def _renew(at: SigningOptions, rows: Sequence[_RenewalRow], key: Path | None, *,
     signed: list[tuple[SigningContext, list[tuple[ExpiringItem, SignedRecord, int]]]] = []
     author: SigningIdentity | None = None
     for hand, own in by_hand.items():
-        author = author or hand.organization(at.organization_key, hand.coalition_id())
-        with _noting_problem(own):
-            within = author_in(author, hand, at.organization_key)
-            signed.append((hand, expiry_renewal.signed_successors(hand, within, [row.ending for row in own])))
+        author = author or hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+        with _record_error_on_rows(own):
+            within = get_coalition_identity(author, hand, at.organization_key)
+            signed.append((hand, expiry_renewal.sign_renewals(hand, within, [row.ending for row in own])))
     # Nothing is written before the last signature: the key may be in a device that fails.
     for hand, successors in signed:
-        with _noting_problem(by_hand[hand]):
-            expiry_renewal.deliver(hand, [record for _, record, _ in successors], is_running=is_running)
+        with _record_error_on_rows(by_hand[hand]):
+            expiry_renewal.deliver_renewals(
+                hand, [record for _, record, _ in successors], is_running=is_running
+            )
             for ending, record, until in successors:
                 row = next(row for row in by_hand[hand] if row.ending is ending)
                 row.is_done, row.successor, row.until = True, record.id.hex(), until
     for row in (row for row in rows if not row.is_done and not row.problem):
-        with _noting_problem([row]):
-            _renew_without_organization(row, key, is_running=is_running)
+        with _record_error_on_rows([row]):
+            _renew_without_organization_key(row, key, is_running=is_running)
 
 
-def _renew_without_organization(row: _RenewalRow, key: Path | None, *, is_running: bool) -> None:
+def _renew_without_organization_key(row: _RenewalRow, key: Path | None, *, is_running: bool) -> None:
     if row.ending.kind == "token":
-        row.until = expiry_renewal.renew_token(row.hand, row.ending)
+        row.until = expiry_renewal.renew_worker_token(row.hand, row.ending)
     elif not is_running:
         raise ConfigError("The node must be running to renew this item. Start the node and try again.")
     elif row.ending.kind == "offer":
@@ -191,7 +211,7 @@ def _renew_without_organization(row: _RenewalRow, key: Path | None, *, is_runnin
 
 
 @contextmanager
-def _noting_problem(rows: Sequence[_RenewalRow]) -> Generator[None]:
+def _record_error_on_rows(rows: Sequence[_RenewalRow]) -> Generator[None]:
     """Note an error as the problem of some rows. A failure of the device ends the command."""
     try:
         yield
@@ -202,7 +222,7 @@ def _noting_problem(rows: Sequence[_RenewalRow]) -> Generator[None]:
             row.problem = str(exc)
 
 
-def _plain(row: _RenewalRow) -> dict[str, Any]:
+def _convert_row_to_dict(row: _RenewalRow) -> dict[str, Any]:
     ending = row.ending
     named = {
         "id": ending.id,
@@ -215,12 +235,14 @@ def _plain(row: _RenewalRow) -> dict[str, Any]:
     return named | {"action": row.action} | done | {"problem": row.problem or ending.obstacle}
 
 
-def _say_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_RenewalRow]) -> None:
+def _print_renewal_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_RenewalRow]) -> None:
     later = min(
         (row.ending for row in known if row.ending.is_noticed), key=lambda ending: ending.ends, default=None
     )
     upcoming = (
-        f" The next item to expire is {later.what}, on {minute(later.ends)}." if later is not None else ""
+        f" The next item to expire is {later.what}, on {format_time_to_minute(later.ends)}."
+        if later is not None
+        else ""
     )
     lines = (
         (
@@ -228,12 +250,12 @@ def _say_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_Renewa
             row.ending.kind,
             row.ending.name,
             row.coalition if row.ending.coalition else "-",
-            f"{'expired ' if row.ending.ends <= now() else ''}{minute(row.ending.ends)}",
+            f"{'expired ' if row.ending.ends <= now() else ''}{format_time_to_minute(row.ending.ends)}",
             _ACTION_LABELS[row.action],
         )
         for row in rows
     )
-    table(
+    print_table(
         out,
         ("ID", "KIND", "NAME", "COALITION", "EXPIRES", "ACTION"),
         lines,
@@ -247,7 +269,9 @@ def _say_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_Renewa
         )
 
 
-def _say_result(out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, is_running: bool) -> None:
+def _print_renewal_results(
+    out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, is_running: bool
+) -> None:
     for row in sorted(rows, key=lambda row: not row.is_done):
         ending = row.ending
         what = f"{ending.what} in {row.coalition}" if ending.coalition else ending.what
@@ -258,13 +282,13 @@ def _say_result(out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, i
             )
         elif row.is_done:
             successor = f" Its new ID is {row.successor[:16]}." if ending.kind == "credential" else ""
-            out.print(f"Renewed {what} until {minute(row.until)}.{successor}")
+            out.print(f"Renewed {what} until {format_time_to_minute(row.until)}.{successor}")
         elif problem := row.problem or ending.obstacle:
             out.print(f"Could not renew {what}: {problem}")
         elif row.action == "none":
             out.print(
                 f"To renew {what}, run:",
-                f"  {renewal_command(replace(ending, is_default=False), row.hand.home)}",
+                f"  {format_renewal_command(replace(ending, is_default=False), row.hand.home)}",
             )
     if any(row.problem or (row.action == "none" and not row.ending.is_default) for row in rows):
         out.print("If an item is no longer needed, you can let it expire:", "  comity renew --let-expire ID")
@@ -273,5 +297,5 @@ def _say_result(out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, i
     if not is_running and any(row.is_done for row in rows):
         out.print(
             "The node is not running. To start it, run:",
-            f"  comity node start --detach --home {word(rows[0].hand.home.path)}",
+            f"  comity node start --detach --home {quote_for_shell(rows[0].hand.home.path)}",
         )

@@ -7,24 +7,33 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import when
-from comity.node.cli.terminal.options import CommonOptions, JsonOption, argument, flag, number, option
-from comity.node.cli.terminal.output import show_lines, show_rows, warn
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_time
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    JsonOption,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import print_warnings, show_lines, show_rows
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
 
-app = new_app("worker", "Manage tokens that let workers run governed steps on other hosts or as other users.")
+app = create_command_group(
+    "worker", "Manage tokens that let workers run governed steps on other hosts or as other users."
+)
 
 
-NameArgument = Annotated[str, argument("NAME", "Name of the worker, such as etl-1.")]
+NameArgument = Annotated[str, declare_argument("NAME", "Name of the worker, such as etl-1.")]
 AssetsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PATTERN",
         "Assets that the worker can materialize, such as `partner_export`, 'reports/**' (everything under"
         " reports), or '**' (all assets). Can be repeated.",
@@ -32,7 +41,7 @@ AssetsOption = Annotated[
 ]
 AgentOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--agent",
         "Issue a token for an AI agent. The token works only with `comity mcp`, and the credential issued"
         " for the agent's key determines what the agent may do.",
@@ -40,11 +49,13 @@ AgentOption = Annotated[
 ]
 VariablesFileOption = Annotated[
     Path | None,
-    option("FILE", "Write the environment variables to this file, which is readable only by you.", "--out"),
+    declare_option(
+        "FILE", "Write the environment variables to this file, which is readable only by you.", "--out"
+    ),
 ]
 
 
-@command(
+@register_command(
     app,
     "issue",
     "comity worker issue etl-1 --asset 'reports/**' --asset released --out worker.env",
@@ -58,14 +69,14 @@ def issue(
     agent: AgentOption = False,
     realm: Annotated[
         str,
-        option(
+        declare_option(
             "ENV",
             "Environment that the worker runs in: production or preview/NAME.",
             "--environment",
             "--realm",
         ),
     ] = "production",
-    days: Annotated[int, number(1, 3_650, "Number of days until the token expires.")] = 90,
+    days: Annotated[int, declare_number_option(1, 3_650, "Number of days until the token expires.")] = 90,
     out: VariablesFileOption = None,
 ) -> None:
     """Issue a worker token and print the three environment variables needed to connect to this node.
@@ -74,15 +85,15 @@ def issue(
     is shown only once. To accept workers, the node must have `listen` set in the `workers` section of
     node.toml.
     """
-    from comity.node.node_dir.address import bind_problem, host_and_port
+    from comity.node.node_dir.address import find_bind_problem, split_host_port
     from comity.node.node_dir.config import read_config
     from comity.node.node_dir.private_files import write_file
-    from comity.node.node_dir.worker_certificates import names_of, trusted_by_workers
-    from comity.node.node_dir.worker_tokens import issue as issue_token
+    from comity.node.node_dir.worker_certificates import encode_worker_ca_certificate, list_server_hostnames
+    from comity.node.node_dir.worker_tokens import issue_worker_token as issue_token
 
     if bool(asset) == agent:
         raise ConfigError("Specify either --asset PATTERN (to run steps) or --agent (to use `comity mcp`).")
-    hand = at.hand()
+    hand = at.load_signing_context()
     home = hand.home
     config = read_config(home.config)
     if not config.workers_listen:
@@ -92,20 +103,20 @@ def issue(
         )
     if out is not None and out.exists():
         raise ConfigError(f"{out} already exists. Delete it, or specify a different file.")
-    assets, warnings = _patterns(hand, asset or [])
+    assets, warnings = _resolve_asset_patterns(hand, asset or [])
     now = int(time.time())
     ends = now + days * DAY_S
-    ca = trusted_by_workers(home, config, now)
-    host = names_of(config)[0]
+    ca = encode_worker_ca_certificate(home, config, now)
+    host = list_server_hostnames(config)[0]
     variables = {
-        "COMITY_NODE": f"https://{f'[{host}]' if ':' in host else host}:{host_and_port(config.workers_listen)[1]}",
+        "COMITY_NODE": f"https://{f'[{host}]' if ':' in host else host}:{split_host_port(config.workers_listen)[1]}",
         "COMITY_TOKEN": issue_token(home, name, assets, realm, now, ends),
         "COMITY_CA": ca,
     }
 
     bounds = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
     lines = [
-        f"# Worker {name} of {config.member}. Scope: {bounds}. Expires {when(ends)}.",
+        f"# Worker {name} of {config.member}. Scope: {bounds}. Expires {format_time(ends)}.",
         *(f"{variable}={value}" for variable, value in variables.items()),
     ]
     value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": variables}
@@ -113,41 +124,46 @@ def issue(
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
         lines = [f"Wrote the variables for worker {name} to {out}. The token is not stored anywhere else."]
-    if bind_problem(*host_and_port(config.workers_listen)) is None:
+    if find_bind_problem(*split_host_port(config.workers_listen)) is None:
         # Standard output may be the file of the variables, so the line is a comment there.
         idle = f"The node is not listening on {config.workers_listen} yet. Start or restart the node."
         lines.append(idle if out is not None else f"# {idle}")
     show_lines(value, at.as_json, *lines)
 
 
-def _patterns(hand: SigningContext, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
+def _resolve_asset_patterns(hand: SigningContext, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
     """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
-    from comity.node.signing.known_names import known_names
+    from comity.node.signing.known_names import load_known_names
 
-    whole = partial(whole_pattern, member=hand.config().member, domains=hand.domains(), of_everybody=True)
-    assets, known = tuple(dict.fromkeys(map(whole, typed))), known_names(hand)
-    warnings = known.asset_warnings(assets) if known is not None else []
-    warn(warnings, strict=False)
+    whole = partial(
+        qualify_asset_pattern,
+        member=hand.read_config().member,
+        domains=hand.read_member_domains(),
+        of_everybody=True,
+    )
+    assets, known = tuple(dict.fromkeys(map(whole, typed))), load_known_names(hand)
+    warnings = known.list_asset_warnings(assets) if known is not None else []
+    print_warnings(warnings, strict=False)
     return assets, warnings
 
 
-@command(app, "check", "comity worker check")
+@register_command(app, "check", "comity worker check")
 def check(*, as_json: JsonOption = False) -> None:
     """Check that this worker can connect to its node using COMITY_NODE, COMITY_TOKEN, and COMITY_CA.
 
     The command verifies the node's certificate and checks that the node accepts the token. It does not run a
     step.
     """
-    from comity.node.client import NodeClient, worker_access
+    from comity.node.client import NodeClient, read_worker_access
     from comity.node.client.connections import NODE_VARIABLE
 
-    access = worker_access()
+    access = read_worker_access()
     if access is None:
         raise ConfigError(
             f"{NODE_VARIABLE} is not set. Run this command on the worker, with the environment variables"
             " printed by `comity worker issue`."
         )
-    member = NodeClient.of_worker(access).governed_assets().member
+    member = NodeClient.from_worker_access(access).get_governed_assets().member
     show_lines(
         {"node": access.node, "member": member},
         as_json,
@@ -155,7 +171,7 @@ def check(*, as_json: JsonOption = False) -> None:
     )
 
 
-@command(app, "list", "comity worker list", "comity worker list --json")
+@register_command(app, "list", "comity worker list", "comity worker list --json")
 def list_workers(at: CommonOptions) -> None:
     """List worker tokens, with the assets they can materialize and their expiration times."""
     from comity.node.node_dir.worker_tokens import list_tokens
@@ -170,7 +186,7 @@ def list_workers(at: CommonOptions) -> None:
             "ends": token.ends,
             "in_force": now < token.ends,
         }
-        for token in list_tokens(at.hand().home)
+        for token in list_tokens(at.load_signing_context().home)
     ]
     show_rows(
         rows,
@@ -180,19 +196,19 @@ def list_workers(at: CommonOptions) -> None:
             row["name"],
             ", ".join(row["assets"]) or "none (comity mcp only)",
             row["realm"],
-            when(row["ends"]) if row["in_force"] else f"expired {when(row['ends'])}",
+            format_time(row["ends"]) if row["in_force"] else f"expired {format_time(row['ends'])}",
         ),
         "No worker tokens found.",
     )
 
 
-@command(app, "revoke", "comity worker revoke etl-1")
+@register_command(app, "revoke", "comity worker revoke etl-1")
 def revoke(at: CommonOptions, name: NameArgument) -> None:
     """Revoke a worker's token.
 
     The node rejects the worker's next request and does not need to be restarted.
     """
-    from comity.node.node_dir.worker_tokens import revoke as revoke_token
+    from comity.node.node_dir.worker_tokens import revoke_worker_token as revoke_token
 
-    revoke_token(at.hand().home, name)
+    revoke_token(at.load_signing_context().home, name)
     show_lines({"name": name}, at.as_json, f"Revoked the token for {name}.")

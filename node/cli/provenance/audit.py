@@ -8,18 +8,23 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.provenance.report_output import coverage_value, rows_in_words, say_coverage, say_verdict
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.provenance.report_output import (
+    convert_coverage_to_dict,
+    format_row_totals,
+    print_coverage,
+    print_verdict,
+)
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.options import CommonOptions, flag, option
-from comity.node.cli.terminal.output import Console, show, warn
-from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.time_options import SinceOption, UntilOption, period_of
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.options import CommonOptions, declare_flag, declare_option
+from comity.node.cli.terminal.output import Console, print_output, print_warnings
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.cli.terminal.time_options import SinceOption, UntilOption, parse_period
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
@@ -29,13 +34,14 @@ if TYPE_CHECKING:
     from comity.node.audit.row_writing import ReportWriter
     from comity.node.store.history import HistoryReader
 
-app = new_app()
+app = create_command_group()
 NamesOption = Annotated[
-    bool, flag("--names", "Include people's names. By default, each person is identified by a number.")
+    bool,
+    declare_flag("--names", "Include people's names. By default, each person is identified by a number."),
 ]
 AfterOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "REPORT",
         "Write a shorter follow-up to this earlier report, which the auditor already has. Unless you pass"
         " --since, the new report starts where the earlier one ended.",
@@ -45,7 +51,7 @@ RepeatedValues = list[str] | None
 
 PersonOption = Annotated[
     RepeatedValues,
-    option(
+    declare_option(
         "NAME",
         "Only include activity in which this person requested, delegated, approved, declined, reviewed,"
         " or viewed something.",
@@ -53,7 +59,7 @@ PersonOption = Annotated[
 ]
 TemplateOption = Annotated[
     RepeatedValues,
-    option(
+    declare_option(
         "NAME",
         "Add a section that maps one regulation's requirements to the relevant records, such as gdpr-30"
         " or hipaa.",
@@ -61,20 +67,20 @@ TemplateOption = Annotated[
 ]
 PartnerOption = Annotated[
     RepeatedValues,
-    option(
+    declare_option(
         "DOMAIN",
         "Only include activity in which this member made the request, owns the data, or received a copy.",
     ),
 ]
 DataClassOption = Annotated[
     RepeatedValues,
-    option(
+    declare_option(
         "CLASS", "Only include activity that read or wrote an asset or column with this class.", "--class"
     ),
 ]
 
 
-@command(
+@register_command(
     app,
     "audit",
     "comity audit --class personal --since 2026-11-01 --until 2026-11-30 --out november",
@@ -87,23 +93,25 @@ DataClassOption = Annotated[
 )
 def audit(
     at: CommonOptions,
-    out: Annotated[Path, option("DIR", "New directory to write the report to.", "--out")],
+    out: Annotated[Path, declare_option("DIR", "New directory to write the report to.", "--out")],
     since: SinceOption = "",
     until: UntilOption = "",
     data_class: DataClassOption = None,
     asset: Annotated[
         RepeatedValues,
-        option("PATTERN", "Only include activity that wrote, read, or copied matching assets."),
+        declare_option("PATTERN", "Only include activity that wrote, read, or copied matching assets."),
     ] = None,
-    purpose: Annotated[RepeatedValues, option("NAME", "Only include requests made for this purpose.")] = None,
+    purpose: Annotated[
+        RepeatedValues, declare_option("NAME", "Only include requests made for this purpose.")
+    ] = None,
     person: PersonOption = None,
     agent: Annotated[
-        RepeatedValues, option("NAME", "Only include requests made by this agent, such as agent/a1.")
+        RepeatedValues, declare_option("NAME", "Only include requests made by this agent, such as agent/a1.")
     ] = None,
     partner: PartnerOption = None,
     outcome: Annotated[
         RepeatedValues,
-        option(
+        declare_option(
             "OUTCOME", "Only include this outcome, such as restrict, refuse, approved, declined, or copied."
         ),
     ] = None,
@@ -111,7 +119,7 @@ def audit(
     after: AfterOption = None,
     names: NamesOption = False,
     no_bundles: Annotated[
-        bool, flag("--no-bundles", "Omit the lineage bundles (proofs), which contain people's names.")
+        bool, declare_flag("--no-bundles", "Omit the lineage bundles (proofs), which contain people's names.")
     ] = False,
 ) -> None:
     """Generate a signed report from the audit log.
@@ -123,23 +131,28 @@ def audit(
     witnesses to cosign its log, and fetches the other members' votes.
     """
     from comity.node.audit import report_context
-    from comity.node.audit.continuity import earlier_report
+    from comity.node.audit.continuity import open_earlier_report
     from comity.node.audit.row_filter import ReportQuery
-    from comity.protocol.serialization.toml_values import date_of
+    from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-    hand, names = at.hand(), names or bool(person)
-    member, domains, now = hand.config().member, hand.domains(), report_context.begun_at()
-    with earlier_report(after, hand.coalition_id(), member) as earlier:
+    hand, names = at.load_signing_context(), names or bool(person)
+    member, domains, now = (
+        hand.read_config().member,
+        hand.read_member_domains(),
+        report_context.get_report_start_time(),
+    )
+    with open_earlier_report(after, hand.read_coalition_id(), member) as earlier:
         if earlier is not None and not since:
             # Records of its last second may have come after that report.
-            since = date_of(min(earlier.audit.question.before, earlier.audit.made))
-        begin, end = period_of(since, until, now)
+            since = format_utc_timestamp(min(earlier.audit.question.before, earlier.audit.made))
+        begin, end = parse_period(since, until, now)
         question = ReportQuery(
             since=begin,
             before=end,
             classes=tuple(data_class or ()),
             assets=tuple(
-                whole_pattern(name, member=member, domains=domains, of_everybody=True) for name in asset or ()
+                qualify_asset_pattern(name, member=member, domains=domains, of_everybody=True)
+                for name in asset or ()
             ),
             purposes=tuple(purpose or ()),
             people=tuple(person or ()),
@@ -150,57 +163,64 @@ def audit(
             names=names,
         )
         _require_known_template_and_outcomes(question)
-        writer, verdict = _report(at, out, question, earlier, with_bundles=not no_bundles)
-    _say_written(out, writer, verdict, as_json=at.as_json)
+        writer, verdict = _write_report(at, out, question, earlier, with_bundles=not no_bundles)
+    _print_report_summary(out, writer, verdict, as_json=at.as_json)
     if verdict.coverage.missing_count:
         raise typer.Exit(NEGATIVE)
 
 
-def _report(
+def _write_report(
     at: CommonOptions, out: Path, question: ReportQuery, earlier: EarlierReport | None, *, with_bundles: bool
 ) -> tuple[ReportWriter, LogVerdict]:
     from comity.node.audit.log_writing import LogWriter
-    from comity.node.audit.report_context import cosigned_until, sources
+    from comity.node.audit.report_context import open_report_context, wait_for_cosignatures
     from comity.node.audit.row_writing import ReportWriter
-    from comity.node.audit.signed_folder import new_folder
+    from comity.node.audit.signed_folder import create_output_folder
     from comity.node.audit.statement import FORM, ReportStatement
     from comity.node.audit.store_gaps import StoreCoverage
 
-    hand = at.hand()
-    with work("requesting witness signatures", as_json=at.as_json):
-        asked = cosigned_until(hand, question.before)
-    with sources(hand, names=question.names) as source:
-        with new_folder(out) as folder, work("reading records", as_json=at.as_json) as shown:
+    hand = at.load_signing_context()
+    with show_progress("requesting witness signatures", as_json=at.as_json):
+        asked = wait_for_cosignatures(hand, question.before)
+    with open_report_context(hand, names=question.names) as source:
+        with (
+            create_output_folder(out) as folder,
+            show_progress("reading records", as_json=at.as_json) as shown,
+        ):
             report = ReportStatement(
-                v=FORM, claim="audit", **source.heading(), question=question, coverage=StoreCoverage()
+                v=FORM,
+                claim="audit",
+                **source.build_statement_fields(),
+                question=question,
+                coverage=StoreCoverage(),
             )
-            log = LogWriter(source, report, earlier, shown.told)
-            source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
+            log = LogWriter(source, report, earlier, shown.update)
+            source.check_coverage(report.coverage, question.since, question.before, log.pruned, shown.update)
             log.write(folder, asked, with_headers=with_bundles)
             writer = ReportWriter(folder, report, source.store, source.past, source.bundler)
-            writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
-            verdict = writer.conclude(shown.told)
-            source.sign(folder, report)
-        warn(_unknown_names(question, source.past, source.store), strict=False)
+            writer.write_rows(log.scan.iter_report_candidates(), shown.update, with_bundles=with_bundles)
+            verdict = writer.write_html_page(shown.update)
+            source.sign_report(folder, report)
+        print_warnings(_check_filters_for_unknown_names(question, source.past, source.store), strict=False)
     return writer, verdict
 
 
-def _say_written(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_json: bool) -> None:
-    from comity.node.audit.headline import headline_of
+def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_json: bool) -> None:
+    from comity.node.audit.headline import build_headline
     from comity.node.audit.statement import PAGE
 
     report, unproved = writer.audit, writer.tally.unproved
-    headline = headline_of(report, verdict, unproved)
+    headline = build_headline(report, verdict, unproved)
 
-    def say(console: Console) -> None:
-        say_verdict(console, report, verdict, headline)
+    def print_result(console: Console) -> None:
+        print_verdict(console, report, verdict, headline)
         console.print(
-            f"Wrote {out}: {rows_in_words(report.totals)}.", f"To read the report, open {out / PAGE}."
+            f"Wrote {out}: {format_row_totals(report.totals)}.", f"To read the report, open {out / PAGE}."
         )
-        say_coverage(console, report, verdict)
+        print_coverage(console, report, verdict)
         if unproved:
             console.print(
-                f"No bundle is available as proof for {counted(unproved, 'row')}. See"
+                f"No bundle is available as proof for {format_count(unproved, 'row')}. See"
                 " docs/reference/report.md for possible reasons."
             )
         if not report.question.names and any(name.startswith("bundles/") for name in report.files):
@@ -211,21 +231,25 @@ def _say_written(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_jso
         console.print(
             "Anyone can verify the report without a node. To confirm who issued it, an auditor should add"
             " --fingerprint with the fingerprint that `comity coalition show` prints:",
-            f"  comity verify {word(out)}",
+            f"  comity verify {quote_for_shell(out)}",
         )
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
-    findings = {**coverage_value(verdict.coverage), **verdict.value(), "headline": headline.value()}
-    show({**value, "totals": report.totals, **findings}, as_json, say)
+    findings = {
+        **convert_coverage_to_dict(verdict.coverage),
+        **verdict.to_json(),
+        "headline": headline.to_json(),
+    }
+    print_output({**value, "totals": report.totals, **findings}, as_json, print_result)
 
 
 def _require_known_template_and_outcomes(question: ReportQuery) -> None:
     from comity.node.audit.rows import OUTCOMES
-    from comity.node.audit.templates import templates
+    from comity.node.audit.templates import load_templates
 
-    if question.template and question.template not in templates():
+    if question.template and question.template not in load_templates():
         raise ConfigError(
-            f"Invalid --template {question.template!r:.80}. Specify exactly one of: {', '.join(templates())}."
+            f"Invalid --template {question.template!r:.80}. Specify exactly one of: {', '.join(load_templates())}."
         )
     if unknown_outcomes := set(question.outcomes) - OUTCOMES.keys():
         raise ConfigError(
@@ -233,23 +257,27 @@ def _require_known_template_and_outcomes(question: ReportQuery) -> None:
         )
 
 
-def _unknown_names(question: ReportQuery, past: GovernanceHistory, store: HistoryReader) -> list[str]:
+def _check_filters_for_unknown_names(
+    question: ReportQuery, past: GovernanceHistory, store: HistoryReader
+) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
-    from comity.node.audit.row_filter import is_named
+    from comity.node.audit.row_filter import matches_any_name
 
     policies = [record.body for (kind, _), record in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
     classes = {
         *(rule.data_class for rule in rules),
-        *(c.column_class for rule in rules for c in rule.classed()),
+        *(c.column_class for rule in rules for c in rule.list_column_classes()),
     }
-    holders = {row.body.subject.removeprefix("spiffe://") for row in store.governance("credential")}
-    assets = set(store.newest_versions())
-    unmatched = [name for name in question.assets if not any(pattern_matches(name, a) for a in assets)]
+    holders = {
+        row.body.subject.removeprefix("spiffe://") for row in store.list_governance_records("credential")
+    }
+    assets = set(store.read_latest_versions())
+    unmatched = [name for name in question.assets if not any(matches_pattern(name, a) for a in assets)]
     members = {member.id for epoch in past.epochs.values() for member in epoch.members}
     known = (
-        ("--person", [name for name in question.people if not is_named((name,), holders)], holders),
-        ("--agent", [name for name in question.agents if not is_named((name,), holders)], holders),
+        ("--person", [name for name in question.people if not matches_any_name((name,), holders)], holders),
+        ("--agent", [name for name in question.agents if not matches_any_name((name,), holders)], holders),
         ("--asset", unmatched, assets),
         ("--class", question.classes, {*classes, *(name.partition("/")[0] for name in classes)}),
         ("--purpose", question.purposes, {term.name for policy in policies for term in policy.purposes}),

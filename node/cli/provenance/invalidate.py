@@ -6,24 +6,24 @@ from inspect import unwrap
 from typing import Annotated
 
 from comity.node.cli.provenance.verification import publish
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     CommonOptions,
     VersionArgument,
     VersionPartitionOption,
-    option,
+    declare_option,
 )
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "invalidate", "comity invalidate partner_export --check row_count_wrong")
+@register_command(app, "invalidate", "comity invalidate partner_export --check row_count_wrong")
 def invalidate(
     at: CommonOptions,
     name: VersionArgument,
     check: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "CODE",
             "A short identifier for the data check that failed, such as row_count_wrong. May be repeated.",
         ),

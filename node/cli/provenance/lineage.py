@@ -8,9 +8,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, minute, short, slot_of, term, when
-from comity.node.cli.terminal.listing import say_left_out, selection_of
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import (
+    format_asset_partition,
+    format_count,
+    format_reason,
+    format_time,
+    format_time_to_minute,
+    shorten_id,
+)
+from comity.node.cli.terminal.listing import build_list_filter, print_list_footer
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
@@ -18,15 +25,15 @@ from comity.node.cli.terminal.options import (
     SigningOptions,
     VersionArgument,
     VersionPartitionOption,
-    argument,
-    option,
-    require_free,
+    declare_argument,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
-from comity.node.cli.terminal.progress import work
-from comity.node.messages.escaping import named, word
-from comity.node.messages.version_states import version_state
-from comity.node.messages.vouchers import vouched_sentence
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings, show_lines
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.messages.escaping import quote_for_shell, quote_if_needed
+from comity.node.messages.version_states import format_version_state
+from comity.node.messages.vouchers import describe_voucher
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -44,7 +51,7 @@ WRONG_MAX: Final = 20
 """Versions further back whose problems are printed."""
 
 
-app = new_app("lineage", "Show an asset's lineage, or export it as a verifiable bundle.")
+app = create_command_group("lineage", "Show an asset's lineage, or export it as a verifiable bundle.")
 LEFT_OUT_MAX: Final = 20
 """Versions without a statement that are named to people. `--json` lists all."""
 
@@ -56,7 +63,7 @@ class ExportFormat(StrEnum):
     PROV = "prov"
 
 
-@command(
+@register_command(
     app,
     "show",
     "comity lineage show released",
@@ -78,12 +85,12 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
     """
     from comity.node.client.list_filters import ListFilter, ListPage
 
-    chosen = selection_of(at)
-    with work(_FETCHES, as_json=at.as_json):
-        answer = at.hand().reader().lineage(name, partition, chosen)
+    chosen = build_list_filter(at)
+    with show_progress(_FETCHES, as_json=at.as_json):
+        answer = at.load_signing_context().create_reader_client().get_lineage(name, partition, chosen)
     if "target" not in answer:
         if chosen != ListFilter():
-            warn(
+            print_warnings(
                 [
                     (
                         "Filters were ignored, and all partitions are listed. To filter versions, select a"
@@ -92,27 +99,27 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
                 ],
                 strict=False,
             )
-        show(answer, at.as_json, lambda out: _say_partitions(out, answer))
+        print_output(answer, at.as_json, lambda out: _print_partitions(out, answer))
     elif chosen == ListFilter():
-        show(answer, at.as_json, lambda out: say_lineage(out, answer))
+        print_output(answer, at.as_json, lambda out: print_lineage(out, answer))
     else:
-        show(answer, at.as_json, lambda out: _say_chosen(out, answer))
-        say_left_out(ListPage(answer["actuations"], answer["next"], answer["left_out"]), at)
+        print_output(answer, at.as_json, lambda out: _print_matching_versions(out, answer))
+        print_list_footer(ListPage(answer["actuations"], answer["next"], answer["left_out"]), at)
 
 
-def _say_chosen(out: Console, lineage: Lineage) -> None:
-    table(
+def _print_matching_versions(out: Console, lineage: Lineage) -> None:
+    print_table(
         out,
         ("CREATED", "ASSET", "PARTITION", "OUTCOME", "STATE", "BY", "RECORD"),
         (
             (
-                minute(row["made_at"]) + (" (adopted)" if row.get("adopted") else ""),
+                format_time_to_minute(row["made_at"]) + (" (adopted)" if row.get("adopted") else ""),
                 row["asset"],
-                named(row["partition"]) if row["partition"] else "-",
+                quote_if_needed(row["partition"]) if row["partition"] else "-",
                 row.get("mode", "-"),
                 row["state"],
                 row.get("requester", row["member"]),
-                short(row["actuation"]),
+                shorten_id(row["actuation"]),
             )
             for row in lineage["actuations"]
         ),
@@ -120,23 +127,28 @@ def _say_chosen(out: Console, lineage: Lineage) -> None:
     )
 
 
-def _say_partitions(out: Console, listing: PartitionList) -> None:
+def _print_partitions(out: Console, listing: PartitionList) -> None:
     out.print(
         f"{listing['asset']} has {len(listing['partitions'])} partitions on this node. To show one, use"
         " --partition KEY."
     )
-    table(
+    print_table(
         out,
         ("PARTITION", "GENERATION", "CREATED", "RECORD"),
         (
-            (named(row["partition"]), row["generation"], minute(row["made_at"]), short(row["actuation"]))
+            (
+                quote_if_needed(row["partition"]),
+                row["generation"],
+                format_time_to_minute(row["made_at"]),
+                shorten_id(row["actuation"]),
+            )
             for row in listing["partitions"]
         ),
         "",
     )
 
 
-def say_lineage(out: Console, lineage: Lineage) -> None:
+def print_lineage(out: Console, lineage: Lineage) -> None:
     """Print the versions, each before those that it was made from. Distant versions are only counted."""
     by_id = {row["actuation"]: row for row in lineage["actuations"]}
     # The node lists the nearest first.
@@ -149,64 +161,68 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
         indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps upstream: " if depth > INDENTS_MAX else "")
         version = by_id.get(actuation)
         if version is None:
-            out.print(f"{indent}{short(actuation)}  not stored on this node")
+            out.print(f"{indent}{shorten_id(actuation)}  not stored on this node")
             continue
         again = " (see above)" if actuation in shown else ""
-        slot = slot_of(version["asset"], version["partition"])
+        slot = format_asset_partition(version["asset"], version["partition"])
         where = f"  in {version['coalition']}" if "coalition" in version else ""
-        out.print(f"{indent}{slot}  {short(actuation)}{where}{again}")
+        out.print(f"{indent}{slot}  {shorten_id(actuation)}{where}{again}")
         if again:
             continue
         shown.add(actuation)
         indent = "  " * min(depth, INDENTS_MAX)
-        _say_version(out, version, indent)
+        _print_version_details(out, version, indent)
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
         if distant := len(version["inputs"]) - len(inputs):
-            out.print(f"{indent}  also derived from {counted(distant, 'version')} further upstream")
+            out.print(f"{indent}  also derived from {format_count(distant, 'version')} further upstream")
         for crossing in version.get("crossings", ()):
             inputs += [input_id for input_id in crossing["actuations"] if input_id in near_ids]
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
-        _say_far(out, far, len(near))
+        _print_distant_versions(out, far, len(near))
     if lineage["missing"]:
         out.print(
-            f"{counted(len(lineage['missing']), 'upstream version')} could not be found on this node or any"
+            f"{format_count(len(lineage['missing']), 'upstream version')} could not be found on this node or any"
             " reachable member."
         )
     if lineage["left_out"]:
-        out.print(f"Not shown: {counted(lineage['left_out'], 'version')} further upstream.")
+        out.print(f"Not shown: {format_count(lineage['left_out'], 'version')} further upstream.")
 
 
-def _say_version(out: Console, version: LineageVersion, indent: str) -> None:
+def _print_version_details(out: Console, version: LineageVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.messages.pooled import PADDED
-    from comity.protocol.bodies.engine_media_types import not_allowed, withheld_in_words
+    from comity.protocol.bodies.engine_media_types import format_disallowed_columns, format_withheld_columns
     from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 
     state = version.get("governance", {})
     sizes = [
-        counted(count, noun) for count, noun in ((version["rows"], "row"), (version["size"], "byte")) if count
+        format_count(count, noun)
+        for count, noun in ((version["rows"], "row"), (version["size"], "byte"))
+        if count
     ]
     # The size of a table in an engine is that of its list of hashes.
-    sizes = [counted(version["rows"], "row")] if "enforcement" in version else sizes
+    sizes = [format_count(version["rows"], "row")] if "enforcement" in version else sizes
     if kind := PADDED.get(version["media_type"]):
         sizes = [f"{kind} (rows and size are not recorded)"]
-    content = ", ".join([*sizes, f"digest {short(version['digest'])}"]) if sizes else "no content"
+    content = ", ".join([*sizes, f"digest {shorten_id(version['digest'])}"]) if sizes else "no content"
     verb = "adopted" if version.get("adopted") else "written"
     out.print(
-        f"{indent}  {verb} {when(version['made_at'])} by {version.get('requester', version['member'])}:"
+        f"{indent}  {verb} {format_time(version['made_at'])} by {version.get('requester', version['member'])}:"
         f" {content if version['bound'] else 'no content hash'}"
     )
     if version.get("adopted") and "foreign" not in version:
         out.print(f"{indent}  the data existed before it was governed, so its origin is unknown")
     voters = ", ".join(version.get("voters", [])) or "unknown"
     out.print(
-        f"{indent}  {version.get('mode', 'permitted')}: permit {short(version['permit'])}, voted on by"
+        f"{indent}  {version.get('mode', 'permitted')}: permit {shorten_id(version['permit'])}, voted on by"
         f" {voters}"
     )
-    for sentence in filter(None, (version.get("seen"), not_allowed(version))):
+    for sentence in filter(None, (version.get("seen"), format_disallowed_columns(version))):
         out.print(f"{indent}    {sentence}")
-    if withheld := withheld_in_words(version.get("columns_withheld", ()), version.get("columns_unnamed", 0)):
+    if withheld := format_withheld_columns(
+        version.get("columns_withheld", ()), version.get("columns_unnamed", 0)
+    ):
         # Only a record that counts the step's columns says that the table had them.
         label = "withheld columns" if "columns_unnamed" in version else "columns not allowed by the permit"
         out.print(f"{indent}    {label}: {withheld}")
@@ -215,12 +231,12 @@ def _say_version(out: Console, version: LineageVersion, indent: str) -> None:
     if version["media_type"].endswith(OLDER_ROWS):
         out.print(f"{indent}    may contain rows from earlier runs that were not derived from these inputs")
     for obligation in version.get("obligations", ()):
-        out.print(f"{indent}    obligation: {term(obligation)}")
+        out.print(f"{indent}    obligation: {format_reason(obligation)}")
     out.print(
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
-    for sentence in dict.fromkeys(map(vouched_sentence, version.get("vouched", ()))):
+    for sentence in dict.fromkeys(map(describe_voucher, version.get("vouched", ()))):
         out.print(f"{indent}  {sentence}")
     vouchers = [row for row in version.get("vouched", ()) if row["asset"] == version["asset"]]
     vouched = {origin for row in vouchers for origin in row["origins"]}
@@ -233,21 +249,21 @@ def _say_version(out: Console, version: LineageVersion, indent: str) -> None:
         )
     if old := version.get("foreign"):
         out.print(
-            f"{indent}  same content as {short(old['actuation'])} in coalition {short(old['coalition'])}"
+            f"{indent}  same content as {shorten_id(old['actuation'])} in coalition {shorten_id(old['coalition'])}"
         )
-    _say_wrong(out, version, f"{indent}  ")
+    _print_version_problems(out, version, f"{indent}  ")
 
 
-def _say_wrong(out: Console, version: LineageVersion, indent: str) -> None:
+def _print_version_problems(out: Console, version: LineageVersion, indent: str) -> None:
     if version.get("against"):
         out.print(
-            f"{indent}{version_state(version['state'])}: must not be used ({', '.join(version['against'])})"
+            f"{indent}{format_version_state(version['state'])}: must not be used ({', '.join(version['against'])})"
         )
     for mark in version.get("marks", ()):
         out.print(f"{indent}tainted: {mark['message']}")
 
 
-def _say_far(out: Console, far: list[LineageVersion], near: int) -> None:
+def _print_distant_versions(out: Console, far: list[LineageVersion], near: int) -> None:
     """Print how many distant versions each asset has, and those with problems."""
     out.print(
         f"Showing the nearest {near} versions. To list the {len(far)} further upstream, use --limit. Counts"
@@ -257,16 +273,16 @@ def _say_far(out: Console, far: list[LineageVersion], near: int) -> None:
     for version in far:
         by_asset.setdefault(version["asset"], []).append(version["made_at"])
     for asset, times in sorted(by_asset.items()):
-        out.print(f"  {asset}: {len(times)}, written {when(min(times))} to {when(max(times))}")
+        out.print(f"  {asset}: {len(times)}, written {format_time(min(times))} to {format_time(max(times))}")
     wrong = [row for row in far if row.get("against") or row.get("marks")]
     for version in wrong[:WRONG_MAX]:
-        out.print(f"  {version['asset']}  {short(version['actuation'])}")
-        _say_wrong(out, version, "    ")
+        out.print(f"  {version['asset']}  {shorten_id(version['actuation'])}")
+        _print_version_problems(out, version, "    ")
     if len(wrong) > WRONG_MAX:
         out.print(f"  {len(wrong) - WRONG_MAX} more versions are invalidated or tainted.")
 
 
-@command(
+@register_command(
     app,
     "export",
     "comity lineage export survival --out survival.bundle",
@@ -278,18 +294,18 @@ def export(
     at: CommonOptions,
     name: Annotated[
         str,
-        argument(
+        declare_argument(
             "ASSET",
             "An asset name, or the ID of a signed record to export. The record can be a materialization"
             " record, a permit, a refusal, or proof that a member broke the protocol.",
         ),
     ],
-    out: Annotated[Path, option("FILE", "File to write the export to.", "--out")],
+    out: Annotated[Path, declare_option("FILE", "File to write the export to.", "--out")],
     partition: VersionPartitionOption = None,
     force: ForceOption = False,
     form: Annotated[
         ExportFormat,
-        option(
+        declare_option(
             "FORMAT",
             "Output format. Use `bundle` for `comity verify`. The other formats are for third-party tools.",
             "--format",
@@ -312,41 +328,42 @@ def export(
     from comity.node.node_dir.private_files import PUBLIC, write_file
     from comity.protocol.exchange.bundle import decode_bundle
 
-    require_free(out, force=force)
-    hand = at.hand()
-    with work(_FETCHES, as_json=at.as_json):
-        data = hand.reader().bundle(name, partition)
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
+    with show_progress(_FETCHES, as_json=at.as_json):
+        data = hand.create_reader_client().export_bundle(name, partition)
     bundle = decode_bundle(data)
     if form is not ExportFormat.BUNDLE:
-        _export_as(form, bundle, hand, out, force=force, as_json=at.as_json)
+        _export_in_format(form, bundle, hand, out, force=force, as_json=at.as_json)
         return
     write_file(out, data, mode=PUBLIC, replace=force)
     value = {
         "file": str(out),
         "bytes": len(data),
         "targets": [target.hex() for target in bundle.targets],
-        "target": _target_of(bundle),
+        "target": _describe_bundle_target(bundle),
         "coalition": bundle.coalition.hex(),
         "records": len(bundle.records),
         "epochs": len(bundle.epochs),
     }
 
-    def say(console: Console) -> None:
+    def print_result(console: Console) -> None:
         epoch = len(bundle.epochs) - 1
         console.print(
-            f"Wrote {out} for {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
+            f"Wrote {out} for {value['target']}: {format_count(len(bundle.records), 'record')}, {len(data)} bytes."
         )
         console.print(
-            f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}",
+            f"To verify it: comity verify {quote_for_shell(out)} --roots"
+            f" {quote_for_shell(hand.with_coalition(bundle.coalition).home.roots)}",
             "Anyone with that roots file can verify the bundle, without a node.",
             "If the policies change later, verify this bundle with the earlier roots: comity coalition"
             f" roots --epoch {epoch}",
         )
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
 
 
-def _export_as(
+def _export_in_format(
     form: ExportFormat, bundle: Bundle, hand: SigningContext, out: Path, *, force: bool, as_json: bool
 ) -> None:
     """Write one JSON value on each line of a file, and say what was written.
@@ -363,47 +380,49 @@ def _export_as(
     keys: list[dict[str, str]] = []
     left_out: list[dict[str, str]] = []
     if form is ExportFormat.IN_TOTO:
-        key, member = load_key(hand.home.key(NODE_KEY)), hand.config().member
-        lines, left_out = in_toto.statements(bundle, member, key)
+        key, member = load_key(hand.home.get_key_path(NODE_KEY)), hand.read_config().member
+        lines, left_out = in_toto.build_signed_statements(bundle, member, key)
         if not lines:
             raise ConfigError(
                 "No version in this lineage qualifies for an in-toto statement."
-                f" {_why_left_out(left_out[0])}. Export a bundle instead, or use --format prov."
+                f" {_describe_skipped_version(left_out[0])}. Export a bundle instead, or use --format prov."
             )
-        keys = [dsse.described_key(key.public, member, "node_certificate")]
-        written = counted(len(lines), "signed statement")
+        keys = [dsse.describe_public_key(key.public_key, member, "node_certificate")]
+        written = format_count(len(lines), "signed statement")
     elif form is ExportFormat.DSSE:
-        lines, keys = dsse.envelopes(bundle), dsse.public_keys(bundle)
-        written = counted(len(lines), "envelope")
+        lines, keys = dsse.build_bundle_envelopes(bundle), dsse.list_public_keys(bundle)
+        written = format_count(len(lines), "envelope")
     else:
-        lines, written = [prov.document(bundle)], "an unsigned PROV document"
+        lines, written = [prov.build_prov_document(bundle)], "an unsigned PROV document"
     data = msgspec.json.Encoder().encode_lines(lines)
     write_file(out, data, mode=PUBLIC, replace=force)
 
-    def say(console: Console) -> None:
+    def print_result(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
         if form is ExportFormat.IN_TOTO:
             for entry in keys:
                 console.print(f"Public key (Ed25519): {entry['public']}", f"Key ID: {entry['id']}")
         for entry in left_out[:LEFT_OUT_MAX]:
-            console.print(f"{_why_left_out(entry)}.")
+            console.print(f"{_describe_skipped_version(entry)}.")
         if len(left_out) > LEFT_OUT_MAX:
             console.print(
                 f"{len(left_out) - LEFT_OUT_MAX} more versions were skipped. Use --json to list them."
             )
 
     value = {"file": str(out), "bytes": len(data), "format": str(form), "keys": keys, "left_out": left_out}
-    show(value, as_json, say)
+    print_output(value, as_json, print_result)
 
 
-def _why_left_out(version: dict[str, str]) -> str:
-    return f"{named(version['name'])} ({short(version['actuation'])}) was skipped: {version['why']}"
+def _describe_skipped_version(version: dict[str, str]) -> str:
+    return f"{quote_if_needed(version['name'])} ({shorten_id(version['actuation'])}) was skipped: {version['why']}"
 
 
-@command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former="carry")
-def carry(
+@register_command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former="carry")
+def link(
     at: SigningOptions,
-    old: Annotated[Path, argument("OLD_DIR", "Your organization's node directory for the old coalition.")],
+    old: Annotated[
+        Path, declare_argument("OLD_DIR", "Your organization's node directory for the old coalition.")
+    ],
 ) -> None:
     """Link asset versions in a new coalition to their lineage in the old one.
 
@@ -414,20 +433,22 @@ def carry(
     To prove the lineage of a version from the old coalition, export a bundle from the old node directory and
     verify it with the old coalition's roots file.
     """
-    from comity.node.maintenance.foreign_lineage import lineage_notes
+    from comity.node.maintenance.foreign_lineage import sign_lineage_links
     from comity.node.node_dir.node_directory import NodeDirectory
 
-    hand = at.hand()
-    notes = lineage_notes(hand, NodeDirectory(old), at.organization_key)
-    client = hand.operator()
+    hand = at.load_signing_context()
+    notes = sign_lineage_links(hand, NodeDirectory(old), at.organization_key)
+    client = hand.create_operator_client()
     for note in notes:
-        client.submit_record(note.encoded())
+        client.submit_record(note.to_bytes())
     value = {"carried": len(notes), "notes": [note.id.hex() for note in notes]}
 
-    show_lines(value, at.as_json, f"Linked {counted(len(notes), 'version')} to the old coalition's lineage.")
+    show_lines(
+        value, at.as_json, f"Linked {format_count(len(notes), 'version')} to the old coalition's lineage."
+    )
 
 
-def _target_of(bundle: Bundle) -> str:
+def _describe_bundle_target(bundle: Bundle) -> str:
     from comity.protocol.bodies.execution import MaterializationRecord
     from comity.protocol.serialization.body_decoding import decode_body
 
@@ -435,6 +456,6 @@ def _target_of(bundle: Bundle) -> str:
     target = min(targets, key=lambda record: record.header.kind == "node_certificate")
     body = decode_body(target)
     if isinstance(body, MaterializationRecord):
-        partition = f" partition {named(body.partition)}" if body.partition else ""
+        partition = f" partition {quote_if_needed(body.partition)}" if body.partition else ""
         return f"{body.asset}{partition}, generation {body.generation}"
-    return f"{target.header.kind} {short(target.id.hex())}"
+    return f"{target.header.kind} {shorten_id(target.id.hex())}"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from comity.node.cli.terminal.formatting import counted, when
+from comity.node.cli.terminal.formatting import format_count, format_time
 from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:
@@ -26,38 +26,39 @@ LEVEL_MEANINGS: Final = {
 """A plain-language explanation of each verification level."""
 
 
-def rows_in_words(totals: dict[str, int]) -> str:
+def format_row_totals(totals: dict[str, int]) -> str:
     counts = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
-    return counted(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
+    return format_count(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
 
 
-def coverage_value(coverage: StoreCoverage) -> dict[str, Any]:
+def convert_coverage_to_dict(coverage: StoreCoverage) -> dict[str, Any]:
     return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
 
 
-def say_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> None:
+def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> None:
     """Print the headline with its reasons, the period, the timeline, and what the report proves."""
     from comity.node.audit.headline import (
-        attributed,
         describe_filters,
-        not_covered,
-        notes_on_witnesses,
-        proofs,
+        describe_limitations,
+        describe_log_evidence,
+        label_if_operator_claim,
+        list_witness_notes,
     )
 
     question = audit.question
     period = (
-        f"From {when(question.since) if question.since else 'the beginning'} to {when(question.before - 1)}."
+        f"From {format_time(question.since) if question.since else 'the beginning'} to"
+        f" {format_time(question.before - 1)}."
     )
     sections = {
-        **{answer.in_words(): answer.reasons for answer in headline.answers},
-        "Findings:": [attributed(finding, audit) for finding in verdict.coverage.missing],
+        **{answer.describe(): answer.reasons for answer in headline.answers},
+        "Findings:": [label_if_operator_claim(finding, audit) for finding in verdict.coverage.missing],
         "Period:": [period, *describe_filters(audit)],
-        "Not covered:": list(not_covered(audit, verdict)),
-        "Governance changes:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
-        or [verdict.no_events()],
-        "Log and witnesses:": list(proofs(audit, verdict)),
-        "Notes on witnesses (partly based on the operator's unconfirmed claims):": notes_on_witnesses(
+        "Not covered:": list(describe_limitations(audit, verdict)),
+        "Governance changes:": [f"{format_time(event.at)}  {event.text}" for event in verdict.timeline]
+        or [verdict.describe_empty_timeline()],
+        "Log and witnesses:": list(describe_log_evidence(audit, verdict)),
+        "Notes on witnesses (partly based on the operator's unconfirmed claims):": list_witness_notes(
             verdict
         ),
     }
@@ -68,24 +69,24 @@ def say_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, headl
             out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
 
 
-def say_coverage(
+def print_coverage(
     out: Console, audit: ReportStatement, verdict: LogVerdict | None, *, indent: str = ""
 ) -> None:
     """Print the node's word, except for the part that a verdict has stated or corrected."""
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
-        out.print(indent + coverage.in_words(is_short=bool(audit.log and audit.log.after)))
+        out.print(indent + coverage.summarize(is_short=bool(audit.log and audit.log.after)))
     if not verdict:
-        for gap in (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+        for gap in (*coverage.get_restore_notes()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
             out.print(f"  {gap}")
     for member, why in coverage.unasked.items():
         out.print(f"  {member}: {why}.")
 
 
-def say_members_changed(out: Console, report: BundleReport) -> None:
+def print_membership_changes(out: Console, report: BundleReport) -> None:
     for change in report.members_changed:
         changes = {"joined": change.joined, "left": change.left, "changed keys": change.new_keys}
         summary = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
         out.print(
-            f"Changes after the pinned roots, in epoch {change.epoch} ({when(change.drafted)}): {summary}"
+            f"Changes after the pinned roots, in epoch {change.epoch} ({format_time(change.drafted)}): {summary}"
         )

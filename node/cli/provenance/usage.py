@@ -10,20 +10,20 @@ import typer
 
 from comity.node.cli.provenance.audit import NamesOption
 from comity.node.cli.provenance.report_output import SAID_MAX
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted, short
-from comity.node.cli.terminal.options import CommonOptions, option
-from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.time_options import SinceOption, UntilOption, period_of
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.options import CommonOptions, declare_option
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.cli.terminal.time_options import SinceOption, UntilOption, parse_period
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
-app = new_app()
+app = create_command_group()
 
 
-@command(
+@register_command(
     app,
     "usage",
     "comity usage --since 2026-11-01 --until 2026-11-30 --out november",
@@ -38,11 +38,12 @@ def usage(
     since: SinceOption = "",
     until: UntilOption = "",
     out: Annotated[
-        Path | None, option("DIR", "Also write a signed usage statement to this new directory.", "--out")
+        Path | None,
+        declare_option("DIR", "Also write a signed usage statement to this new directory.", "--out"),
     ] = None,
     compare: Annotated[
         Path | None,
-        option("DIR", "Directory containing a usage statement to compare with this node's records."),
+        declare_option("DIR", "Directory containing a usage statement to compare with this node's records."),
     ] = None,
     names: NamesOption = False,
 ) -> None:
@@ -60,9 +61,9 @@ def usage(
     not its materialization record, it can confirm only that the work was requested and not refused. It cannot
     confirm that the work was done, or verify the row and byte counts.
     """
-    from comity.node.audit.report_context import sources
-    from comity.node.audit.signed_folder import new_folder
-    from comity.node.audit.usage import UsageStatement, lines_of, write_lines
+    from comity.node.audit.report_context import open_report_context
+    from comity.node.audit.signed_folder import create_output_folder
+    from comity.node.audit.usage import UsageStatement, compute_usage_lines, write_usage_lines
 
     if compare is not None:
         if since or until or out is not None:
@@ -70,24 +71,28 @@ def usage(
                 "--compare cannot be used with --since, --until, or --out. The period is taken from the"
                 " statement."
             )
-        _compare(at, compare)
+        _compare_statement(at, compare)
         return
-    with sources(at.hand(), names=names) as source, work("reading records", as_json=at.as_json):
-        begin, end = period_of(since, until, source.past.now)
-        lines = lines_of(source.store, source.past, begin, end)
+    with (
+        open_report_context(at.load_signing_context(), names=names) as source,
+        show_progress("reading records", as_json=at.as_json),
+    ):
+        begin, end = parse_period(since, until, source.past.now)
+        lines = compute_usage_lines(source.store, source.past, begin, end)
         if out is not None:
-            with new_folder(out) as folder:
-                write_lines(folder, lines)
-                source.sign(
-                    folder, UsageStatement(claim="usage", **source.heading(), since=begin, before=end)
+            with create_output_folder(out) as folder:
+                write_usage_lines(folder, lines)
+                source.sign_report(
+                    folder,
+                    UsageStatement(claim="usage", **source.build_statement_fields(), since=begin, before=end),
                 )
 
-    def say(console: Console) -> None:
+    def print_result(console: Console) -> None:
         cells = (
             (
                 line.member,
                 line.holder,
-                short(line.credential),
+                shorten_id(line.credential),
                 line.asset,
                 line.materializations,
                 *("-" if count is None else count for count in (line.rows, line.size)),
@@ -95,40 +100,43 @@ def usage(
             for line in lines
         )
         heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MATERIALIZATIONS", "ROWS", "BYTES")
-        table(console, heads, cells, "Nothing was written in this period.")
+        print_table(console, heads, cells, "Nothing was written in this period.")
         if out is not None:
             console.print(
                 f"Wrote a signed statement to {out}. The payer can check it with:",
-                f"  comity usage --compare {word(out)}",
+                f"  comity usage --compare {quote_for_shell(out)}",
             )
 
-    value = {"since": begin, "before": end, "lines": [line.figures() for line in lines]}
-    show(value | {"folder": str(out or "")}, at.as_json, say)
+    value = {"since": begin, "before": end, "lines": [line.to_summary_dict() for line in lines]}
+    print_output(value | {"folder": str(out or "")}, at.as_json, print_result)
 
 
-def _compare(at: CommonOptions, folder: Path) -> None:
+def _compare_statement(at: CommonOptions, folder: Path) -> None:
 
     from comity.attestation.bundles.roots import Roots
-    from comity.node.audit.report_context import sources
-    from comity.node.audit.signed_folder import STATEMENT, decoded, verified_statement
-    from comity.node.audit.usage import UsageStatement, disputes, read_lines
+    from comity.node.audit.report_context import open_report_context
+    from comity.node.audit.signed_folder import STATEMENT, decode_report_json, verify_folder_statement
+    from comity.node.audit.usage import UsageStatement, find_usage_disputes, read_usage_lines
 
-    with sources(at.hand(), names=False) as source, work("comparing", as_json=at.as_json):
+    with (
+        open_report_context(at.load_signing_context(), names=False) as source,
+        show_progress("comparing", as_json=at.as_json),
+    ):
         # The statement may be older than the newest epoch.
         first = source.store.coalition
-        statement, _ = verified_statement(folder, Roots(first, 0, first, "", 0))
+        statement, _ = verify_folder_statement(folder, Roots(first, 0, first, "", 0))
         if statement.claim != "usage":
             raise ConfigError(
                 f"{folder} is an audit report, not a usage statement. Check it with `comity verify` instead."
             )
-        lines = read_lines(folder, statement)
-        claim = decoded((folder / STATEMENT).read_bytes(), UsageStatement, STATEMENT)
-        disputed, requested = disputes(source.store, source.past, claim, lines)
+        lines = read_usage_lines(folder, statement)
+        claim = decode_report_json((folder / STATEMENT).read_bytes(), UsageStatement, STATEMENT)
+        disputed, requested = find_usage_disputes(source.store, source.past, claim, lines)
     total = sum(line.materializations for line in lines)
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         out.print(
-            f"{claim.member} reports {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
+            f"{claim.member} reports {format_count(total, 'materialization')} in {format_count(len(lines), 'line')}."
         )
         if requested:
             out.print(
@@ -136,7 +144,7 @@ def _compare(at: CommonOptions, folder: Path) -> None:
                 " compare row or byte counts."
             )
         for dispute in disputed:
-            out.print(f"Disputed: {dispute.asset}, under credential {short(dispute.credential)}")
+            out.print(f"Disputed: {dispute.asset}, under credential {shorten_id(dispute.credential)}")
             for record, why in list(dispute.records.items())[:SAID_MAX]:
                 out.print(f"  {record}: {why}")
             if len(dispute.records) > SAID_MAX:
@@ -144,6 +152,6 @@ def _compare(at: CommonOptions, folder: Path) -> None:
         out.print(f"Disputed lines: {len(disputed)}.")
 
     value = {"member": claim.member, "materializations": total, "only_requested": requested}
-    show(value | {"disputed": msgspec.to_builtins(disputed)}, at.as_json, say)
+    print_output(value | {"disputed": msgspec.to_builtins(disputed)}, at.as_json, print_result)
     if disputed:
         raise typer.Exit(NEGATIVE)

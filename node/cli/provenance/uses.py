@@ -5,13 +5,19 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, minute, own_name, slot_of, when
-from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
-from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.client.problems import first_of
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import (
+    format_asset_partition,
+    format_count,
+    format_time,
+    format_time_to_minute,
+    shorten_asset_name,
+)
+from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.cli.terminal.time_options import parse_time_option
+from comity.node.client.problems import format_truncated_list
 from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
@@ -26,10 +32,10 @@ _FOR: Final = {
 }
 _READS: Final = "reading records"
 
-app = new_app()
+app = create_command_group()
 
 
-@command(
+@register_command(
     app,
     "uses",
     "comity uses patients --since 2026-01-31",
@@ -41,17 +47,17 @@ def uses(
     at: CommonOptions,
     name: Annotated[
         str,
-        argument(
+        declare_argument(
             "ASSET", "An asset, optionally with a partition (such as orders@2026-12-01), or a version ID."
         ),
     ],
     since: Annotated[
-        str, option("TIME", "Only include uses at or after this UTC time, such as 2026-01-31.")
+        str, declare_option("TIME", "Only include uses at or after this UTC time, such as 2026-01-31.")
     ] = "",
-    before: Annotated[str, option("TIME", "Only include uses before this UTC time.")] = "",
+    before: Annotated[str, declare_option("TIME", "Only include uses before this UTC time.")] = "",
     made: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--downstream",
             "Instead of uses, list the assets derived directly or indirectly from this asset, and show"
             " which are out of date.",
@@ -71,23 +77,23 @@ def uses(
     The output is based only on the local node's records, and ends with a list of the kinds of use that those
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
     """
-    begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
-    hand = at.hand()
-    reader, own = hand.reader(), hand.config().member
+    begin, end = parse_time_option("--since", since), parse_time_option("--before", before) or INT_MAX
+    hand = at.load_signing_context()
+    reader, own = hand.create_reader_client(), hand.read_config().member
     if made:
-        with work(_READS, as_json=at.as_json):
-            descendants = reader.made_from(name, begin, end)
-        show(descendants, at.as_json, lambda out: _say_descendants(out, descendants, own))
+        with show_progress(_READS, as_json=at.as_json):
+            descendants = reader.list_derived_assets(name, begin, end)
+        print_output(descendants, at.as_json, lambda out: _print_downstream_assets(out, descendants, own))
         return
-    with work(_READS, as_json=at.as_json):
-        answer = reader.uses(name, begin, end)
-    show(answer, at.as_json, lambda out: _say_uses(out, answer, own))
+    with show_progress(_READS, as_json=at.as_json):
+        answer = reader.list_asset_uses(name, begin, end)
+    print_output(answer, at.as_json, lambda out: _print_uses(out, answer, own))
 
 
-def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
-    slot = slot_of(uses["asset"], uses["partition"])
-    rows = (_use_cells(use, own) for use in uses["uses"])
-    table(
+def _print_uses(out: Console, uses: AssetUses, own: str) -> None:
+    slot = format_asset_partition(uses["asset"], uses["partition"])
+    rows = (_format_use_row(use, own) for use in uses["uses"])
+    print_table(
         out,
         ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED"),
         rows,
@@ -102,84 +108,96 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
             '"Without a result" means that one of your steps wrote nothing, or that this node has not'
             " received a partner's result."
         )
-    _say_copies(out, uses, own)
+    _print_partner_copies(out, uses, own)
     for delivery in uses.get("onward", ()):
         out.print(
             f"{delivery['member']} forwarded derived data to {EVERY.get(delivery['to'], delivery['to'])}:"
-            f" {counted(delivery['versions'], 'version')} of {slot_of(delivery['asset'], '')}, most recently"
-            f" at {when(delivery['last'])}."
+            f" {format_count(delivery['versions'], 'version')} of"
+            f" {format_asset_partition(delivery['asset'], '')}, most recently"
+            f" at {format_time(delivery['last'])}."
         )
     for look in uses.get("looks", ()):
-        who, seen = _person(look["who"], own), slot_of(uses["asset"], look["partition"])
-        out.print(f"{who} viewed the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
+        who, seen = (
+            _format_subject(look["who"], own),
+            format_asset_partition(uses["asset"], look["partition"]),
+        )
+        out.print(
+            f"{who} viewed the rows at {format_time(look['at'])}: {seen}, generation {look['generation']}."
+        )
     if uses.get("looks_more"):
         out.print(f"{uses['looks_more']} older views are not shown.")
     for recipient in uses.get("keys", ()):
-        who = _person(recipient["who"], own) + (
+        who = _format_subject(recipient["who"], own) + (
             f" (worker {recipient['worker']})" if recipient["worker"] else ""
         )
         out.print(
-            f"{who} was given the keys for {counted(recipient['versions'], 'version')}"
-            f" {_FOR[recipient['role']]}, most recently at {when(recipient['last'])}."
+            f"{who} was given the keys for {format_count(recipient['versions'], 'version')}"
+            f" {_FOR[recipient['role']]}, most recently at {format_time(recipient['last'])}."
         )
-    _say_unknown(out, uses["unknown"])
+    _print_coverage_gaps(out, uses["unknown"])
 
 
-def _person(subject: str, own: str) -> str:
-    return own_name(subject.removeprefix("spiffe://"), own)
+def _format_subject(subject: str, own: str) -> str:
+    return shorten_asset_name(subject.removeprefix("spiffe://"), own)
 
 
-def _use_cells(use: AssetUse, own: str) -> tuple[str, ...]:
-    who = _person(use["who"], own) or f"someone at {use['member']}"
+def _format_use_row(use: AssetUse, own: str) -> tuple[str, ...]:
+    who = _format_subject(use["who"], own) or f"someone at {use['member']}"
     kind, without = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
     steps = f"{use['steps']}, {without} without a result" if without else str(use["steps"])
-    return who + kind, use["purpose"] or "-", own_name(use["asset"], own), steps, minute(use["last"])
+    return (
+        who + kind,
+        use["purpose"] or "-",
+        shorten_asset_name(use["asset"], own),
+        steps,
+        format_time_to_minute(use["last"]),
+    )
 
 
-def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
+def _print_partner_copies(out: Console, uses: AssetUses, own: str) -> None:
     """Print for each partner how many versions it got, and the newest one."""
     copies: defaultdict[tuple[str, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
         copies[copy["to"], copy.get("fetched", False)].append(copy)
     for (member, fetched), got in copies.items():
-        last, versions = got[0], counted(len(got), "version")
-        slot = slot_of(uses["asset"], last["partition"])
-        by = ", ".join(_person(name, own) for name in last.get("approved_by", ()))
+        last, versions = got[0], format_count(len(got), "version")
+        slot = format_asset_partition(uses["asset"], last["partition"])
+        by = ", ".join(_format_subject(name, own) for name in last.get("approved_by", ()))
         how = "was sent the tables" if fetched else "received copies"
         out.print(
-            f"{EVERY.get(member, member)} {how} of {versions}, most recently at {when(last['at'])}: {slot},"
+            f"{EVERY.get(member, member)} {how} of {versions}, most recently at {format_time(last['at'])}: {slot},"
             f" generation {last['generation']}{f', approved by {by}' if by else ''}."
         )
     if uses["copies_more"]:
         out.print(f"{uses['copies_more']} older copies are not shown.")
 
 
-def _say_descendants(out: Console, descendants: DerivedAssetsResponse, own: str) -> None:
+def _print_downstream_assets(out: Console, descendants: DerivedAssetsResponse, own: str) -> None:
 
-    table(
+    print_table(
         out,
         ("ASSET", "INPUTS", "VERSIONS", "LAST WRITTEN", "COPIED TO"),
         (
             (
-                own_name(row["asset"], own),
-                first_of([own_name(name, own) for name in row["inputs"]]),
+                shorten_asset_name(row["asset"], own),
+                format_truncated_list([shorten_asset_name(name, own) for name in row["inputs"]]),
                 row["versions"],
-                minute(row["last"]),
+                format_time_to_minute(row["last"]),
                 ", ".join(EVERY.get(member, member) for member in row["copied_to"]) or "-",
             )
             for row in descendants["made"]
         ),
         "This node has no record of assets derived from"
-        f" {slot_of(descendants['asset'], descendants['partition'])}.",
+        f" {format_asset_partition(descendants['asset'], descendants['partition'])}.",
     )
     if old := descendants.get("out_of_date"):
         out.print("")
-        table(
+        print_table(
             out,
             ("OUT OF DATE", "VERSIONS", "HELD BY", "COPIES DELETED", "WRITER'S FILES DELETED"),
             (
                 (
-                    own_name(row["asset"], own),
+                    shorten_asset_name(row["asset"], own),
                     row["versions"],
                     ", ".join(EVERY.get(member, member) for member in row["had"]),
                     f"{row['copies_deleted']} of {'' if row['member'] == own else 'at least '}{row['copied']}"
@@ -192,9 +210,9 @@ def _say_descendants(out: Console, descendants: DerivedAssetsResponse, own: str)
             ),
             "",
         )
-    _say_unknown(out, descendants["unknown"])
+    _print_coverage_gaps(out, descendants["unknown"])
 
 
-def _say_unknown(out: Console, sentences: list[str]) -> None:
+def _print_coverage_gaps(out: Console, sentences: list[str]) -> None:
     if sentences:
         out.print("Not covered by this node's records:", *(f"  {sentence}" for sentence in sentences))

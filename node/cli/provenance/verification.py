@@ -9,30 +9,30 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import short, slot_of, when
+from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     VersionArgument,
     VersionPartitionOption,
-    argument,
-    flag,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, table
-from comity.node.messages.escaping import named
-from comity.node.messages.version_states import version_state
-from comity.node.os_utils.local_files import digest_and_size
+from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
+from comity.node.messages.escaping import quote_if_needed
+from comity.node.messages.version_states import format_version_state
+from comity.node.os_utils.local_files import compute_digest_and_size
 from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import salted
+from comity.protocol.exchange.sealing import compute_salted_digest
 
 if TYPE_CHECKING:
     from comity.node.client import CodedReason, NodeClient
     from comity.node.client.version_responses import VersionReport
 
-app = new_app(
+app = create_command_group(
     "verification", "Publish, list, and withdraw reports that confirm or invalidate an asset version."
 )
 
@@ -41,7 +41,7 @@ TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.tabl
 
 CheckOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "CODE",
         "A short identifier for the check that you ran, using lowercase letters, digits, and underscores."
         " May be repeated.",
@@ -49,11 +49,13 @@ CheckOption = Annotated[
 ]
 FileOption = Annotated[
     Path | None,
-    option("FILE", "The version's data file. Its digest and size are compared with the signed record."),
+    declare_option(
+        "FILE", "The version's data file. Its digest and size are compared with the signed record."
+    ),
 ]
 
 
-@command(
+@register_command(
     app,
     "publish",
     "comity verification publish clinic.example/partner_export --file partner_export.parquet",
@@ -62,8 +64,8 @@ FileOption = Annotated[
 def publish(
     at: CommonOptions,
     name: VersionArgument,
-    failed: Annotated[bool, flag("--failed", "Report that the version failed verification.")] = False,
-    passed: Annotated[bool, flag("--passed", "Report that the version passed verification.")] = False,
+    failed: Annotated[bool, declare_flag("--failed", "Report that the version failed verification.")] = False,
+    passed: Annotated[bool, declare_flag("--passed", "Report that the version passed verification.")] = False,
     check: CheckOption = None,
     file: FileOption = None,
     partition: VersionPartitionOption = None,
@@ -88,10 +90,10 @@ def publish(
         raise ConfigError("--failed and --passed cannot be used together.")
     if not (failed or passed or file):
         raise ConfigError("Specify --failed or --passed, or pass the version's data file with --file.")
-    hand = at.hand()
+    hand = at.load_signing_context()
     checks = [CodedReason(code) for code in check or ()]
     if file is not None:
-        name, differences = _file_diff(hand.reader(), name, partition, file)
+        name, differences = _compare_file_with_record(hand.create_reader_client(), name, partition, file)
         partition = None
         checks += differences
         if differences and not failed:
@@ -105,13 +107,13 @@ def publish(
             )
             raise typer.Exit(NEGATIVE)
     form = VerificationRequest(name, "failed" if failed else "passed", partition, checks)
-    report = hand.operator().verify_version(form)
+    report = hand.create_operator_client().publish_verification(form)
 
-    def say(out: Console) -> None:
-        slot = slot_of(report.asset, report.partition)
+    def print_result(out: Console) -> None:
+        slot = format_asset_partition(report.asset, report.partition)
         action = "Invalidated" if report.counts else "Reported a problem with"
         out.print(
-            f"{action if report.outcome == 'failed' else 'Confirmed'} {slot}, version {short(report.actuation)}."
+            f"{action if report.outcome == 'failed' else 'Confirmed'} {slot}, version {shorten_id(report.actuation)}."
             f" Verification record: {report.verification}"
         )
         for check_name in checks:
@@ -125,12 +127,12 @@ def publish(
                 " policy can invalidate the version."
             )
 
-    show(asdict(report), at.as_json, say)
+    print_output(asdict(report), at.as_json, print_result)
     if file is not None and failed:
         raise typer.Exit(NEGATIVE)
 
 
-def _file_diff(
+def _compare_file_with_record(
     reader: NodeClient, name: str, partition: str | None, file: Path
 ) -> tuple[str, list[CodedReason]]:
     """Return the id of the version that is meant, and how a file differs from its record."""
@@ -138,10 +140,10 @@ def _file_diff(
 
     try:
         with file.open("rb") as opened:
-            digest, size = digest_and_size(opened)
+            digest, size = compute_digest_and_size(opened)
     except OSError as exc:
         raise ConfigError(f"{file}: {exc.strerror}") from exc
-    lineage = reader.lineage(name, partition)
+    lineage = reader.get_lineage(name, partition)
     if "partitions" in lineage:
         raise ConfigError(
             f"{lineage['asset']} has {len(lineage['partitions'])} partitions. Specify one with --partition."
@@ -155,7 +157,7 @@ def _file_diff(
     if not version["bound"]:
         raise ConfigError(f"{version['asset']} has no content hash, so it cannot be compared with a file.")
     if version.get("salted"):
-        digest = salted(digest, _salt_beside(file, version["asset"]))
+        digest = compute_salted_digest(digest, _read_sidecar_salt(file, version["asset"]))
     if (version["digest"], version["size"]) == (digest, size):
         return lineage["target"], []
     message = (
@@ -165,13 +167,13 @@ def _file_diff(
     return lineage["target"], [CodedReason("content_changed", {"asset": version["asset"]}, message=message)]
 
 
-def _salt_beside(file: Path, asset: str) -> bytes:
+def _read_sidecar_salt(file: Path, asset: str) -> bytes:
     """Return the salt in the sidecar of a file. Without it, the file cannot be told from a changed one."""
-    from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, salt_in
+    from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, read_sidecar_salt
 
     sidecar = Path(f"{file}.comity")
     with contextlib.suppress(OSError), sidecar.open("rb") as opened:
-        if salt := salt_in(opened.read(SIDECAR_BYTES_MAX)):
+        if salt := read_sidecar_salt(opened.read(SIDECAR_BYTES_MAX)):
             return salt
     raise ConfigError(
         f"{asset} has a salted digest, but no salt was found in {sidecar}. Specify an unencrypted file that"
@@ -179,48 +181,55 @@ def _salt_beside(file: Path, asset: str) -> bytes:
     )
 
 
-@command(app, "list", "comity verification list released", "comity verification list released --json")
+@register_command(
+    app, "list", "comity verification list released", "comity verification list released --json"
+)
 def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """List the verification reports for a version, and whether each one has taken effect."""
-    version = at.hand().reader().said_of_version(name, partition)
+    version = at.load_signing_context().create_reader_client().list_version_reports(name, partition)
 
-    def say(out: Console) -> None:
-        slot, state = slot_of(version["asset"], version["partition"]), version_state(version["state"])
-        out.print(f"{slot}, generation {version['generation']}, {short(version['actuation'])}: {state}")
-        table(
+    def print_result(out: Console) -> None:
+        slot, state = (
+            format_asset_partition(version["asset"], version["partition"]),
+            format_version_state(version["state"]),
+        )
+        out.print(f"{slot}, generation {version['generation']}, {shorten_id(version['actuation'])}: {state}")
+        print_table(
             out,
             ("SUBJECT", "OUTCOME", "MEMBER", "TIME", "IN EFFECT", "KIND", "RECORD"),
             (
                 (
-                    _report_subject(report),
+                    _format_report_subject(report),
                     report["outcome"],
                     report["member"],
-                    when(report["at"]),
+                    format_time(report["at"]),
                     "withdrawn" if report["withdrawn"] else "yes" if report["counts"] else "no",
                     report["kind"],
-                    short(report["record"]),
+                    shorten_id(report["record"]),
                 )
                 for report in version["said"]
             ),
             "No reports.",
         )
 
-    show(version, at.as_json, say)
+    print_output(version, at.as_json, print_result)
 
 
-def _report_subject(report: VersionReport) -> str:
+def _format_report_subject(report: VersionReport) -> str:
     """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
     if report["check"]:
-        return f"{report['claim']} {named(report['check'])}"
+        return f"{report['claim']} {quote_if_needed(report['check'])}"
     if report["claim"] and report.get("cause"):
         return f"{report['claim']} {report['cause']}"
     return report["claim"] or ", ".join(check["code"] for check in report["checks"]) or "-"
 
 
-@command(app, "withdraw", "comity verification withdraw RECORD")
+@register_command(app, "withdraw", "comity verification withdraw RECORD")
 def withdraw(
     at: CommonOptions,
-    record: Annotated[str, argument("RECORD", "ID of the report, or a prefix of at least 6 characters.")],
+    record: Annotated[
+        str, declare_argument("RECORD", "ID of the report, or a prefix of at least 6 characters.")
+    ],
 ) -> None:
     """Withdraw a report that this node published about a version.
 
@@ -230,9 +239,9 @@ def withdraw(
     """
     from comity.node.client import WithdrawalRequest
 
-    hand = at.hand()
-    whole = hand.id_of(record, "verification", "observation")
-    answer = hand.operator().withdraw_verification(WithdrawalRequest(whole))
+    hand = at.load_signing_context()
+    whole = hand.resolve_record_id(record, "verification", "observation")
+    answer = hand.create_operator_client().withdraw_verification(WithdrawalRequest(whole))
     show_lines(
         asdict(answer),
         at.as_json,

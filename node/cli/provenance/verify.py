@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import typer
 
-from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, say_members_changed
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, short
-from comity.node.cli.terminal.options import JsonOption, argument, option
-from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
+from comity.node.cli.terminal.output import Console, print_output
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.problems import RequestRefusedError
-from comity.node.messages.version_states import version_state
-from comity.node.messages.vouchers import vouched_rows, vouched_sentence
+from comity.node.messages.version_states import format_version_state
+from comity.node.messages.vouchers import build_voucher_rows, describe_voucher
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from comity.attestation.bundles.offline import BundleReport
     from comity.attestation.bundles.roots import Roots
 
-app = new_app()
+app = create_command_group()
 
 _KIND_LABELS: Final = {
     "actuation": "materialization record",
@@ -50,7 +50,7 @@ _KIND_LABELS: Final = {
 
 RootsOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "The roots file that identifies the coalition. Obtain it through a different channel than the"
         " bundle.",
@@ -58,7 +58,7 @@ RootsOption = Annotated[
 ]
 FingerprintOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "HEX",
         "Fingerprint of the coalition's roots, to use instead of a roots file. Pass all 64 hex digits,"
         " or at least the first 32.",
@@ -66,7 +66,7 @@ FingerprintOption = Annotated[
 ]
 RequireOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PARTS",
         "Comma-separated list of the summary checks that the report must pass: `enforced` (the rules were"
         " enforced), `whole` (the history is complete), or `witnessed` (others confirm the history). The command"
@@ -75,7 +75,7 @@ RequireOption = Annotated[
 ]
 WitnessOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "KEY",
         "Public key (verifier key) of a witness that you trust. Verification fails unless this witness"
         " has cosigned the log in the audit report.",
@@ -83,7 +83,7 @@ WitnessOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "verify",
     "comity verify survival.bundle --roots roots.toml",
@@ -94,7 +94,7 @@ WitnessOption = Annotated[
 def verify(
     bundle: Annotated[
         Path,
-        argument(
+        declare_argument(
             "BUNDLE", "A lineage bundle, a proof from `comity pool`, or a report (directory or zip file)."
         ),
     ],
@@ -102,7 +102,7 @@ def verify(
     fingerprint: FingerprintOption = None,
     after: Annotated[
         Path | None,
-        option(
+        declare_option(
             "REPORT",
             "An earlier report from the same node. Verifies that this report's history continues from it.",
         ),
@@ -127,9 +127,9 @@ def verify(
     predates that version, you need the roots file for an earlier version. Any member can generate it with
     `comity coalition roots --epoch N`.
     """
-    from comity.node.audit.zip_extraction import unpacked
+    from comity.node.audit.zip_extraction import extract_if_zipped
 
-    with unpacked(bundle) as place:
+    with extract_if_zipped(bundle) as place:
         if not place.is_dir() and (after or witness or require):
             raise ConfigError(
                 f"--after, --witness, and --require apply only to reports, and {bundle} is not a report"
@@ -141,14 +141,17 @@ def verify(
                 path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None
             )
         else:
-            pinned = _roots_in(bundle, None if place.is_dir() else fingerprint)
+            pinned = _find_roots_in_bundle(bundle, None if place.is_dir() else fingerprint)
         try:
             if place.is_dir():
-                from comity.node.cli.provenance.verify_report import ReportRequirements, verify_folder
+                from comity.node.cli.provenance.verify_report import (
+                    ReportRequirements,
+                    verify_report_directory,
+                )
 
                 is_pinned = fingerprint is not None or place.resolve() not in path.resolve().parents
-                demands = ReportRequirements.of(after, witness or (), require or ())
-                verify_folder(place, pinned, demands, is_pinned=is_pinned, as_json=as_json)
+                demands = ReportRequirements.from_options(after, witness or (), require or ())
+                verify_report_directory(place, pinned, demands, is_pinned=is_pinned, as_json=as_json)
             else:
                 _verify_file(bundle, pinned, as_json=as_json)
         except VerificationError as exc:
@@ -165,19 +168,19 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
     if fingerprint is not None:
         if is_of_folder:
-            from comity.node.cli.provenance.verify_report import roots_with
+            from comity.node.cli.provenance.verify_report import find_roots_by_fingerprint
 
-            roots = roots_with(fingerprint, path.parent, roots)
+            roots = find_roots_by_fingerprint(fingerprint, path.parent, roots)
         require_fingerprint(fingerprint, roots, name)
     return roots
 
 
-def _roots_in(file: Path, digits: str | None) -> Roots:
+def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
     """Return the roots that have the fingerprint `digits`, from the epochs of a bundle or a proof."""
-    from comity.attestation.bundles.roots import require_fingerprint, roots_at
+    from comity.attestation.bundles.roots import build_roots, require_fingerprint
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
-    from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
+    from comity.protocol.pooling.files import PROOF_MAGIC, decode_pooled_proof
 
     if digits is None:
         raise typer.BadParameter(
@@ -185,16 +188,16 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
             " --fingerprint HEX. Any member can provide both by running `comity coalition roots`."
         )
     data, _ = read_file(file, BUNDLE_BYTES_MAX)
-    bundle = read_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
+    bundle = decode_pooled_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
     try:
         epochs = decode_bundle(bundle).epochs
         for number in range(len(epochs)):
             with suppress(VerificationError):
-                roots = roots_at(epochs, number)
+                roots = build_roots(epochs, number)
                 require_fingerprint(digits, roots)
                 return roots
     except DecodeError as exc:
-        raise DecodeError(f"{file}: {_why_no_bundle(bundle, exc)}") from exc
+        raise DecodeError(f"{file}: {_explain_decode_error(bundle, exc)}") from exc
     raise VerificationError(
         "roots_other",
         f"{file} either comes from a different coalition or is older than this fingerprint. Any member can"
@@ -205,26 +208,28 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
 def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
-    from comity.attestation.bundles.roots import fingerprint
+    from comity.attestation.bundles.roots import compute_roots_fingerprint
     from comity.node.cli.provenance.verify_content import BundleDescriber
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 
-    digits = fingerprint(pinned).hex()
+    digits = compute_roots_fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
     if data.startswith(PROOF_MAGIC):
-        from comity.node.cli.provenance.verify_pooled import verify_pooled
+        from comity.node.cli.provenance.verify_pooled import verify_pooled_file
 
-        verify_pooled(data, pinned, as_json=as_json)
+        verify_pooled_file(data, pinned, as_json=as_json)
         return
     try:
-        with work("reading the bundle", as_json=as_json) as shown:
-            report = verify_bundle(data, pinned, ENGINES, shown.told)
+        with show_progress("reading the bundle", as_json=as_json) as shown:
+            report = verify_bundle(data, pinned, ENGINES, shown.update)
     except DecodeError as exc:
-        raise DecodeError(f"{bundle}: {_why_no_bundle(data, exc)}") from exc
+        raise DecodeError(f"{bundle}: {_explain_decode_error(data, exc)}") from exc
     contents = BundleDescriber(decode_bundle(data).records)
-    targets = tuple(target | contents.in_words(bytes.fromhex(target["id"])) for target in report.targets)
+    targets = tuple(
+        target | contents.describe_version(bytes.fromhex(target["id"])) for target in report.targets
+    )
     report = replace(report, targets=targets)
     value = {
         "verified": True,
@@ -242,10 +247,10 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "writer_claims": ["outcome", *_WRITER_CLAIMS],
         "notes": list(report.notes),
         "crossed_into": list(report.crossed_into),
-        "vouched": vouched_rows(report.vouched),
+        "vouched": build_voucher_rows(report.vouched),
         "members_changed": [asdict(change) for change in report.members_changed],
     }
-    show(value, as_json, lambda out: _say_report(out, report, pinned, digits))
+    print_output(value, as_json, lambda out: _print_verification_report(out, report, pinned, digits))
 
 
 _EARLIER_ROOTS = (
@@ -273,7 +278,7 @@ _OF_TARGET = {
 }
 
 
-def _why_no_bundle(data: bytes, error: DecodeError) -> str:
+def _explain_decode_error(data: bytes, error: DecodeError) -> str:
     """Explain why the data is not a bundle, without exposing the decoding library's error message."""
     if not data:
         return "This is not a bundle. The file is empty."
@@ -296,15 +301,15 @@ def _why_no_bundle(data: bytes, error: DecodeError) -> str:
     )
 
 
-def _count_records(kind: str, count: int) -> str:
+def _format_record_count(kind: str, count: int) -> str:
     """Format the number of records of one kind, such as `2 vote requests`."""
     label = _KIND_LABELS.get(kind, kind.replace("_", " "))
     if count != 1 and label.endswith("y"):
         return f"{count} {label.removesuffix('y')}ies"
-    return counted(count, label)
+    return format_count(count, label)
 
 
-def _say_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: str) -> None:
+def _print_verification_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: str) -> None:
     out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
     out.print("  Compare this fingerprint with one that you obtained directly from the coalition.")
@@ -313,19 +318,21 @@ def _say_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: 
     if not report.cosigned:
         out.print("Not cosigned: the bundle cannot prove that its authors did not also sign other records.")
     out.print(
-        f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number},"
-        f" {counted(report.votes_rejudged, 'vote')} re-evaluated"
+        f"Verified: {format_count(report.records, 'record')}, up to epoch {report.epoch_number},"
+        f" {format_count(report.votes_rejudged, 'vote')} re-evaluated"
     )
-    say_members_changed(out, report)
+    print_membership_changes(out, report)
     for kind, count in report.kinds.items():
-        out.print(f"  {_count_records(kind, count)}")
+        out.print(f"  {_format_record_count(kind, count)}")
     for target in report.targets:
         outcome, kind = target.get("outcome", ""), target["kind"]
         if kind == "actuation":
-            outcome, kind = version_state(outcome), "version"
+            outcome, kind = format_version_state(outcome), "version"
         what = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
-        out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
+        out.print(
+            f"Target: {' '.join(what.split())} by {target['member']} ({shorten_id(target['id'])}){under}"
+        )
         if "tier" in target:
             is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
             signed = ", and signed by the attested execution context" if is_signed else ""
@@ -338,8 +345,8 @@ def _say_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: 
             out.print("  This does not prove misbehavior by any member.")
     if any(target["kind"] == "actuation" for target in report.targets):
         out.print(_WRITER_NOTE)
-    for row in vouched_rows(report.vouched):
-        out.print(f"Voucher from a recognized coalition: {vouched_sentence(row)}.")
+    for row in build_voucher_rows(report.vouched):
+        out.print(f"Voucher from a recognized coalition: {describe_voucher(row)}.")
     for asset in report.crossed_into:
         out.print(
             f"{asset} is also derived from data outside this coalition. Only the asset's writer vouches for"

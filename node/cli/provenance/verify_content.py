@@ -6,28 +6,34 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final
 
-from comity.attestation.evaluation.claims import ReadableRecord, read_version
-from comity.node.cli.terminal.formatting import counted
-from comity.node.client.problems import first_of
-from comity.node.messages.coded_reasons import obligation_form
-from comity.protocol.bodies.engine_media_types import enforced
+from comity.attestation.evaluation.claims import ReadableRecord, find_permitted_partition
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.client.problems import format_truncated_list
+from comity.node.messages.coded_reasons import convert_obligation_to_reason
+from comity.protocol.bodies.engine_media_types import summarize_enforcement
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.column_classes import WILDCARD, classes_withheld, keys_of
-from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.decision_inputs.column_classes import (
+    WILDCARD,
+    compute_matching_keys,
+    get_withheld_classes,
+)
+from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 _UNSEEN: Final = "The step did not return a table, so Comity did not observe what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
-def _withheld(version: MaterializationRecord) -> str:
-    names, how = enforced(version, [])
-    parts = [", ".join(map(column_as_written, names))] if names else []
+def _describe_withheld_columns(version: MaterializationRecord) -> str:
+    names, how = summarize_enforcement(version, [])
+    parts = [", ".join(map(unescape_column_name, names))] if names else []
     if unnamed := how.get("columns_unnamed", 0):
-        parts.append(f"{counted(unnamed, 'more column' if names else 'column')} (not named in any record)")
+        parts.append(
+            f"{format_count(unnamed, 'more column' if names else 'column')} (not named in any record)"
+        )
     columns = " and ".join(parts)
     return columns and f"{columns} from the table that the step returned"
 
@@ -37,57 +43,72 @@ class BundleDescriber:
 
     def __init__(self, records: Iterable[SignedRecord]) -> None:
         self._records = {record.id: record for record in records}
-        self._find = cache(self._read)
+        self._find = cache(self._decode_record)
         policies = (
-            decoded(record, Policy) for record in self._records.values() if record.header.kind == "policy"
+            try_decode_record(record, Policy)
+            for record in self._records.values()
+            if record.header.kind == "policy"
         )
         self._policies = [policy.body for policy in policies if policy is not None]
 
-    def _read(self, record_id: bytes) -> ReadableRecord | None:
+    def _decode_record(self, record_id: bytes) -> ReadableRecord | None:
         record = self._records.get(record_id)
-        return decoded(record, MaterializationRecord) or decoded(record, Intent) or decoded(record, Permit)
+        return (
+            try_decode_record(record, MaterializationRecord)
+            or try_decode_record(record, Intent)
+            or try_decode_record(record, Permit)
+        )
 
-    def in_words(self, record_id: bytes) -> dict[str, str]:
+    def describe_version(self, record_id: bytes) -> dict[str, str]:
         """The words of a version's record about its content; empty for another record."""
-        version = decoded(self._records.get(record_id), MaterializationRecord)
+        version = try_decode_record(self._records.get(record_id), MaterializationRecord)
         if version is None:
             return {}
         header, content = version.record.header, version.body.content
         if header.governance is None:
             return {}
         is_of_file = content.bound_by is None and not content.salted and header.outcome == "promoted"
-        permitted = read_version(version.body, self._find)
+        permitted = find_permitted_partition(version.body, self._find)
         is_unseen = permitted is not None and permitted.group.listed and not content.columns
         words = {
-            "seen": _UNSEEN if is_unseen else enforced(version.body, [])[1].get("seen", ""),
+            "seen": _UNSEEN if is_unseen else summarize_enforcement(version.body, [])[1].get("seen", ""),
             "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
-            "columns": ", ".join(map(column_as_written, content.columns)),
-            "withheld": _withheld(version.body),
-            "restrictions": "; ".join(self._restrictions(version.body, header.governance.restrictions)),
+            "columns": ", ".join(map(unescape_column_name, content.columns)),
+            "withheld": _describe_withheld_columns(version.body),
+            "restrictions": "; ".join(
+                self._describe_restrictions(version.body, header.governance.restrictions)
+            ),
         }
         return {name: text for name, text in words.items() if text}
 
-    def _restrictions(self, version: MaterializationRecord, terms: Sequence[Obligation]) -> Iterator[str]:
+    def _describe_restrictions(
+        self, version: MaterializationRecord, terms: Sequence[Obligation]
+    ) -> Iterator[str]:
         """Describe the restrictions. A permit has only the keys of columns; inputs and policies supply their names."""
-        permitted = read_version(version, self._find)
+        permitted = find_permitted_partition(version, self._find)
         if permitted is None:
-            yield from (obligation_form(term).in_words() for term in terms)
+            yield from (convert_obligation_to_reason(term).describe() for term in terms)
             return
-        withheld = permitted.columns_withheld(self._find)
-        entries = filter(None, (policy.entry_for(version.asset) for policy in self._policies))
+        withheld = permitted.list_withheld_columns(self._find)
+        entries = filter(None, (policy.find_entry(version.asset) for policy in self._policies))
         in_policy = (
-            column.name for entry in entries for column in entry.classed() if column.name[0] != WILDCARD
+            column.name
+            for entry in entries
+            for column in entry.list_column_classes()
+            if column.name[0] != WILDCARD
         )
         kept = set(map(str.casefold, version.content.columns))
         names = {name.casefold(): name for name in (*in_policy, *withheld) if name.casefold() not in kept}
-        classes = {name: permitted.classes_withholding(name) for name in sorted(names.values())}
+        classes = {name: permitted.find_withholding_classes(name) for name in sorted(names.values())}
         for term in terms:
-            of_term = classes_withheld([term])
-            columns = [column_as_written(name) for name in classes if classes[name] & of_term]
-            yield obligation_form(term).in_words() + (f" (including {first_of(columns)})" if columns else "")
-        if others := [name for name in withheld if not permitted.classes_withholding(name)]:
-            yield f"omit {first_of(list(map(column_as_written, others)))}"
-        keys = permitted.keys_withheld()
-        of_classes = (name for name in version.content.columns if keys_of(name) & keys)
-        if exempt := [name for name in of_classes if not permitted.classes_withholding(name)]:
-            yield f"exempt {first_of(list(map(column_as_written, exempt)))} from these classes"
+            of_term = get_withheld_classes([term])
+            columns = [unescape_column_name(name) for name in classes if classes[name] & of_term]
+            yield convert_obligation_to_reason(term).describe() + (
+                f" (including {format_truncated_list(columns)})" if columns else ""
+            )
+        if others := [name for name in withheld if not permitted.find_withholding_classes(name)]:
+            yield f"omit {format_truncated_list(list(map(unescape_column_name, others)))}"
+        keys = permitted.get_withheld_keys()
+        of_classes = (name for name in version.content.columns if compute_matching_keys(name) & keys)
+        if exempt := [name for name in of_classes if not permitted.find_withholding_classes(name)]:
+            yield f"exempt {format_truncated_list(list(map(unescape_column_name, exempt)))} from these classes"

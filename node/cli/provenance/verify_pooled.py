@@ -5,14 +5,19 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.bundles.roots import Roots, fingerprint
-from comity.attestation.pooling.proofs import PooledReport, verify_proof
-from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, say_members_changed
-from comity.node.cli.terminal.formatting import short, when
+from comity.attestation.bundles.roots import Roots, compute_roots_fingerprint
+from comity.attestation.pooling.proofs import PooledReport, verify_pooled_proof
+from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
+from comity.node.cli.terminal.formatting import format_time, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
-from comity.node.cli.terminal.output import Console, show, table
-from comity.protocol.pooling.display_tables import DisplayTable, cut_dates, cut_notes, figure_table
-from comity.protocol.pooling.files import read_proof
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.protocol.pooling.display_tables import (
+    DisplayTable,
+    build_display_table,
+    format_data_cut_dates,
+    iter_data_cut_notes,
+)
+from comity.protocol.pooling.files import decode_pooled_proof
 
 _LIMITATIONS = (
     (
@@ -24,14 +29,14 @@ _LIMITATIONS = (
 )
 
 
-def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
-    report = verify_proof(read_proof(data), pinned, ENGINES)
+def verify_pooled_file(data: bytes, pinned: Roots, *, as_json: bool) -> None:
+    report = verify_pooled_proof(decode_pooled_proof(data), pinned, ENGINES)
     # The counts of all bins fill screens. They are in the JSON.
-    question, figures = report.question, figure_table(report.terms, report.pooled, in_full=False)
+    question, figures = report.question, build_display_table(report.terms, report.pooled, in_full=False)
     value = {
         "verified": True,
         "level": report.records.level,
-        "fingerprint": fingerprint(pinned).hex(),
+        "fingerprint": compute_roots_fingerprint(pinned).hex(),
         "coalition": report.records.coalition.hex(),
         "coalition_name": pinned.name,
         "question": question.id.hex(),
@@ -41,27 +46,28 @@ def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
         "asked": list(question.body.sites),
         "sites": list(report.pooled.sites),
         "omitted_sites": list(report.omitted_sites),
-        "cuts": cut_dates(report.cuts),
+        "cuts": format_data_cut_dates(report.cuts),
         "version": report.version.hex(),
         "pooled": msgspec.to_builtins(report.pooled),
         "limitations": list(_LIMITATIONS),
     }
-    show(value, as_json, lambda out: _say(out, report, pinned, figures))
+    print_output(value, as_json, lambda out: _print_pooled_report(out, report, pinned, figures))
 
 
-def _say(out: Console, report: PooledReport, pinned: Roots, figures: DisplayTable) -> None:
+def _print_pooled_report(out: Console, report: PooledReport, pinned: Roots, figures: DisplayTable) -> None:
     question, pooled, records = report.question, report.pooled, report.records
     out.print(
-        f"Verified at level {records.level}. Coalition {pinned.name}, fingerprint {fingerprint(pinned).hex()}.",
+        f"Verified at level {records.level}. Coalition {pinned.name},"
+        f" fingerprint {compute_roots_fingerprint(pinned).hex()}.",
         LEVEL_MEANINGS[records.level],
         *filter(None, [records.why_not_rejudged, *records.notes]),
-        f"{question.member} submitted query {short(question.id.hex())} at {when(question.header.at)}, for"
+        f"{question.member} submitted query {shorten_id(question.id.hex())} at {format_time(question.header.at)}, for"
         f" {question.body.purpose}:",
         *(VerbatimText(f"| {line}") for line in question.body.sql.splitlines()),
         "These sites signed their responses, each covered by the site's offer and a permit:"
         f" {', '.join(pooled.sites)}.",
     )
-    say_members_changed(out, records)
+    print_membership_changes(out, records)
     if absent := [site for site in question.body.sites if site not in pooled.sites]:
         out.print(f"These sites were queried but are not included in the result: {', '.join(absent)}.")
     if pooled.plan.where:
@@ -77,14 +83,14 @@ def _say(out: Console, report: PooledReport, pinned: Roots, figures: DisplayTabl
     else:
         out.print(
             "Pooling the responses again reproduces the aggregates in version"
-            f" {short(report.version.hex())}:",
+            f" {shorten_id(report.version.hex())}:",
             "",
         )
     rows = ([cell.text for cell in row] for row in figures.rows)
-    table(out, figures.headings, rows, "No site released any groups.")
+    print_table(out, figures.headings, rows, "No site released any groups.")
     out.print(
         "",
-        *cut_notes(report.cuts),
+        *iter_data_cut_notes(report.cuts),
         *figures.notes,
         *_LIMITATIONS,
     )

@@ -11,30 +11,35 @@ from typing import Any, Final, get_args
 import typer
 
 from comity.attestation.bundles.offline import OnProgress
-from comity.attestation.bundles.roots import Roots, fingerprint
+from comity.attestation.bundles.roots import Roots, compute_roots_fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
-from comity.node.audit.continuity import check_after, earlier_report
-from comity.node.audit.headline import Headline, headline_of
-from comity.node.audit.report_verification import ReportCheckResult, check
+from comity.node.audit.continuity import check_log_continuity, open_earlier_report
+from comity.node.audit.headline import Headline, build_headline
+from comity.node.audit.report_verification import ReportCheckResult, verify_report
 from comity.node.audit.rows import OUTCOMES
-from comity.node.audit.signed_folder import PROOF, verified_bundle, verified_statement, wrong
+from comity.node.audit.signed_folder import (
+    PROOF,
+    build_folder_error,
+    read_verified_bundle,
+    verify_folder_statement,
+)
 from comity.node.audit.statement import PAGE
 from comity.node.audit.timeline import HeadlineQuestion
-from comity.node.audit.usage import read_lines
-from comity.node.audit.witnesses import confirm
+from comity.node.audit.usage import read_usage_lines
+from comity.node.audit.witnesses import add_witness_confirmation
 from comity.node.cli.provenance.report_output import (
     LEVEL_MEANINGS,
     SAID_MAX,
-    coverage_value,
-    rows_in_words,
-    say_coverage,
-    say_members_changed,
-    say_verdict,
+    convert_coverage_to_dict,
+    format_row_totals,
+    print_coverage,
+    print_membership_changes,
+    print_verdict,
 )
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted, when
-from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.output import Console, print_output
+from comity.node.cli.terminal.progress import show_progress
 from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (
@@ -55,7 +60,9 @@ class ReportRequirements:
     parts: list[str]
 
     @classmethod
-    def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> ReportRequirements:
+    def from_options(
+        cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]
+    ) -> ReportRequirements:
         parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
         if unknown := [part for part in parts if part not in get_args(HeadlineQuestion)]:
             raise ConfigError(
@@ -68,25 +75,31 @@ class ReportRequirements:
             raise ConfigError(f"Invalid --witness key: {exc}") from exc
 
 
-def verify_folder(
+def verify_report_directory(
     folder: Path, roots: Roots, demands: ReportRequirements, *, is_pinned: bool, as_json: bool
 ) -> None:
     """Check a folder, and print the result. With `is_pinned`, the reader knows the roots from elsewhere."""
-    with work("checking the files", as_json=as_json) as shown:
-        statement, unlisted = verified_statement(folder, roots)
-        checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
-        lines = read_lines(folder, statement) if checked is None else []
-        continues = _check_demands(folder, roots, checked, demands, shown.told)
+    with show_progress("checking the files", as_json=as_json) as shown:
+        statement, unlisted = verify_folder_statement(folder, roots)
+        checked = verify_report(folder, roots, shown.update) if statement.claim == "audit" else None
+        lines = read_usage_lines(folder, statement) if checked is None else []
+        continues = _check_witnesses_and_continuity(folder, roots, checked, demands, shown.update)
     headline = (
-        headline_of(checked.audit, checked.verdict, checked.unproved) if checked and checked.verdict else None
+        build_headline(checked.audit, checked.verdict, checked.unproved_row_count)
+        if checked and checked.verdict
+        else None
     )
-    answers = headline.answers if headline and checked and checked.audit.is_derived else ()
+    answers = headline.answers if headline and checked and checked.audit.has_frozen_wording else ()
     met = {answer.part for answer in answers if answer.is_yes}
     # A reader could take an added page for a part of the report.
     added = [name for name in unlisted if not _OF_FILE_MANAGERS.search(name)]
     unmet = [part for part in demands.parts if added or part not in met]
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
-    value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
+    value |= {
+        "made": statement.made,
+        "fingerprint": compute_roots_fingerprint(roots).hex(),
+        "roots_pinned": is_pinned,
+    }
     value |= {
         "coalition": roots.coalition.hex(),
         "coalition_name": roots.name,
@@ -94,11 +107,14 @@ def verify_folder(
         "unmet": unmet,
     }
     if checked is not None:
-        value |= _as_json(checked) | {"continues": continues, "headline": headline and headline.value()}
+        value |= _convert_report_to_dict(checked) | {
+            "continues": continues,
+            "headline": headline and headline.to_json(),
+        }
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         if checked is not None:
-            _say_headline(out, checked, headline)
+            _print_headline(out, checked, headline)
         out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
         out.print(f"  fingerprint {value['fingerprint']}")
         if not is_pinned:
@@ -107,16 +123,16 @@ def verify_folder(
                 " obtained directly from a member."
             )
         out.print(
-            f"Signed by {statement.member} at {when(statement.made)}. None of the signed files has been"
+            f"Signed by {statement.member} at {format_time(statement.made)}. None of the signed files has been"
             " modified."
         )
         if checked is None:
             out.print(
-                f"This is a usage statement with {counted(len(lines), 'line')}. Members can check it with"
+                f"This is a usage statement with {format_count(len(lines), 'line')}. Members can check it with"
                 " `comity usage --compare`."
             )
         else:
-            _say_checked(out, checked)
+            _print_verification_details(out, checked)
         for name in unlisted[:SAID_MAX]:
             out.print(f"Note: {name} is not covered by the signature.")
         if unmet:
@@ -129,12 +145,12 @@ def verify_folder(
             )
             out.print(f"--require conditions not met: {', '.join(unmet)}.{why}")
 
-    show(value, as_json, say)
+    print_output(value, as_json, print_result)
     if value.get("missing_count") or unmet:
         raise typer.Exit(NEGATIVE)
 
 
-def _check_demands(
+def _check_witnesses_and_continuity(
     folder: Path,
     roots: Roots,
     checked: ReportCheckResult | None,
@@ -144,25 +160,29 @@ def _check_demands(
     """Apply `--witness` and `--after` to the verdict. Return whether the report continues the earlier report."""
     if checked is None or checked.verdict is None:
         if demands.after or demands.witnesses:
-            raise wrong(
+            raise build_folder_error(
                 "the directory contains no log, so --after and --witness cannot be checked. Request a new"
                 " report"
             )
         return None
     if demands.witnesses:
-        confirm(checked.verdict, folder, checked.audit, demands.witnesses)
-    with earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
+        add_witness_confirmation(checked.verdict, folder, checked.audit, demands.witnesses)
+    with open_earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
         if earlier is not None and earlier.audit.question.before < checked.audit.question.since:
             checked.gap = earlier.audit.question.before, checked.audit.question.since
-        return check_after(checked.verdict, folder, checked.audit, earlier, progress) if earlier else None
+        return (
+            check_log_continuity(checked.verdict, folder, checked.audit, earlier, progress)
+            if earlier
+            else None
+        )
 
 
-def _as_json(checked: ReportCheckResult) -> dict[str, Any]:
+def _convert_report_to_dict(checked: ReportCheckResult) -> dict[str, Any]:
     audit, verdict = checked.audit, checked.verdict
     return {
         "level": checked.level,
         "rows": sum(audit.totals.values()),
-        "rows_unproved": checked.unproved,
+        "rows_unproved": checked.unproved_row_count,
         "totals": audit.totals,
         "records": checked.records,
         "notes": [*checked.notes, *filter(None, [checked.difference])],
@@ -170,47 +190,47 @@ def _as_json(checked: ReportCheckResult) -> dict[str, Any]:
         "reworded": sorted(checked.reworded),
         "form": audit.v,
         "left_out": checked.left_out,
-        "page_checked": checked.is_page_right,
+        "page_checked": checked.is_page_verified,
         "gap": checked.gap,
         "since": audit.question.since,
         "before": audit.question.before,
-        "filter": dict(audit.question.conditions()),
+        "filter": dict(audit.question.list_filters()),
         "members_changed": [asdict(change) for change in checked.proof.report.members_changed],
-        **coverage_value(verdict.coverage if verdict else audit.coverage),
-        **(verdict.value() if verdict else {"enforced": None, "timeline": [], "log": None}),
+        **convert_coverage_to_dict(verdict.coverage if verdict else audit.coverage),
+        **(verdict.to_json() if verdict else {"enforced": None, "timeline": [], "log": None}),
     }
 
 
-def _say_headline(out: Console, checked: ReportCheckResult, headline: Headline | None) -> None:
+def _print_headline(out: Console, checked: ReportCheckResult, headline: Headline | None) -> None:
     if checked.difference:
         out.print(f"The report is incorrect: {checked.difference}")
-    if not checked.audit.is_derived:
+    if not checked.audit.has_frozen_wording:
         derived = {outcome: checked.totals[outcome] for outcome in OUTCOMES if checked.totals[outcome]}
-        out.print(_UNCHECKED, f"Totals derived from the records: {rows_in_words(derived)}.")
+        out.print(_UNCHECKED, f"Totals derived from the records: {format_row_totals(derived)}.")
     if checked.gap is not None:
         out.print(
-            f"Neither report covers the period from {when(checked.gap[0])} to {when(checked.gap[1] - 1)}."
+            f"Neither report covers the period from {format_time(checked.gap[0])} to {format_time(checked.gap[1] - 1)}."
         )
     if checked.verdict is not None and headline is not None:
-        say_verdict(out, checked.audit, checked.verdict, headline)
+        print_verdict(out, checked.audit, checked.verdict, headline)
 
 
-def _say_checked(out: Console, checked: ReportCheckResult) -> None:
-    say_members_changed(out, checked.proof.report)
-    if checked.is_page_right:
+def _print_verification_details(out: Console, checked: ReportCheckResult) -> None:
+    print_membership_changes(out, checked.proof.report)
+    if checked.is_page_verified:
         out.print(
             "The HTML page and tables match the records, except for items marked as the operator's"
             " unconfirmed claims."
         )
     out.print(
-        f"Rows confirmed by the records: {checked.totals.total()} of {rows_in_words(checked.audit.totals)}."
+        f"Rows confirmed by the records: {checked.totals.total()} of {format_row_totals(checked.audit.totals)}."
     )
-    if checked.unproved:
+    if checked.unproved_row_count:
         out.print("  The remaining rows have no bundle, so they are the node's unconfirmed claims.")
     if checked.bundles:
-        judged = counted(checked.votes_rejudged, "vote")
+        judged = format_count(checked.votes_rejudged, "vote")
         out.print(
-            f"Level: {checked.level}, with {counted(checked.records, 'record')} verified and {judged}"
+            f"Level: {checked.level}, with {format_count(checked.records, 'record')} verified and {judged}"
             " re-evaluated."
         )
         out.print(f"  {LEVEL_MEANINGS[checked.level]}")
@@ -221,7 +241,7 @@ def _say_checked(out: Console, checked: ReportCheckResult) -> None:
         )
     if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
         out.print(f"According to {checked.audit.member} (unconfirmed):")
-        say_coverage(out, checked.audit, checked.verdict, indent="  ")
+        print_coverage(out, checked.audit, checked.verdict, indent="  ")
     for note in checked.notes:
         out.print(f"Note: {note}.")
     for row in checked.left_out[:SAID_MAX]:
@@ -230,13 +250,13 @@ def _say_checked(out: Console, checked: ReportCheckResult) -> None:
         out.print("Use --json to list more of these rows.")
 
 
-def roots_with(digits: str, folder: Path, roots: Roots) -> Roots:
+def find_roots_by_fingerprint(digits: str, folder: Path, roots: Roots) -> Roots:
     """Return the roots of the folder's epoch that has this fingerprint, or else `roots`. Each epoch has new roots."""
     wanted = "".join(digits.split()).lower()
-    if fingerprint(roots).hex().startswith(wanted):
+    if compute_roots_fingerprint(roots).hex().startswith(wanted):
         return roots
-    for number, epoch in enumerate(verified_bundle(folder, PROOF, roots).epochs):
+    for number, epoch in enumerate(read_verified_bundle(folder, PROOF, roots).epochs):
         earlier = Roots(roots.coalition, number, epoch.id, epoch.body.coalition_name, epoch.body.started)
-        if fingerprint(earlier).hex().startswith(wanted):
+        if compute_roots_fingerprint(earlier).hex().startswith(wanted):
             return earlier
     return roots

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, minute
-from comity.node.cli.terminal.options import CommonOptions, argument
-from comity.node.cli.terminal.output import Console, show, table, warn
-from comity.protocol.serialization.identifiers import member_of
-from comity.protocol.serialization.name_escaping import asset_and_partition, whole_pattern
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, format_time_to_minute
+from comity.node.cli.terminal.options import CommonOptions, declare_argument
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
+from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.name_escaping import parse_asset_partition, qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import WithheldRows
 
 VALUES_SHOWN_MAX: Final = 10
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
+@register_command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
 def withheld(
     at: CommonOptions,
     asset: Annotated[
-        str, argument("ASSET[@PARTITION]", "Only show this asset, or one partition of it.")
+        str, declare_argument("ASSET[@PARTITION]", "Only show this asset, or one partition of it.")
     ] = "",
 ) -> None:
     """List the rows that row filters removed from your organization's tables.
@@ -35,38 +35,38 @@ def withheld(
     For dbt models and SQL queries, the node records the number of removed rows but not their values. Rows
     that a step or command removes in its own code are not listed.
     """
-    from comity.node.signing.known_names import known_names
+    from comity.node.signing.known_names import load_known_names
 
-    hand = at.hand()
-    client, member = hand.operator(), hand.config().member
-    name, partition = asset_and_partition(asset)
-    whole = whole_pattern(name, member=member) if name else ""
-    page = client.withheld(name)
+    hand = at.load_signing_context()
+    client, member = hand.create_operator_client(), hand.read_config().member
+    name, partition = parse_asset_partition(asset)
+    whole = qualify_asset_pattern(name, member=member) if name else ""
+    page = client.list_withheld_rows(name)
     rows = page["withheld"]
     while page["next"]:
-        page = client.withheld(name, page["next"])
+        page = client.list_withheld_rows(name, page["next"])
         rows += page["withheld"]
     if partition is not None:
         rows = [row for row in rows if row["partition"] == partition]
-    is_partners = bool(whole) and member_of(whole) != member
+    is_partners = bool(whole) and get_member_id(whole) != member
     nothing = f"No row filter has removed any rows from {asset or f'the tables of {member}'}."
     if is_partners:
         nothing = f"Only the organization that writes {name} can see which rows were removed from it."
-    if whole and not rows and (known := known_names(hand)) is not None:
-        warn(known.asset_warnings((whole,)), strict=False)
+    if whole and not rows and (known := load_known_names(hand)) is not None:
+        print_warnings(known.list_asset_warnings((whole,)), strict=False)
 
-    def say(out: Console) -> None:
-        table(
+    def print_result(out: Console) -> None:
+        print_table(
             out,
             ("ASSET", "TIME", "OBLIGATION", "COLUMN", "ROWS", "VALUES"),
             (
                 (
                     row["asset"] + (f"@{row['partition']}" if row["partition"] else ""),
-                    minute(row["at"]),
+                    format_time_to_minute(row["at"]),
                     row["obligation"],
                     row["column"],
                     row["rows"],
-                    _values(row),
+                    _format_withheld_values(row),
                 )
                 for row in rows
             ),
@@ -75,7 +75,7 @@ def withheld(
         if not rows and not is_partners:
             out.print("Rows that a `comity exec` command removes in its own code are not recorded.")
         if any(row["values"] for row in rows):
-            days = counted(page["days"], "day")
+            days = format_count(page["days"], "day")
             out.print(
                 f"Values are retained for {days}. After that, only the row count is kept. Use --json to see"
                 " all values."
@@ -86,10 +86,10 @@ def withheld(
                 " that run in a database engine or that use a list or a flag."
             )
 
-    show({"days": page["days"], "withheld": rows}, at.as_json, say)
+    print_output({"days": page["days"], "withheld": rows}, at.as_json, print_result)
 
 
-def _values(rows: WithheldRows) -> str:
+def _format_withheld_values(rows: WithheldRows) -> str:
     more = len(rows["values"]) - VALUES_SHOWN_MAX
     listed = ", ".join(rows["values"][:VALUES_SHOWN_MAX])
     return f"{listed}, and {more} more" if more > 0 else listed or "-"

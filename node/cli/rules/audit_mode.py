@@ -9,22 +9,29 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, when
-from comity.node.cli.terminal.options import CommonOptions, argument, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines, warn
-from comity.node.client.problems import first_of
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    declare_argument,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import Console, print_output, print_warnings, show_lines
+from comity.node.client.problems import format_truncated_list
 from comity.node.clock import DAY_S
-from comity.node.messages.escaping import visible_word
+from comity.node.messages.escaping import escape_inline
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
-from comity.protocol.serialization.name_escaping import assets_as_written, whole_pattern
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern, unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
     from comity.node.signing.context import SigningContext
 
-app = new_app("audit-mode", "Run assets without enforcement, and report what the policy would change.")
+app = create_command_group(
+    "audit-mode", "Run assets without enforcement, and report what the policy would change."
+)
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
@@ -39,7 +46,7 @@ LOOK_EVERY_S: Final = 0.2
 
 PatternsArgument = Annotated[
     list[str],
-    argument(
+    declare_argument(
         "PATTERN...",
         "Asset names or patterns, such as `partner_export`, 'reports/*' (one level), 'reports/**' (all"
         " levels), or '*/**' (all assets).",
@@ -47,7 +54,9 @@ PatternsArgument = Annotated[
 ]
 
 
-@command(app, "start", "comity audit-mode start '*/**'", "comity audit-mode start released 'reports/**'")
+@register_command(
+    app, "start", "comity audit-mode start '*/**'", "comity audit-mode start released 'reports/**'"
+)
 def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     """Put assets in audit mode, so that their steps run without enforcement.
 
@@ -58,7 +67,7 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     _switch_audit_mode(at, patterns, begins=True)
 
 
-@command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
+@register_command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
 def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     """Take assets out of audit mode, so that the policy is enforced from their next step onward.
 
@@ -70,33 +79,35 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
 
 
 def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
-    from comity.node.client.audit_mode_file import read_observed
+    from comity.node.client.audit_mode_file import read_audit_mode_patterns
     from comity.node.node_dir.config import read_config
-    from comity.node.node_dir.node_directory import read_governed_file, write_observed
+    from comity.node.node_dir.node_directory import read_governed_file, write_audit_mode_file
     from comity.node.node_dir.restore_history import read_restores
 
-    hand = at.hand()
-    home, domains = hand.home, hand.domains()
+    hand = at.load_signing_context()
+    home, domains = hand.home, hand.read_member_domains()
     member = read_config(home.config).member
-    observed = before = read_observed(home.path)
-    wholes = [whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in patterns]
+    observed = before = read_audit_mode_patterns(home.path)
+    wholes = [
+        qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True) for text in patterns
+    ]
     for pattern in wholes:
-        observed = observed.start(pattern) if begins else observed.end(pattern)
+        observed = observed.with_included(pattern) if begins else observed.with_excluded(pattern)
     if observed != before:
-        write_observed(home, observed)
+        write_audit_mode_file(home, observed)
     problem = _sign_change(hand) if home.governed.exists() else ""
     noted = read_governed_file(home)
     warnings = [
-        f"No policy covers {assets_as_written(name)}. Check that the name is correct."
+        f"No policy covers {unescape_asset_names(name)}. Check that the name is correct."
         for name in wholes
         if noted
         and "*" not in name
-        and not any(pattern_matches(covered, name) for covered in noted.get("patterns", ()))
+        and not any(matches_pattern(covered, name) for covered in noted.get("patterns", ()))
     ]
     # Another command may have changed the setting meanwhile. A node of an earlier release signs nothing.
     if "signed" in noted and tuple(noted["signed"]) not in (
         observed.patterns,
-        read_observed(home.path).patterns,
+        read_audit_mode_patterns(home.path).patterns,
     ):
         problem = (
             problem
@@ -104,7 +115,7 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
             " missing a certificate or policy"
         )
         if begins:
-            write_observed(home, before)
+            write_audit_mode_file(home, before)
             raise ConfigError(
                 "Audit mode was not enabled, because the node cannot sign the change:"
                 f" {problem.removesuffix('.')}. {_DOCTOR}"
@@ -117,9 +128,9 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
         warnings.append(
             "Audit mode will not take effect until the restored node has started and signed the change."
         )
-    warn(warnings, strict=False)
+    print_warnings(warnings, strict=False)
     value = {"patterns": list(observed.patterns), "warnings": warnings}
-    show_lines(value, at.as_json, _setting_sentence(value["patterns"]))
+    show_lines(value, at.as_json, _describe_audit_mode_setting(value["patterns"]))
 
 
 def _sign_change(hand: SigningContext) -> str:
@@ -131,13 +142,13 @@ def _sign_change(hand: SigningContext) -> str:
     while True:
         try:
             try:
-                hand.bridge().governed_assets()
+                hand.create_bridge_client().get_governed_assets()
             except NodeStartingError:
                 raise
             except NodeNotRunningError:
-                from comity.node.offline_signing import stopped_node
+                from comity.node.offline_signing import open_stopped_node
 
-                with stopped_node(hand.home):
+                with open_stopped_node(hand.home):
                     pass
         except ComityError as exc:
             if not isinstance(exc, NodeStartingError | StoreInUseError) or time.monotonic() > end:
@@ -147,15 +158,15 @@ def _sign_change(hand: SigningContext) -> str:
             return ""
 
 
-def _setting_sentence(patterns: list[str]) -> str:
+def _describe_audit_mode_setting(patterns: list[str]) -> str:
     from comity.node.client.audit_mode_file import AuditModePatterns
 
     if not patterns:
         return "No assets are in audit mode. The policy is enforced for every asset it covers."
-    return f"In audit mode: {assets_as_written(AuditModePatterns(tuple(patterns)).words())}."
+    return f"In audit mode: {unescape_asset_names(AuditModePatterns(tuple(patterns)).describe())}."
 
 
-@command(
+@register_command(
     app,
     "report",
     "comity audit-mode report",
@@ -165,50 +176,58 @@ def _setting_sentence(patterns: list[str]) -> str:
 )
 def report(
     at: CommonOptions,
-    asset: Annotated[str, option("PATTERN", "Only include assets that match this pattern.")] = "",
+    asset: Annotated[str, declare_option("PATTERN", "Only include assets that match this pattern.")] = "",
     days: Annotated[
         int,
-        number(1, 90, "Only include steps from this many past days. The node retains 90 days of history."),
+        declare_number_option(
+            1, 90, "Only include steps from this many past days. The node retains 90 days of history."
+        ),
     ] = 90,
 ) -> None:
     """Show how steps in audit mode would have been decided, and what to do next.
 
     Results are grouped by asset and reason.
     """
-    value = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
-    show(value, at.as_json, lambda out: say_report(out, value))
+    value = (
+        at.load_signing_context()
+        .create_reader_client()
+        .get_audit_mode_report(asset, int(time.time()) - days * DAY_S)
+    )
+    print_output(value, at.as_json, lambda out: print_audit_mode_report(out, value))
 
 
-def say_report(out: Console, report: AuditModeReport) -> None:
+def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
     """Print a report. Assets of which it says the same share one entry."""
-    out.print(_setting_sentence(report["patterns"]))
+    out.print(_describe_audit_mode_setting(report["patterns"]))
     for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
         out.print(
-            f"Nothing was recorded from {when(gap['first'])} to {when(gap['last'])}, because the node was"
+            f"Nothing was recorded from {format_time(gap['first'])} to {format_time(gap['last'])}, because the node was"
             " down or no assets were in audit mode."
         )
     if enforced := report.get("enforced"):
-        out.print(f"These assets ran in audit mode earlier and are now enforced: {first_of(enforced)}.")
+        out.print(
+            f"These assets ran in audit mode earlier and are now enforced: {format_truncated_list(enforced)}."
+        )
     if not report["assets"]:
         out.print(f"No {'other ' if enforced else ''}steps ran in audit mode during this period.")
     elif report["ungoverned"]:
-        named = first_of(report["ungoverned"])
+        named = format_truncated_list(report["ungoverned"])
         without = f"{len(report['ungoverned'])} of them not covered by any policy: {named}"
-        out.print(f"{counted(report['assets'], 'asset')}, {without}.")
+        out.print(f"{format_count(report['assets'], 'asset')}, {without}.")
     else:
-        out.print(f"{counted(report['assets'], 'asset')}, each covered by a policy.")
+        out.print(f"{format_count(report['assets'], 'asset')}, each covered by a policy.")
     alike: defaultdict[str, list[list[AuditModeEntry]]] = defaultdict(list)
     for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
         listed = list(entries)
         alike[repr([_WORDING(entry) for entry in listed])].append(listed)
-    for group in sorted(alike.values(), key=lambda group: _rank(group[0])):
-        _say_assets(out, group)
+    for group in sorted(alike.values(), key=lambda group: _rank_by_worst_outcome(group[0])):
+        _print_asset_group(out, group)
     if left_open := report.get("left_open"):
         out.print()
-        say_left_open(out, left_open)
+        print_policy_gaps(out, left_open)
 
 
-def say_left_open(out: Console, gaps: Sequence[ClassificationGap]) -> None:
+def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
     """Print the columns and assets that no class reaches."""
     if gaps:
         out.print(
@@ -218,12 +237,12 @@ def say_left_open(out: Console, gaps: Sequence[ClassificationGap]) -> None:
         out.print(f"  {gap['asset']}: {gap['message']}")
 
 
-def _rank(listed: Sequence[AuditModeEntry]) -> int:
+def _rank_by_worst_outcome(listed: Sequence[AuditModeEntry]) -> int:
     """The place of an asset in the report, by the worst outcome of its newest run."""
     return min((_ORDER.index(row["outcome"]) for row in listed if row["in_newest"]), default=len(_ORDER))
 
 
-def _say_assets(out: Console, group: list[list[AuditModeEntry]]) -> None:
+def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
     """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
     out.print()
     out.print(", ".join(listed[0]["asset"] for listed in group))
@@ -231,20 +250,22 @@ def _say_assets(out: Console, group: list[list[AuditModeEntry]]) -> None:
     reasons = sorted(zip(*group, strict=True), key=lambda same: not same[0]["in_newest"])
     outcome = reasons[0][0]["outcome"]
     current = [same for same in reasons if same[0]["in_newest"]] or reasons[:1]
-    leading = max((same for same in current if same[0]["outcome"] == outcome), key=_run_counts)
-    out.print(f"  {outcome}, {_runs(leading)}, {_period(leading)}")
+    leading = max((same for same in current if same[0]["outcome"] == outcome), key=_list_run_counts)
+    out.print(f"  {outcome}, {_format_run_count(leading)}, {_format_period(leading)}")
     for same in current:
         prefix = "" if same[0]["outcome"] == outcome else f"also {same[0]['outcome']}: "
-        suffix = "" if _run_counts(same) == _run_counts(leading) else f" ({_frequency(same)})"
+        suffix = (
+            "" if _list_run_counts(same) == _list_run_counts(leading) else f" ({_format_frequency(same)})"
+        )
         if message := same[0]["message"]:
-            out.print(f"    {prefix}{visible_word(message)}{suffix}")
-    _say_next(out, [entry for same in current for entry in same])
+            out.print(f"    {prefix}{escape_inline(message)}{suffix}")
+    _print_next_steps(out, [entry for same in current for entry in same])
     for same in reasons[len(current) :]:
-        because = f": {visible_word(same[0]['message'])}" if same[0]["message"] else ""
-        out.print(f"    previously {same[0]['outcome']}{because} ({_frequency(same)})")
+        because = f": {escape_inline(same[0]['message'])}" if same[0]["message"] else ""
+        out.print(f"    previously {same[0]['outcome']}{because} ({_format_frequency(same)})")
 
 
-def _say_next(out: Console, entries: Sequence[AuditModeEntry]) -> None:
+def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
     """Print the readers and the advice of the newest run, without repeats."""
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
         out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")
@@ -258,8 +279,8 @@ def _say_next(out: Console, entries: Sequence[AuditModeEntry]) -> None:
     for alike in by_action.values():
         sentences = dict.fromkeys(sentence for entry in alike for sentence in _split_advice(entry))
         advice = ". ".join(sentences)
-        out.print(f"    Next step: {visible_word(advice[:1].upper() + advice[1:])}.")
-        for line in _merged_commands([entry["command"] for entry in alike if entry["command"]]):
+        out.print(f"    Next step: {escape_inline(advice[:1].upper() + advice[1:])}.")
+        for line in _merge_commands([entry["command"] for entry in alike if entry["command"]]):
             out.print(f"      {line}")
 
 
@@ -268,7 +289,7 @@ def _split_advice(entry: AuditModeEntry) -> list[str]:
     return entry["advice"].removesuffix(".").split(". ")
 
 
-def _merged_commands(commands: Sequence[str]) -> list[str]:
+def _merge_commands(commands: Sequence[str]) -> list[str]:
     """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     # The API and --json keep the former name, which programs may compare.
     renamed = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
@@ -276,24 +297,26 @@ def _merged_commands(commands: Sequence[str]) -> list[str]:
     return [_END + " ".join(names)] if names and len(names) == len(renamed) else renamed
 
 
-def _run_counts(same: Sequence[AuditModeEntry]) -> list[int]:
+def _list_run_counts(same: Sequence[AuditModeEntry]) -> list[int]:
     return [entry["runs"] for entry in same]
 
 
-def _count(same: Sequence[AuditModeEntry], noun: str) -> str:
-    least, most = min(_run_counts(same)), max(_run_counts(same))
-    return counted(most, noun) if least == most else f"{least} to {most} {noun}s"
+def _format_count_range(same: Sequence[AuditModeEntry], noun: str) -> str:
+    least, most = min(_list_run_counts(same)), max(_list_run_counts(same))
+    return format_count(most, noun) if least == most else f"{least} to {most} {noun}s"
 
 
-def _runs(same: Sequence[AuditModeEntry]) -> str:
+def _format_run_count(same: Sequence[AuditModeEntry]) -> str:
     partitions = same[0]["partitions"] if len(same) == 1 else 0
-    return _count(same, "run") + (f" across {partitions} partitions" if partitions > same[0]["runs"] else "")
+    return _format_count_range(same, "run") + (
+        f" across {partitions} partitions" if partitions > same[0]["runs"] else ""
+    )
 
 
-def _frequency(same: Sequence[AuditModeEntry]) -> str:
-    return f"seen {_count(same, 'time')}, {_period(same)}"
+def _format_frequency(same: Sequence[AuditModeEntry]) -> str:
+    return f"seen {_format_count_range(same, 'time')}, {_format_period(same)}"
 
 
-def _period(same: Sequence[AuditModeEntry]) -> str:
+def _format_period(same: Sequence[AuditModeEntry]) -> str:
     first, last = min(entry["first"] for entry in same), max(entry["last"] for entry in same)
-    return when(first) + (f" to {when(last)}" if last != first else "")
+    return format_time(first) + (f" to {format_time(last)}" if last != first else "")

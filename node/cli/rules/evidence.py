@@ -14,18 +14,20 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import when
-from comity.node.cli.terminal.options import JsonOption, argument, option
-from comity.node.cli.terminal.output import Console, Json, show
-from comity.node.cli.terminal.time_options import seconds_of
+from comity.node.cli.terminal.formatting import format_time
+from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
+from comity.node.cli.terminal.output import Console, Json, print_output
+from comity.node.cli.terminal.time_options import parse_time_option
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
     from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
-app = new_app("evidence", "Verify attestation evidence from a TPM or a confidential computing platform.")
+app = create_command_group(
+    "evidence", "Verify attestation evidence from a TPM or a confidential computing platform."
+)
 
 FILE_BYTES_MAX: Final = 4 * 1_048_576
 STARTS: Final[dict[Hardware, bytes]] = {
@@ -37,7 +39,7 @@ STARTS: Final[dict[Hardware, bytes]] = {
 }
 
 
-def content_of(file: Path) -> bytes:
+def read_evidence_file(file: Path) -> bytes:
     """Read a file that is binary, or text in UTF-8 or UTF-16. Text in hex or base64 is decoded."""
     with file.open("rb") as opened:
         if len(data := opened.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
@@ -60,26 +62,28 @@ def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, HardwareE
     from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
     from comity.protocol.serialization.encoding import decode
 
-    quoted = HardwareEvidence(report=content_of(file))
+    quoted = HardwareEvidence(report=read_evidence_file(file))
     with suppress(DecodeError):
         quoted = decode(quoted.report, HardwareEvidence, QUOTED_BYTES_MAX)
     for kind, start in STARTS.items():
         if re.match(start, quoted.report):
-            return kind, _tpm2_quote(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
+            return kind, _assemble_tpm2_quote(
+                quoted.report, others
+            ) if kind == "tpm2" and not quoted.key else quoted
     raise ConfigError(
         f"{file} is not recognized as TPM 2.0, AMD SEV-SNP, Azure, Intel TDX, or AWS Nitro evidence in"
         " binary, hex, or base64 format. Pass the evidence file first, followed by any certificates."
     )
 
 
-def _tpm2_quote(message: bytes, files: list[bytes]) -> HardwareEvidence:
+def _assemble_tpm2_quote(message: bytes, files: list[bytes]) -> HardwareEvidence:
     """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
-    from comity.attestation.evidence.certificates import certificates_in, read_file
+    from comity.attestation.evidence.certificates import parse_certificates, parse_x509_file
     from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
-    leaves = [cert.der for file in files for cert in certificates_in(file) if not cert.may_issue()]
+    leaves = [cert.der for file in files for cert in parse_certificates(file) if not cert.may_issue()]
     parts: dict[str, bytes] = {}
-    for file in (data for data in files if not read_file(data) and b"-----BEGIN" not in data):
+    for file in (data for data in files if not parse_x509_file(data) and b"-----BEGIN" not in data):
         if re.match(rb"\0[\x14\x16\x18]\0[\4\x0b-\x0d]", file):
             parts["signature"] = file
         elif key := re.fullmatch(rb"(?s)(?:..)??(\0[\1\x23]\0[\4\x0b-\x0d].*)", file):
@@ -101,16 +105,16 @@ def _tpm2_quote(message: bytes, files: list[bytes]) -> HardwareEvidence:
 
 
 def _read_roots(file: Path) -> dict[bytes, bytes]:
-    from comity.attestation.evidence.verifying import roots_in
+    from comity.attestation.evidence.verifying import find_root_certificates
 
-    if not (roots := roots_in(content_of(file))):
+    if not (roots := find_root_certificates(read_evidence_file(file))):
         raise ConfigError(f"--root {file} does not contain a root certificate in PEM or DER format.")
     return roots
 
 
 EndorsementsArgument = Annotated[
     list[Path] | None,
-    argument(
+    declare_argument(
         "[ENDORSEMENT]...",
         "Additional files needed to verify the evidence: certificates, certificate revocation lists,"
         " Intel's signed verification data (collateral), or other files written by the `tpm2_quote` tool.",
@@ -118,30 +122,30 @@ EndorsementsArgument = Annotated[
 ]
 FileArgument = Annotated[
     Path,
-    argument(
+    declare_argument(
         "FILE",
         "The attestation evidence that the hardware produced, in binary, hex, or base64 format. Vendors"
         " call this a report, quote, or document.",
     ),
 ]
 MomentOption = Annotated[
-    str, option("TIME", "Verify as of this UTC time. Defaults to the current time.", "--at")
+    str, declare_option("TIME", "Verify as of this UTC time. Defaults to the current time.", "--at")
 ]
 RootOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "An additional root certificate to trust. For TPM evidence, use this option to trust the TPM"
         " manufacturer's CA. May be repeated.",
     ),
 ]
 FirmwareOption = Annotated[
-    list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version. May be repeated.")
+    list[str] | None, declare_option("NAME:N.N", "Minimum acceptable firmware version. May be repeated.")
 ]
-NonceOption = Annotated[str | None, option("HEX", "Nonce that the evidence must contain.")]
+NonceOption = Annotated[str | None, declare_option("HEX", "Nonce that the evidence must contain.")]
 
 
-@command(
+@register_command(
     app,
     "check",
     "comity evidence check report.bin vcek.der cert_chain.pem --firmware milan:3.0.8.115",
@@ -184,28 +188,30 @@ def check(
     from comity.attestation.evidence.verdict import (
         TIER_MAX,
         VerifierContext,
-        firmware_lines,
-        platform_of,
-        require_firmware,
+        check_firmware_requirements,
+        compute_platform_digest,
+        validate_firmware_minimums,
     )
-    from comity.attestation.evidence.verifying import verify
+    from comity.attestation.evidence.verifying import verify_evidence
 
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
         raise ConfigError(f"--nonce {nonce!r:.80} is not valid hex. Use two hex digits per byte.")
-    t = seconds_of("--at", moment) if moment else int(time.time())
-    others = [content_of(path) for path in endorsements or ()]
+    t = parse_time_option("--at", moment) if moment else int(time.time())
+    others = [read_evidence_file(path) for path in endorsements or ()]
     roots = {digest: der for path in root or () for digest, der in _read_roots(path).items()}
     kind, quoted = _read_evidence(file, others)
-    require_firmware(kind, firmware or ())
+    validate_firmware_minimums(kind, firmware or ())
     _require_endorsements(kind, endorsements or [], others)
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
-    verdict = verify(kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots)))
+    verdict = verify_evidence(
+        kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots))
+    )
     if verdict.tier:
-        verdict.lines += firmware_lines(verdict, firmware or ())
-    deciding = verdict.deciding if verdict.tier < TIER_MAX else None
+        verdict.lines += check_firmware_requirements(verdict, firmware or ())
+    deciding = verdict.limiting_line if verdict.tier < TIER_MAX else None
     sound, late = verdict.tier > 0, deciding is not None and deciding.depends_on_time
-    made_at = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
-    suggested = when(min(made_at, 2**37)) if made_at else "TIME"
+    made_at = nitro.read_document_timestamp(quoted.report) if late and kind == "nitro" else None
+    suggested = format_time(min(made_at, 2**37)) if made_at else "TIME"
     result = {
         "kind": kind,
         "at": t,
@@ -214,12 +220,14 @@ def check(
             {"check": line.check, "tier": line.tier, "text": line.text, "deciding": line is deciding}
             for line in verdict.lines
         ],
-        "platform": platform_of(kind, verdict).hex() if sound else "",
+        "platform": compute_platform_digest(kind, verdict).hex() if sound else "",
         "firmware": verdict.firmware if sound else "",
         "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
         "hint": f"To verify it as of a different time, add --at {suggested}." if late else "",
     }
-    show(result, as_json, lambda out: _say(out, result, has_nonce=nonce is not None))
+    print_output(
+        result, as_json, lambda out: _print_evidence_checks(out, result, has_nonce=nonce is not None)
+    )
     if not sound:
         raise typer.Exit(NEGATIVE)
 
@@ -235,11 +243,11 @@ def _require_endorsements(kind: Hardware, paths: list[Path], contents: list[byte
             )
 
 
-def _say(out: Console, result: Json, *, has_nonce: bool) -> None:
-    from comity.attestation.evidence.verifying import platform_caveats
+def _print_evidence_checks(out: Console, result: Json, *, has_nonce: bool) -> None:
+    from comity.attestation.evidence.verifying import list_platform_caveats
     from comity.protocol.decision_inputs.editions import Edition
 
-    out.print(f"Evidence type {result['kind']}, checked as of {when(result['at'])}:")
+    out.print(f"Evidence type {result['kind']}, checked as of {format_time(result['at'])}:")
     for line in result["lines"]:
         mark = "lowest" if line["deciding"] else ""
         out.print(f"{mark:7} tier {line['tier']}  {line['check']:13}  {line['text']}")
@@ -258,7 +266,7 @@ def _say(out: Console, result: Json, *, has_nonce: bool) -> None:
             out.print(
                 "Only challenges from other members can prove that the key resides in the certified TPM."
             )
-        for caveat in platform_caveats(result["kind"], Edition.FOURTH):
+        for caveat in list_platform_caveats(result["kind"], Edition.FOURTH):
             out.print(f"Note that {caveat}.")
         out.print(
             "To use this platform in a coalition, publish reference values for it by passing these options"

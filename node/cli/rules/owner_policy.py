@@ -5,15 +5,17 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from comity.node.cli.rules.record import deliver
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, option
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.rules.record import deliver_and_report
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, declare_option
+from comity.node.cli.terminal.output import print_warnings
 
-app = new_app("owner-policy", "Set how your organization consents to the use of data that it owns.")
+app = create_command_group(
+    "owner-policy", "Set how your organization consents to the use of data that it owns."
+)
 
 
-@command(
+@register_command(
     app,
     "publish",
     "comity owner-policy publish --consent '*=live'",
@@ -23,7 +25,7 @@ def publish_owner_policy(
     at: SigningOptions,
     consent: Annotated[
         list[str],
-        option(
+        declare_option(
             "CLASS=MODE",
             "How your organization consents to the use of a data class. Use `*` as CLASS to match all"
             " classes that you don't list. MODE is `live` (each use requires your organization's vote) or"
@@ -31,7 +33,8 @@ def publish_owner_policy(
         ),
     ],
     rules: Annotated[
-        Path | None, option("FILE", "A file of Cedar rules that apply to everyone who uses your data.")
+        Path | None,
+        declare_option("FILE", "A file of Cedar rules that apply to everyone who uses your data."),
     ] = None,
     strict: StrictOption = False,
     out: OutOption = None,
@@ -42,17 +45,17 @@ def publish_owner_policy(
     either by name or with `*`, that class uses the `live` mode, in which each use of the data requires your
     organization's vote.
     """
-    from comity.node.signing.known_names import known_names
-    from comity.node.signing.owner_records import owner_policy_record, owner_rules_warnings
+    from comity.node.signing.known_names import load_known_names
+    from comity.node.signing.owner_records import lint_owner_rules, sign_owner_policy
 
-    hand = at.hand()
-    author = hand.organization(at.organization_key, hand.coalition_id())
-    signed = owner_policy_record(author, consent, rules)
+    hand = at.load_signing_context()
+    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+    signed = sign_owner_policy(author, consent, rules)
     classes = [text.partition("=")[0] for text in consent]
-    known = known_names(hand)
-    warnings = known.data_class_warnings(classes) if known else []
-    warnings += owner_rules_warnings(hand, rules)
-    warn(warnings, strict=strict)
+    known = load_known_names(hand)
+    warnings = known.list_data_class_warnings(classes) if known else []
+    warnings += lint_owner_rules(hand, rules)
+    print_warnings(warnings, strict=strict)
     others = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
     sentence = f"Owner policy for {author.member}: {', '.join(consent)}{others}."
-    deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)

@@ -9,18 +9,26 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.membership.coalition_output import say_changes, say_next, say_warnings
-from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
+from comity.node.cli.membership.coalition_output import (
+    print_coalition_warnings,
+    print_draft_changes,
+    print_next_steps,
+)
+from comity.node.cli.rules.audit_mode import print_policy_gaps
+from comity.node.cli.rules.policy_outdated_assets import (
+    fetch_known_assets,
+    find_outdated_assets,
+    print_outdated_assets,
+)
 from comity.node.cli.rules.rule_proposals import (
     DagsterOption,
+    print_proposed_rules,
     propose_rules,
     read_project,
-    say_proposed_rules,
 )
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import counted
+from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     ClosedOption,
     CommonOptions,
@@ -28,15 +36,15 @@ from comity.node.cli.terminal.options import (
     ForceOption,
     JsonOption,
     SigningOptions,
-    argument,
-    flag,
-    number,
-    option,
-    require_free,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines
-from comity.node.cli.terminal.progress import work
-from comity.node.client.problems import first_of
+from comity.node.cli.terminal.output import Console, print_output, show_lines
+from comity.node.cli.terminal.progress import show_progress
+from comity.node.client.problems import format_truncated_list
 from comity.node.clock import DAY_S
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
@@ -51,7 +59,7 @@ if TYPE_CHECKING:
 
 MembersOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "An organization's public identity file (card.toml). Asset patterns that refer to this organization"
         " are then accepted, even if it has not joined the coalition yet. May be repeated.",
@@ -60,13 +68,13 @@ MembersOption = Annotated[
 ]
 _TaxonomyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE", "Taxonomy file to check against. Classes that it does not define are reported.", "--taxonomy"
     ),
 ]
 _DbtOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "PATH",
         "A dbt project to compare with the policy's data classes and columns. Pass its directory or its"
         " manifest.json. The project is assumed to belong to your organization or, if Comity cannot"
@@ -76,25 +84,27 @@ _DbtOption = Annotated[
 ]
 _ProjectOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "PATH",
         "A Dagster project to compare with the policy. Pass its directory or its definitions file.",
         "--dagster",
     ),
 ]
 
-app = new_app("policy", "Create, check, test, and publish policies.")
+app = create_command_group("policy", "Create, check, test, and publish policies.")
 
 
-@command(
+@register_command(
     app, "template", "comity policy template site/", "comity policy template comity --dagster my_project"
 )
 def template(
-    folder: Annotated[Path, argument("DIR", "Directory to write to. Existing files are never overwritten.")],
+    folder: Annotated[
+        Path, declare_argument("DIR", "Directory to write to. Existing files are never overwritten.")
+    ],
     dagster: DagsterOption = None,
     scripts: Annotated[
         Path | None,
-        option(
+        declare_option(
             "DIR",
             "A directory of scripts that use `comity.step`. Rules are proposed for their outputs.",
             "--scripts",
@@ -116,12 +126,16 @@ def template(
         raise ConfigError("--scripts must be an existing directory, and cannot be used with --dagster.")
     if dagster is not None or scripts is not None:
         value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts, closed=closed)
-        show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
+        print_output(
+            {"files": value["written"]} | value,
+            as_json,
+            lambda out: _print_template_result(out, folder, value),
+        )
         return
     from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
-    from comity.node.node_dir.private_files import PUBLIC, translated, write_file
+    from comity.node.node_dir.private_files import PUBLIC, translate_os_errors, write_file
 
-    with translated(folder, "made"):
+    with translate_os_errors(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
     texts = {
         "taxonomy.toml": TAXONOMY_TEMPLATE,
@@ -142,17 +156,17 @@ def template(
     )
 
 
-def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
+def _print_template_result(out: Console, folder: Path, value: dict[str, Any]) -> None:
     listed = ", ".join(value["written"])
     out.print(
         f"Wrote {listed}" if listed else f"No files were written, because {folder} already contains a policy."
     )
     if value["ruled"] and value["assets"] and not value["additions"]:
-        out.print(f"The policy covers the project's {counted(value['assets'], 'asset')}.")
-    say_proposed_rules(out, value)
+        out.print(f"The policy covers the project's {format_count(value['assets'], 'asset')}.")
+    print_proposed_rules(out, value)
 
 
-@command(
+@register_command(
     app,
     "lint",
     "comity policy lint site/policy.toml --taxonomy site/taxonomy.toml",
@@ -163,12 +177,16 @@ def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
 )
 def lint_policy(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "A policy file (TOML), or a standalone rules file (.cedar).")],
+    file: Annotated[
+        Path, declare_argument("FILE", "A policy file (TOML), or a standalone rules file (.cedar).")
+    ],
     taxonomy_file: _TaxonomyOption = None,
     card: MembersOption = None,
     dbt: _DbtOption = None,
     dagster: _ProjectOption = None,
-    strict: Annotated[bool, flag("--strict", "Also exit with status 1 if there are warnings.")] = False,
+    strict: Annotated[
+        bool, declare_flag("--strict", "Also exit with status 1 if there are warnings.")
+    ] = False,
 ) -> None:
     """Check a policy for errors and likely mistakes, and suggest fixes.
 
@@ -183,37 +201,37 @@ def lint_policy(
     classified, and export columns that the policy neither allows nor withholds. No node is needed, so you can
     run this in CI with --strict.
     """
-    from comity.attestation.policy.lint import PolicyNames, lint
+    from comity.attestation.policy.lint import PolicyNames, lint_rules
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
-    from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
+    from comity.node.coalition.name_warnings import check_policy_names, find_misspelled_patterns
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
-    from comity.node.coalition.unclassified_columns import in_policy
-    from comity.node.signing.known_names import known_members
+    from comity.node.coalition.unclassified_columns import find_policy_classification_gaps
+    from comity.node.signing.known_names import load_known_members
 
-    members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
+    members = load_known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     compared, project, left_open, of_lines = None, None, list["ClassificationGap"](), dict[str, str]()
     if file.suffix == ".cedar":
         _reject_project_options(file, dbt, dagster)
         rules_path, rules, known, names = file, read_rules(file), PolicyNames(), list["FileWarning"]()
-        problems = lint(rules, known)
+        problems = lint_rules(rules, known)
     else:
         source = read_policy(file)
         rules_path, rules, of_lines = source.rules_path, source.policy.rules, source.lines.patterns
-        known = PolicyNames.of(source.policy, published)
-        names = name_warnings([file], taxonomy_file, members)
+        known = PolicyNames.from_policy(source.policy, published)
+        names = check_policy_names([file], taxonomy_file, members)
         if dagster is not None:
-            differences, project = _compare_with_dagster(source, dagster, _find_member(at, card or ()))
+            differences, project = _compare_with_dagster(source, dagster, _find_project_owner(at, card or ()))
             names += differences
         else:
-            assets = known_assets(at)
-            names += [*misspelt_assets([file], assets), *find_shadowed_exports(source, assets)]
-        left_open += in_policy(source.policy)
+            assets = fetch_known_assets(at)
+            names += [*find_misspelled_patterns([file], assets), *find_shadowed_exports(source, assets)]
+        left_open += find_policy_classification_gaps(source.policy)
         if dbt is not None:
-            differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
+            differences, compared, more = _compare_with_dbt(at, file, source.policy, dbt, card or ())
             names, left_open = names + differences, left_open + more
-        problems = source.problems(published)
-    obligations = _obligations(rules, known, of_lines)
+        problems = source.lint_rules(published)
+    obligations = _describe_rule_obligations(rules, known, of_lines)
     errors = [problem for problem in problems if problem.severity == "error"]
     value: dict[str, Any] = {
         "file": str(rules_path),
@@ -228,7 +246,9 @@ def lint_policy(
         "problems": [asdict(problem) for problem in problems],
     }
 
-    show(value, at.as_json, lambda out: _say_linted(out, value, has_entries=file.suffix != ".cedar"))
+    print_output(
+        value, at.as_json, lambda out: _print_lint_result(out, value, has_entries=file.suffix != ".cedar")
+    )
     if errors or (strict and (problems or names)):
         raise typer.Exit(NEGATIVE)
 
@@ -242,8 +262,8 @@ def _reject_project_options(file: Path, dbt: Path | None, dagster: Path | None) 
         )
 
 
-def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> None:
-    say_warnings(out, value["names"])
+def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool) -> None:
+    print_coalition_warnings(out, value["names"])
     for problem in value["problems"]:
         hint = f" ({problem['hint']})" if problem["hint"] else ""
         place = f"{value['file']}:{problem['line']}:{problem['column']}"
@@ -251,20 +271,24 @@ def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> No
     for row in value["obligations"]:
         assets = f"matching assets in {row['pattern']}" if row["pattern"] else "the assets it matches"
         out.print(f"{row['rule']}, for {assets}: {row['message']}")
-    say_left_open(out, value["left_open"])
-    out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
+    print_policy_gaps(out, value["left_open"])
+    out.print(f"{format_count(value['errors'], 'error')}, {format_count(value['warnings'], 'warning')}.")
     if project := value["dagster"]:
-        locations = counted(len(project["locations"]), "code location")
-        out.print(f"Compared the policy with {counted(project['assets'], 'asset')} in {locations}.")
+        locations = format_count(len(project["locations"]), "code location")
+        out.print(f"Compared the policy with {format_count(project['assets'], 'asset')} in {locations}.")
         if unused := project["unused_patterns"]:
-            out.print(f"These `internal` entries are stale, because they match no asset: {first_of(unused)}")
+            out.print(
+                f"These `internal` entries are stale, because they match no asset: {format_truncated_list(unused)}"
+            )
     if has_entries and (not project or value["dbt"]):
-        _say_compared(out, value["members"], value["dbt"])
+        _print_comparison_summary(out, value["members"], value["dbt"])
 
 
-def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> list[dict[str, Any]]:
+def _describe_rule_obligations(
+    rules: str, names: PolicyNames, of_lines: dict[str, str]
+) -> list[dict[str, Any]]:
     """The obligations of rules, by the entries that they apply to, and what they count, in words."""
-    from comity.attestation.policy.count_lint import obligations_of
+    from comity.attestation.policy.count_lint import list_rule_obligations
 
     rows: list[dict[str, Any]] = [
         {
@@ -272,34 +296,34 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
             "pattern": obliged.entry[1].pattern if obliged.entry is not None else "",
             "code": obliged.obligation.code,
             "parameters": obliged.obligation.parameters,
-            "message": _obligation_sentence(obliged),
+            "message": _describe_obligation(obliged),
         }
-        for obliged in obligations_of(rules, names)
+        for obliged in list_rule_obligations(rules, names)
     ]
     # The lint cannot see that the rule of a line holds for its own entry alone.
     return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
 
 
-def _obligation_sentence(obliged: RuleObligation) -> str:
+def _describe_obligation(obliged: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
-    from comity.node.messages.coded_reasons import ROWS_BY_MISSING, obligation_form
-    from comity.node.messages.reason_text import cause_sentence, with_counting
+    from comity.node.messages.coded_reasons import ROWS_BY_MISSING, convert_obligation_to_reason
+    from comity.node.messages.reason_text import describe_obligation, format_cause
 
     obligation = obliged.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:
         if obliged.entry is not None:
-            return f"refuses every write, because {cause_sentence(ROWS_BY_MISSING, {})}"
+            return f"refuses every write, because {format_cause(ROWS_BY_MISSING, {})}"
         obligation = Obligation(obligation.code, {**obligation.parameters, "column": "`rows_by`"})
-    return with_counting(obligation_form(obligation))
+    return describe_obligation(convert_obligation_to_reason(obligation))
 
 
-def _find_member(at: CommonOptions, cards: Sequence[Path]) -> str | None:
+def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
     """Return the organization that owns the project: that of the node directory, or else of the first card."""
     from comity.node.coalition.cards import read_card
 
-    hand = at.hand()
+    hand = at.load_signing_context()
     if hand.home.config.exists():
-        return hand.config().member
+        return hand.read_config().member
     return read_card(cards[0]).member if cards else None
 
 
@@ -308,15 +332,15 @@ def _compare_with_dagster(
 ) -> tuple[list[FileWarning], dict[str, Any]]:
     """Return the differences between a policy and a Dagster project, and a summary of what was compared."""
     from comity.node.coalition.policy_project_comparison import ProjectComparison
-    from comity.node.coalition.scripted_tables import scripted_tables
+    from comity.node.coalition.scripted_tables import find_script_outputs
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.dev.dagster_processes import ProjectFailedError
     from comity.protocol.serialization.name_escaping import AssetName
 
-    domains = sorted({AssetName.of_id(entry.pattern).member for entry in source.policy.assets} - {"*"})
+    domains = sorted({AssetName.from_id(entry.pattern).member for entry in source.policy.assets} - {"*"})
     if member is None and len(domains) > 1:
         raise ConfigError(
-            f"The policy has entries for {first_of(domains)}. Specify your organization with --card FILE."
+            f"The policy has entries for {format_truncated_list(domains)}. Specify your organization with --card FILE."
         )
     locations = read_project(project, traces=True)
     for name, location in locations.items():
@@ -325,7 +349,7 @@ def _compare_with_dagster(
             raise ProjectFailedError(
                 f"Cannot check the policy, because {name} did not load: {location.problem}"
             )
-    tables = scripted_tables(project if project.is_dir() else project.parent)
+    tables = find_script_outputs(project if project.is_dir() else project.parent)
     tables += (table for location in locations.values() for table in location.tables)
     external = {name for location in locations.values() for name in location.read}
     comparison = ProjectComparison(source, tables, external, member or next(iter(domains), "member.invalid"))
@@ -334,21 +358,21 @@ def _compare_with_dagster(
     return warnings, {"locations": list(locations), "assets": len(tables), "unused_patterns": unused}
 
 
-def _compared_with_dbt(
+def _compare_with_dbt(
     at: CommonOptions, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
 ) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
-    from comity.node.coalition.unclassified_columns import in_dbt
+    from comity.node.coalition.unclassified_columns import find_dbt_classification_gaps
 
-    member = _find_member(at, cards)
+    member = _find_project_owner(at, cards)
     tables = read_dbt_project(project)
     differences, others = compare_with_dbt(file, policy, tables, member)
     compared = {"tables": len(tables), "member": member or "", "other_patterns": others}
-    return differences, compared, list(in_dbt(policy, tables, member))
+    return differences, compared, list(find_dbt_classification_gaps(policy, tables, member))
 
 
-@command(
+@register_command(
     app,
     "test",
     "comity policy test site/policy.toml",
@@ -356,11 +380,13 @@ def _compared_with_dbt(
 )
 def try_policy(
     at: CommonOptions,
-    files: Annotated[list[Path], argument("POLICY...", "All of the draft's policy files (TOML).")],
+    files: Annotated[list[Path], declare_argument("POLICY...", "All of the draft's policy files (TOML).")],
     taxonomy_file: DraftTaxonomyOption = None,
     days: Annotated[
         int | None,
-        number(1, 36_500, "Only test decisions from this many past days. Defaults to all decisions."),
+        declare_number_option(
+            1, 36_500, "Only test decisions from this many past days. Defaults to all decisions."
+        ),
     ] = None,
 ) -> None:
     """Show which past decisions a draft policy would change, and why.
@@ -372,37 +398,39 @@ def try_policy(
     The command exits with status 1 if any decision would change, or if none of the decisions could be
     re-evaluated.
     """
-    from comity.node.cli.rules.policy_test_output import grouped_trial, say_tried
+    from comity.node.cli.rules.policy_test_output import group_test_results, print_test_results
     from comity.node.client.governance_schemas import (
         ChangedDecision,
         DecisionTrialRequest,
         UnevaluatedDecision,
     )
-    from comity.node.coalition.governance_files import draft_form
+    from comity.node.coalition.governance_files import read_draft_policies
     from comity.node.signing.context import now
 
-    hand = at.hand()
-    client, draft = hand.reader(), draft_form(files, taxonomy_file)
+    hand = at.load_signing_context()
+    client, draft = hand.create_reader_client(), read_draft_policies(files, taxonomy_file)
     since = 0 if days is None else now() - days * DAY_S
     judged, before = 0, ""
     others: list[ChangedDecision] = []
     unjudged: list[UnevaluatedDecision] = []
-    with work("re-evaluating past decisions", as_json=at.as_json) as progress:
+    with show_progress("re-evaluating past decisions", as_json=at.as_json) as progress:
         while True:
-            page = client.try_decisions(DecisionTrialRequest(draft, since, before))
+            page = client.reevaluate_decisions(DecisionTrialRequest(draft, since, before))
             judged, before = judged + page.judged, page.next
             others += page.others
             unjudged += page.unjudged
-            progress.told(f"re-evaluating past decisions: {judged + len(unjudged)}")
+            progress.update(f"re-evaluating past decisions: {judged + len(unjudged)}")
             if not before:
                 break
-    value = grouped_trial(judged, others, unjudged)
-    show(value, at.as_json, lambda out: say_tried(out, value, hand.config().member))
+    value = group_test_results(judged, others, unjudged)
+    print_output(value, at.as_json, lambda out: print_test_results(out, value, hand.read_config().member))
     if others or (unjudged and not judged):
         raise typer.Exit(NEGATIVE)
 
 
-def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:
+def _print_comparison_summary(
+    out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None
+) -> None:
     if members is not None:
         out.print(f"Checked the policy's patterns against the assets of these members: {', '.join(members)}.")
     else:
@@ -419,16 +447,18 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
         if compared["member"]
         else "assets that could belong to any member"
     )
-    out.print(f"Compared {counted(compared['tables'], 'table')} from the dbt project, treated as {whose}.")
+    out.print(
+        f"Compared {format_count(compared['tables'], 'table')} from the dbt project, treated as {whose}."
+    )
     if others := compared["other_patterns"]:
-        listed = first_of(others)
+        listed = format_truncated_list(others)
         out.print(
             f"These patterns match nothing in the dbt project: {listed}. They either refer to other assets"
             " or are stale."
         )
 
 
-@command(
+@register_command(
     app,
     "publish",
     "comity policy publish",
@@ -439,7 +469,7 @@ def publish(
     at: SigningOptions,
     files: Annotated[
         list[Path] | None,
-        argument(
+        declare_argument(
             "POLICY...",
             "Instead of publishing, write a draft coalition configuration that contains these policy files."
             " The draft replaces all existing policies, so list every policy that you want to keep.",
@@ -447,15 +477,17 @@ def publish(
     ] = None,
     policy: Annotated[
         list[Path] | None,
-        option("FILE", "A policy file to publish instead of the project's policy. May be repeated."),
+        declare_option("FILE", "A policy file to publish instead of the project's policy. May be repeated."),
     ] = None,
     yes: Annotated[
-        bool, flag("--yes", "Skip the confirmation prompt, even if an asset would lose a protection.")
+        bool, declare_flag("--yes", "Skip the confirmation prompt, even if an asset would lose a protection.")
     ] = False,
-    taxonomy_file: Annotated[Path | None, option("FILE", "A new taxonomy file.", "--taxonomy")] = None,
+    taxonomy_file: Annotated[
+        Path | None, declare_option("FILE", "A new taxonomy file.", "--taxonomy")
+    ] = None,
     card: MembersOption = None,
     out: Annotated[
-        Path | None, option("FILE", "File to write the draft to. Defaults to next.toml.", "--out")
+        Path | None, declare_option("FILE", "File to write the draft to. Defaults to next.toml.", "--out")
     ] = None,
     force: ForceOption = False,
 ) -> None:
@@ -474,14 +506,14 @@ def publish(
     draft. Then activate it with `comity coalition join`.
     """
     if not files:
-        from comity.node.cli.rules.policy_publishing import publish_project
+        from comity.node.cli.rules.policy_publishing import publish_project_policy
 
         if card or force or out is not None:
             raise ConfigError(
                 "--out, --force, and --card apply only when writing a draft to a file. To write one, pass"
                 " all policy files as arguments."
             )
-        publish_project(at, policy or [], taxonomy_file, yes=yes)
+        publish_project_policy(at, policy or [], taxonomy_file, yes=yes)
         return
     if policy:
         raise ConfigError(
@@ -491,15 +523,15 @@ def publish(
     _write_draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
 
 
-@command(app, "review", "comity policy review", "comity policy review --check")
+@register_command(app, "review", "comity policy review", "comity policy review --check")
 def review(
     at: SigningOptions,
     policy: Annotated[
-        Path | None, option("FILE", "A policy file to edit instead of the project's policy.")
+        Path | None, declare_option("FILE", "A policy file to edit instead of the project's policy.")
     ] = None,
     check: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--check",
             "Print a report without changing the policy. Exits with status 1 if any column or asset still"
             " needs to be reviewed.",
@@ -507,7 +539,7 @@ def review(
     ] = False,
     yes: Annotated[
         bool,
-        flag(
+        declare_flag(
             "--yes",
             "Accept all suggestions, make the policy closed (deny by default), and publish without"
             " prompting.",
@@ -530,11 +562,11 @@ def review(
     asset is unclassified if it contains PII columns, no other asset reads it, and it matches only wildcard
     entries with the data class `internal`. You must classify these assets yourself, even if you pass --yes.
     """
-    from comity.node.cli.rules.policy_review import review_project
+    from comity.node.cli.rules.policy_review import review_project_policy
 
     if check and yes:
         raise ConfigError("--check makes no changes, so it cannot be used with --yes.")
-    review_project(at, policy, check=check, yes=yes)
+    review_project_policy(at, policy, check=check, yes=yes)
 
 
 def _write_draft(
@@ -546,42 +578,53 @@ def _write_draft(
     *,
     force: bool,
 ) -> None:
-    from comity.node.cli.membership.draft_consequences import newly_shared
+    from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.coalition_file import write_coalition_file
     from comity.node.coalition.epoch_signing import sign_draft
-    from comity.node.coalition.epoch_view import changes_of, standing_of, taxonomy_of
-    from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
-    from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
-    from comity.node.coalition.next_epoch_drafts import draft_successor
+    from comity.node.coalition.epoch_view import (
+        get_epoch_taxonomy,
+        list_draft_changes,
+        summarize_coalition_status,
+    )
+    from comity.node.coalition.governance_files import (
+        lint_policies,
+        read_draft_policies,
+        read_policies,
+        read_taxonomy,
+    )
+    from comity.node.coalition.name_warnings import check_policy_names, find_misspelled_patterns
+    from comity.node.coalition.next_epoch_drafts import draft_next_epoch
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
-    from comity.node.coalition.signed_successors import note_drafted
-    from comity.node.coalition.warnings import warning
+    from comity.node.coalition.signed_successors import record_new_draft
+    from comity.node.coalition.warnings import build_file_warning
     from comity.node.signing.context import now
-    from comity.node.signing.known_names import known_members
+    from comity.node.signing.known_names import load_known_members
 
-    require_free(out, force=force)
-    hand = at.hand()
-    sources, held = read_policies(files), hand.coalition()
+    require_unused_path(out, force=force)
+    hand = at.load_signing_context()
+    sources, held = read_policies(files), hand.read_coalition_file()
     classes = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    author = hand.organization(at.organization_key, held.coalition)
-    file = draft_successor(held, author, now(), taxonomy=classes, policies=sources)
-    changes = changes_of(file)
+    author = hand.load_organization_identity(at.organization_key, held.coalition)
+    file = draft_next_epoch(held, author, now(), taxonomy=classes, policies=sources)
+    changes = list_draft_changes(file)
     before, number = held.epochs[-1], len(held.epochs)
     if not changes:
         same = f"these policies are already active in epoch {number - 1}"
         raise ConfigError(f"No draft was written, because {same}.")
-    assets = known_assets(at)
+    assets = fetch_known_assets(at)
     warnings = [
-        *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or (), at.coalition)),
-        *misspelt_assets(files, assets),
+        *check_policy_names(
+            files, taxonomy_file, load_known_members(hand.home.path, card or (), at.coalition)
+        ),
+        *find_misspelled_patterns(files, assets),
         *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
-        *newly_shared(hand, file),
-        *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
+        *describe_newly_shared_assets(hand, file),
+        *lint_policies(sources, classes or get_epoch_taxonomy(held, before), file.draft),
     ]
     drafted, file = file, sign_draft(file, author, read_card(hand.home.card), now())
-    warnings += note_drafted(hand.home, author.member, drafted, out)
-    standing = standing_of(file)
+    warnings += record_new_draft(hand.home, author.member, drafted, out)
+    standing = summarize_coalition_status(file)
     value: dict[str, Any] = {
         "file": str(out),
         "epoch": number,
@@ -589,19 +632,20 @@ def _write_draft(
         "complete": standing["complete"],
         "changes": changes,
         "warnings": warnings,
-        "outdated": outdated_by(hand, draft_form(files, taxonomy_file)),
+        "outdated": find_outdated_assets(hand, read_draft_policies(files, taxonomy_file)),
     }
-    write_coalition(out, file, replace=force)
+    write_coalition_file(out, file, replace=force)
 
-    def say(console: Console) -> None:
+    def print_result(console: Console) -> None:
         # Programs know the warning about shared assets as a plain sentence, so `--json` keeps it so.
         rows = [
-            warning(str(out), "assets_shared", row, "") if isinstance(row, str) else row for row in warnings
+            build_file_warning(str(out), "assets_shared", row, "") if isinstance(row, str) else row
+            for row in warnings
         ]
-        say_warnings(console, rows)
-        say_changes(console, changes, number - 1)
-        say_outdated(console, value["outdated"], number, has_partners=len(held.in_force) > 1)
+        print_coalition_warnings(console, rows)
+        print_draft_changes(console, changes, number - 1)
+        print_outdated_assets(console, value["outdated"], number, has_partners=len(held.current_members) > 1)
         console.print(f"Wrote a draft of epoch {number} to {out}. Policies: {', '.join(value['policies'])}.")
-        say_next(console, hand, standing | {"file": str(out)})
+        print_next_steps(console, hand, standing | {"file": str(out)})
 
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)

@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
 
 
-def known_assets(at: CommonOptions) -> set[str]:
+def fetch_known_assets(at: CommonOptions) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
     from comity.node.client import NodeError
     from comity.node.client.list_filters import LIMIT_MAX, ListFilter
 
     try:
-        client = at.hand().reader()
-        asked = client.listed("intents", ListFilter(limit=LIMIT_MAX)).rows
-        seen = client.observations()
+        client = at.load_signing_context().create_reader_client()
+        asked = client.get_list_page("intents", ListFilter(limit=LIMIT_MAX)).rows
+        seen = client.get_audit_mode_report()
     except (NodeError, ConfigError):
         return set()
     return {
@@ -34,7 +34,7 @@ def known_assets(at: CommonOptions) -> set[str]:
     }
 
 
-def outdated_by(hand: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
+def find_outdated_assets(hand: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
     from comity.node.client import NodeError
     from comity.node.client.governance_schemas import DecisionTrialRequest
@@ -42,12 +42,12 @@ def outdated_by(hand: SigningContext, draft: DraftPolicies) -> list[dict[str, An
     # No decision is that new, so none is judged again.
     form = DecisionTrialRequest(draft, since=INT_MAX)
     try:
-        return [asdict(asset) for asset in hand.reader().try_decisions(form).outdated]
+        return [asdict(asset) for asset in hand.create_reader_client().reevaluate_decisions(form).outdated]
     except (NodeError, ConfigError):
         return None
 
 
-def say_outdated(
+def print_outdated_assets(
     out: Console,
     outdated: Sequence[dict[str, Any]] | None,
     epoch: int,

@@ -14,12 +14,16 @@ from typing import Final
 
 import typer
 
-from comity.node.cli.membership.coalition_output import say_warnings
-from comity.node.cli.rules.policy_outdated_assets import known_assets
-from comity.node.cli.rules.policy_publishing import in_coalition, project_files, publish_project
+from comity.node.cli.membership.coalition_output import print_coalition_warnings
+from comity.node.cli.rules.policy_outdated_assets import fetch_known_assets
+from comity.node.cli.rules.policy_publishing import (
+    find_project_policy_files,
+    publish_project_policy,
+    with_default_coalition,
+)
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, show, table
+from comity.node.cli.terminal.output import Console, print_output, print_table
 from comity.node.client import NodeError
 from comity.node.client.column_schemas import ColumnShape
 from comity.node.client.export_schemas import (
@@ -30,26 +34,30 @@ from comity.node.client.export_schemas import (
     ExportsResponse,
     ExportState,
 )
-from comity.node.client.local_node import POLICY_FILE, local_node_for
-from comity.node.client.problems import first_of
+from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.column_proposals import proposal_for
-from comity.node.coalition.epoch_view import policies_of
+from comity.node.coalition.column_proposals import propose_column_decisions
+from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.initial_policy import write_missing
-from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.initial_policy import write_missing_policy_files
+from comity.node.coalition.memberships import list_active_memberships
 from comity.node.coalition.policy_edits import PolicyEditor
-from comity.node.coalition.presence_flags import propose_flags
+from comity.node.coalition.presence_flags import propose_plain_for_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
-from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
+from comity.node.coalition.shared_policy_file import (
+    compiles_to_policy,
+    is_safe_folder_name,
+    regenerate_policy_files,
+)
 from comity.node.coalition.warnings import FileWarning
 from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import write_file
 from comity.node.signing.context import SigningContext
-from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
@@ -86,74 +94,86 @@ class _ExportReview:
 
     @property
     def name(self) -> str:
-        return AssetName.of_id(self.export.asset).written_path
+        return AssetName.from_id(self.export.asset).unescaped_path
 
     @property
     def is_undecided(self) -> bool:
         return bool(self.columns) or self.lacks_entry or self.lacks_list
 
 
-def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: bool) -> None:
-    is_for_all, at = not at.coalition, in_coalition(at)
-    hand = at.hand()
-    held = hand.coalition()
-    path = named or _policy_path(hand, held)
-    has_partners = len(held.in_force) > 1
-    updated = files_in_force(path, held) if has_partners and not named else {}
-    source, exports = read_policy(path, updated or None), hand.reader().exports()
+def review_project_policy(at: SigningOptions, named: Path | None, *, check: bool, yes: bool) -> None:
+    is_for_all, at = not at.coalition, with_default_coalition(at)
+    hand = at.load_signing_context()
+    held = hand.read_coalition_file()
+    path = named or _get_policy_path(hand, held)
+    has_partners = len(held.current_members) > 1
+    updated = regenerate_policy_files(path, held) if has_partners and not named else {}
+    source, exports = read_policy(path, updated or None), hand.create_reader_client().list_exports()
     policy = PolicyEditor(source.lines.document)
-    exports = _drop_classified(exports, policy)
+    exports = _drop_assets_with_entries(exports, policy)
     reviews, elsewhere = (
-        [_review_of(export, policy) for export in exports.exports],
-        _other_exports(hand, held),
+        [_build_export_review(export, policy) for export in exports.exports],
+        _fetch_other_coalition_exports(hand, held),
     )
     for coalition, export in elsewhere:
         # The decisions of one group of partners are no proposal for another.
-        if 1 in (len(coalition.in_force), len(held.in_force)):
-            _propose_as_decided(reviews, export, coalition.name)
+        if 1 in (len(coalition.current_members), len(held.current_members)):
+            _suggest_from_other_coalition(reviews, export, coalition.name)
     out = Console()
     if not at.as_json:
-        _say_unpublished(out, reviews, has_partners=has_partners)
-    if check or not (yes or at.can_ask):
-        shadowed = list(find_shadowed_exports(source, known_assets(at)))
-        _list(at, reviews, exports, _undecided_in(elsewhere), shadowed, check=check, is_for_all=is_for_all)
+        _print_unpublished_decisions(out, reviews, has_partners=has_partners)
+    if check or not (yes or at.is_interactive):
+        shadowed = list(find_shadowed_exports(source, fetch_known_assets(at)))
+        _report_undecided_exports(
+            at,
+            reviews,
+            exports,
+            _group_undecided_by_coalition(elsewhere),
+            shadowed,
+            check=check,
+            is_for_all=is_for_all,
+        )
         return
     for review in reviews:
-        _decide(None if at.as_json else out, review, policy, yes=yes)
+        _review_export(None if at.as_json else out, review, policy, yes=yes)
     if not yes:
         _prompt_for_classes(out, exports, policy)
-        exports = _drop_classified(exports, policy)
+        exports = _drop_assets_with_entries(exports, policy)
     closing = "Make the policy closed, so that an export without a `keep` allowlist stores nothing?"
     if not source.policy.closed and (yes or typer.confirm(closing, default=True)):
-        policy.close(OUTGOING)
+        policy.close_data_class(OUTGOING)
     if not at.as_json:
-        _say_rest(out, [_review_of(export, policy) for export in exports.exports], exports)
+        _print_review_summary(
+            out, [_build_export_review(export, policy) for export in exports.exports], exports
+        )
     if not path.exists():
-        write_missing(path.parent, {file.name: text for file, text in updated.items()})
-    _write(path, policy.document.text, "" if updated else source.lines.document.text)
+        write_missing_policy_files(path.parent, {file.name: text for file, text in updated.items()})
+    _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
     if updated and not at.as_json:
         out.print(f"{path} now contains the active rules for {held.name}, plus your decisions.")
     # The answers cover only the lines of this review. Other edits of the file get the usual question.
-    was_in_force = any(has_effect_of(source, other) for other in policies_of(held, held.epochs[-1]).values())
-    publish_project(at, [path], None, yes=yes or was_in_force)
+    was_in_force = any(
+        compiles_to_policy(source, other) for other in get_epoch_policies(held, held.epochs[-1]).values()
+    )
+    publish_project_policy(at, [path], None, yes=yes or was_in_force)
     if not at.as_json:
-        _say_elsewhere(out, _undecided_in(elsewhere))
+        _print_other_coalition_reminders(out, _group_undecided_by_coalition(elsewhere))
 
 
-def _drop_classified(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
+def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
     """Remove the unclassified assets that already have an exact entry in the file."""
     remaining = {
         asset: columns
         for asset, columns in exports.unclassified.items()
-        if has_wildcard(policy.entry_for(asset).get("pattern", "*/**"))
+        if has_wildcard(policy.find_entry(asset).get("pattern", "*/**"))
     }
     return replace(exports, unclassified=remaining)
 
 
 def _describe_unclassified(asset: str, columns: list[str]) -> str:
-    name = AssetName.of_id(asset).written_path
+    name = AssetName.from_id(asset).unescaped_path
     return (
-        f"{name} is unclassified: its step handles personal columns ({first_of(columns)}), and it has no"
+        f"{name} is unclassified: its step handles personal columns ({format_truncated_list(columns)}), and it has no"
         " downstream readers."
     )
 
@@ -166,18 +186,18 @@ def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEd
             question = f"Type {OUTGOING} if the asset is an export, internal if it is not, or skip"
             answer = str(typer.prompt(question, default="skip")).strip()
         if answer != "skip":
-            policy.place(asset, answer)
+            policy.set_data_class(asset, answer)
         if answer == OUTGOING:
             out.print(f"To allowlist its columns, run the asset once and then run: {exports.review}")
 
 
-def _policy_path(hand: SigningContext, held: CoalitionFile) -> Path:
+def _get_policy_path(hand: SigningContext, held: CoalitionFile) -> Path:
     """The project's file for a coalition. That of a coalition with partners may be missing."""
-    rules = Path(os.path.relpath(local_node_for(Path()).rules))
-    may_be_missing = len(held.in_force) > 1 and is_folder_name(held.name)
+    rules = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
+    may_be_missing = len(held.current_members) > 1 and is_safe_folder_name(held.name)
     if may_be_missing and not (rules / POLICY_FILE).is_file():
         return rules / held.name / POLICY_FILE
-    (path, *_), doubts = project_files(hand, held)
+    (path, *_), doubts = find_project_policy_files(hand, held)
     if not doubts:
         return path
     if may_be_missing:
@@ -185,18 +205,26 @@ def _policy_path(hand: SigningContext, held: CoalitionFile) -> Path:
     raise ConfigError(doubts[0])
 
 
-def _other_exports(hand: SigningContext, held: CoalitionFile) -> list[tuple[CoalitionFile, ExportState]]:
+def _fetch_other_coalition_exports(
+    hand: SigningContext, held: CoalitionFile
+) -> list[tuple[CoalitionFile, ExportState]]:
     """The exports in the node's other coalitions. A column leaves only if all coalitions let it."""
     exports: list[tuple[CoalitionFile, ExportState]] = []
-    for other in (membership.file for membership in taken_part_in(hand.home)):
+    for other in (membership.file for membership in list_active_memberships(hand.home)):
         if other.coalition == held.coalition:
             continue
         with suppress(NodeError):
-            exports += ((other, export) for export in hand.within(other.coalition).reader().exports().exports)
+            exports += (
+                (other, export)
+                for export in hand.with_coalition(other.coalition)
+                .create_reader_client()
+                .list_exports()
+                .exports
+            )
     return exports
 
 
-def _propose_as_decided(reviews: list[_ExportReview], decided: ExportState, coalition: str) -> None:
+def _suggest_from_other_coalition(reviews: list[_ExportReview], decided: ExportState, coalition: str) -> None:
     """Propose what another coalition keeps or withholds. Only a person lets a personal column leave."""
     states = {column.name: column.state for column in decided.columns} if decided.kind == "listed" else {}
     same = (review for review in reviews if review.export.asset == decided.asset)
@@ -216,16 +244,18 @@ def _propose_as_decided(reviews: list[_ExportReview], decided: ExportState, coal
         else:
             column.decision, column.reason = (
                 "withhold",
-                f"to match {coalition}, type: {_LINES_BY_STATE[state]} {word(column.name)}",
+                f"to match {coalition}, type: {_LINES_BY_STATE[state]} {quote_for_shell(column.name)}",
             )
 
 
-def _say_unpublished(out: Console, reviews: list[_ExportReview], *, has_partners: bool) -> None:
+def _print_unpublished_decisions(out: Console, reviews: list[_ExportReview], *, has_partners: bool) -> None:
     decided = (review for review in reviews if not review.is_undecided)
     names = [review.name for review in decided if review.export.is_undecided]
     if not names:
         return
-    out.print(f"The policy file contains decisions for {first_of(names)}, but they are not active yet.")
+    out.print(
+        f"The policy file contains decisions for {format_truncated_list(names)}, but they are not active yet."
+    )
     if has_partners:
         out.print(
             "  If you have already proposed them, check who still needs to sign: comity coalition proposals"
@@ -233,47 +263,47 @@ def _say_unpublished(out: Console, reviews: list[_ExportReview], *, has_partners
     out.print("  To publish them, run: comity policy publish")
 
 
-def _undecided_in(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[str, list[str]]:
+def _group_undecided_by_coalition(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[str, list[str]]:
     """By the name of another coalition: its closed exports with columns that its rules in force do not decide on."""
     undecided = defaultdict[str, list[str]](list)
     for coalition, export in elsewhere:
         if export.is_undecided and export.kind != "open":
-            undecided[coalition.name].append(AssetName.of_id(export.asset).written_path)
+            undecided[coalition.name].append(AssetName.from_id(export.asset).unescaped_path)
     return undecided
 
 
-def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
+def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str]]) -> None:
     for name, assets in undecided.items():
-        review = f"{REVIEW} --coalition {word(name)}"
+        review = f"{REVIEW} --coalition {quote_for_shell(name)}"
         out.print(
-            f"The policy for {name} has undecided columns in {first_of(assets)}. To review them, run:",
+            f"The policy for {name} has undecided columns in {format_truncated_list(assets)}. To review them, run:",
             f"  {review}",
         )
 
 
-def _review_of(export: ExportState, policy: PolicyEditor) -> _ExportReview:
-    entry = policy.entry_for(export.asset)
-    lacks_entry = export.kind == "unplaced" and "*" in AssetName.of_id(entry.get("pattern", "*/*")).path
+def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportReview:
+    entry = policy.find_entry(export.asset)
+    lacks_entry = export.kind == "unplaced" and "*" in AssetName.from_id(entry.get("pattern", "*/*")).path
     stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
     if stays or entry.get("keep") == ["*"]:
         return _ExportReview(export, [], lacks_entry=False, lacks_list=False)
 
     def is_undecided(column: ExportColumn) -> bool:
         lines = _DECIDING if column.is_personal else ("keep", *_DECIDING)
-        is_named = any(names_among([column.name], entry.get(line, ())) for line in lines)
+        is_named = any(filter_listed_columns([column.name], entry.get(line, ())) for line in lines)
         return column.state == UNDECIDED and not is_named
 
     # A proposal depends on the other columns of the table, too.
     shapes = [column.shape or ColumnShape(column.name, "text", 0, 0) for column in export.columns]
-    proposals = proposal_for(
+    proposals = propose_column_decisions(
         export.asset, shapes, [column.name for column in export.columns if column.is_personal]
     )
-    proposals |= propose_flags(export.columns, policy.document.values)
+    proposals |= propose_plain_for_flags(export.columns, policy.document.values)
     columns = [
         _UndecidedColumn(
             column.name,
             column.sources,
-            _values_in_words(column),
+            _describe_column_values(column),
             column.is_personal,
             proposals[column.name].decision,
             proposals[column.name].reason
@@ -283,19 +313,19 @@ def _review_of(export: ExportState, policy: PolicyEditor) -> _ExportReview:
         for column in filter(is_undecided, export.columns)
     ]
     names = [column.name for column in export.columns]
-    is_fully_withheld = bool(names) and names_among(names, entry.get("withhold", ())) == names
+    is_fully_withheld = bool(names) and filter_listed_columns(names, entry.get("withhold", ())) == names
     return _ExportReview(
         export, columns, lacks_entry, "keep" not in entry and not export.is_unseen, is_fully_withheld
     )
 
 
-def _values_in_words(column: ExportColumn) -> str:
+def _describe_column_values(column: ExportColumn) -> str:
     if column.has_stopped:
         return "contains personal data, which stopped the last run"
-    return column.shape.in_words() if column.shape else "not seen"
+    return column.shape.describe() if column.shape else "not seen"
 
 
-def _list(
+def _report_undecided_exports(
     at: SigningOptions,
     reviews: list[_ExportReview],
     exports: ExportsResponse,
@@ -316,12 +346,12 @@ def _list(
         for review in undecided
     ]
 
-    def say(out: Console) -> None:
-        say_warnings(out, shadowed)
+    def print_result(out: Console) -> None:
+        print_coalition_warnings(out, shadowed)
         for review in undecided:
-            _say_review(out, review)
-        _say_rest(out, reviews, exports)
-        _say_elsewhere(out, elsewhere)
+            _print_export_review(out, review)
+        _print_review_summary(out, reviews, exports)
+        _print_other_coalition_reminders(out, elsewhere)
         if undecided and not check:
             out.print(
                 "No changes were made. Run the command in a terminal, or use --yes to accept all suggestions."
@@ -335,19 +365,24 @@ def _list(
         "inactive": exports.inactive,
         "warnings": shadowed,
     }
-    show(value, at.as_json, say)
+    print_output(value, at.as_json, print_result)
     if undecided or (check and exports.unclassified) or (elsewhere and is_for_all):
         raise typer.Exit(NEGATIVE)
 
 
-def _say_review(out: Console, review: _ExportReview) -> None:
+def _print_export_review(out: Console, review: _ExportReview) -> None:
     out.print("", review.name)
     if review.lacks_entry:
         out.print(
             f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
         )
     rows = (
-        (column.name, first_of(column.sources) or "-", column.values, f"{column.decision}: {column.reason}")
+        (
+            column.name,
+            format_truncated_list(column.sources) or "-",
+            column.values,
+            f"{column.decision}: {column.reason}",
+        )
         for column in review.columns
     )
     unknown = (
@@ -355,13 +390,14 @@ def _say_review(out: Console, review: _ExportReview) -> None:
         if review.export.is_unseen
         else "The asset's columns are not known yet. Run it once first."
     )
-    table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, unknown)
+    print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, unknown)
 
 
-def _say_rest(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
+def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
     for review in (review for review in reviews if review.export.own_writes):
         out.print(
-            f"{review.name} appears to write or upload data directly: {first_of(review.export.own_writes)}."
+            f"{review.name} appears to write or upload data directly:"
+            f" {format_truncated_list(review.export.own_writes)}."
         )
     for review in (review for review in reviews if review.is_fully_withheld):
         out.print(
@@ -377,12 +413,15 @@ def _say_rest(out: Console, reviews: list[_ExportReview], exports: ExportsRespon
     for asset, columns in exports.unread.items():
         if asset in exports.unclassified:
             continue
-        what = f"{assets_as_written(asset)} has personal columns ({first_of(columns)}), and no governed step reads it"
+        what = (
+            f"{unescape_asset_names(asset)} has personal columns ({format_truncated_list(columns)}),"
+            " and no governed step reads it"
+        )
         out.print(
             f'{what}. If it is sent outside your organization, set data_class = "{OUTGOING}" in its entry.'
         )
     if exports.inactive:
-        names = first_of([AssetName.of_id(asset).written_path for asset in exports.inactive])
+        names = format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in exports.inactive])
         out.print(
             "Skipped these assets as deleted or renamed, because their entries were removed or retired:"
             f' {names}. To export one again, add an entry for it with data_class = "{OUTGOING}".'
@@ -396,7 +435,7 @@ def _say_rest(out: Console, reviews: list[_ExportReview], exports: ExportsRespon
             " assets that still exist."
         )
     if undecided:
-        out.print(f"Undecided: {first_of(undecided)}. A closed export omits undecided columns.")
+        out.print(f"Undecided: {format_truncated_list(undecided)}. A closed export omits undecided columns.")
     elif not any(review.export.columns or review.export.is_unseen for review in reviews):
         out.print("No exports have run yet. Run your pipeline once, then rerun this command.")
     else:
@@ -406,14 +445,14 @@ def _say_rest(out: Console, reviews: list[_ExportReview], exports: ExportsRespon
         )
 
 
-def _decide(out: Console | None, review: _ExportReview, policy: PolicyEditor, *, yes: bool) -> None:
+def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEditor, *, yes: bool) -> None:
     if not review.is_undecided:
         return
     if out is not None:
-        _say_review(out, review)
+        _print_export_review(out, review)
     if review.lacks_entry:
         leaves = yes or typer.confirm(f"Is {review.name} sent outside your organization?", default=True)
-        policy.place(
+        policy.set_data_class(
             review.export.asset,
             next(iter(policy.document.values.get("closed", ())), OUTGOING) if leaves else "internal",
         )
@@ -421,29 +460,29 @@ def _decide(out: Console | None, review: _ExportReview, policy: PolicyEditor, *,
             return
     if not review.export.columns:
         return
-    if out is not None and not yes and not _is_accepted(out, review):
+    if out is not None and not yes and not _prompt_for_column_decisions(out, review):
         return
     lines = defaultdict[str, list[str]](list)
     for column in (column for column in review.columns if column.decision != UNDECIDED):
         for line in ("keep", "plain") if column.decision == "plain" else (column.decision,):
             lines[line].append(column.name)
     if lines or review.export.kind != "unlisted":
-        policy.decide(review.export.asset, lines)
+        policy.add_column_decisions(review.export.asset, lines)
 
 
-def _is_accepted(out: Console, review: _ExportReview) -> bool:
+def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:
     """Ask until the person accepts the decisions, or skips the export."""
     while answer := str(typer.prompt(_QUESTION, default="", show_default=False)).strip():
         if answer == "skip":
             return False
-        if problem := _change(review, answer):
+        if problem := _apply_typed_decision(review, answer):
             out.print(problem)
         else:
-            _say_review(out, review)
+            _print_export_review(out, review)
     return True
 
 
-def _change(review: _ExportReview, answer: str) -> str:
+def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
     """Apply an answer such as `keep ward days`. Returns what is wrong with it, if anything is."""
     try:
         decision, *words = shlex.split(answer)
@@ -452,16 +491,16 @@ def _change(review: _ExportReview, answer: str) -> str:
     names, known = [typed.removesuffix(",") for typed in words], [column.name for column in review.columns]
     if decision not in _DECISIONS or not names:
         return 'Type an action followed by column names, for example: keep ward "Length of stay"'
-    if unknown := [name for name in names if not names_among([name], known)]:
+    if unknown := [name for name in names if not filter_listed_columns([name], known)]:
         return (
-            f"There is no undecided column named {first_of(unknown)}. To change an earlier decision, edit"
+            f"There is no undecided column named {format_truncated_list(unknown)}. To change an earlier decision, edit"
             " the policy file."
         )
-    chosen = [column for column in review.columns if names_among([column.name], names)]
+    chosen = [column for column in review.columns if filter_listed_columns([column.name], names)]
     personal = [column.name for column in chosen if column.is_personal]
     if decision == "keep" and personal:
         return (
-            f"Cannot use keep for columns classified as personal: {first_of(personal)}. Choose mask,"
+            f"Cannot use keep for columns classified as personal: {format_truncated_list(personal)}. Choose mask,"
             " keep_personal, or plain instead."
         )
     for column in chosen:
@@ -472,7 +511,7 @@ def _change(review: _ExportReview, answer: str) -> str:
     return ""
 
 
-def _write(path: Path, text: str, before: str) -> None:
+def _write_policy_file(path: Path, text: str, before: str) -> None:
     """Replace the file, with its own line ends and byte order mark. If the new text is invalid, the old one stays."""
     if text == before:
         return

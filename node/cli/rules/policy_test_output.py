@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from dataclasses import asdict, replace
 from typing import Any
 
-from comity.node.cli.terminal.formatting import counted, own_name, short
-from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.formatting import format_count, shorten_asset_name, shorten_id
+from comity.node.cli.terminal.output import Console, print_table
 from comity.node.client.governance_schemas import ChangedDecision, UnevaluatedDecision
 from comity.node.client.step_schemas import CodedReason
-from comity.node.messages.reason_text import with_columns
+from comity.node.messages.reason_text import describe_cause_with_columns
 
 
-def grouped_trial(
+def group_test_results(
     judged: int, others: Iterable[ChangedDecision], unjudged: Iterable[UnevaluatedDecision]
 ) -> dict[str, Any]:
     """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
@@ -48,42 +48,45 @@ def grouped_trial(
     }
 
 
-def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
+def print_test_results(out: Console, trial: dict[str, Any], own: str) -> None:
     """Print the result of a trial at the member `own`."""
     rows = [
         (
-            own_name(difference["asset"], own),
+            shorten_asset_name(difference["asset"], own),
             difference["decided"],
             difference["foreseen"],
-            _columns(difference),
+            _format_column_changes(difference),
             len(difference["decisions"]),
-            short(difference["decisions"][0]),
-            _why(difference),
+            shorten_id(difference["decisions"][0]),
+            _format_difference_reason(difference),
         )
         for difference in trial["differences"]
     ]
     if rows:
-        table(out, ("ASSET", "ORIGINAL", "WITH DRAFT", "COLUMNS", "DECISIONS", "LATEST", "REASON"), rows, "")
+        print_table(
+            out, ("ASSET", "ORIGINAL", "WITH DRAFT", "COLUMNS", "DECISIONS", "LATEST", "REASON"), rows, ""
+        )
     for group in trial["unjudged"]:
-        count = counted(len(group["decisions"]), "decision")
+        count = format_count(len(group["decisions"]), "decision")
         out.print(f"{count} could not be re-evaluated: {group['message'] or group['code']} [{group['code']}]")
     out.print(
-        f"Re-evaluated {counted(trial['judged'], 'past decision')}: {trial['others']} would have been"
+        f"Re-evaluated {format_count(trial['judged'], 'past decision')}: {trial['others']} would have been"
         " different."
     )
 
 
-def _columns(difference: dict[str, Any]) -> str:
+def _format_column_changes(difference: dict[str, Any]) -> str:
     """The columns that make the difference: `without age, with sex`."""
     lost, gained = ", ".join(difference["columns_lost"]), ", ".join(difference["columns_gained"])
     return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
 
 
-def _why(difference: dict[str, Any]) -> str:
+def _format_difference_reason(difference: dict[str, Any]) -> str:
     if difference["foreseen"] == "ungoverned":
         return "the draft does not cover this asset"
-    causes = [with_columns(CodedReason(**cause)) for cause in difference["causes"]]
+    causes = [describe_cause_with_columns(CodedReason(**cause)) for cause in difference["causes"]]
     causes += [
-        f"no longer applies: {with_columns(CodedReason(**cause))}" for cause in difference["causes_gone"]
+        f"no longer applies: {describe_cause_with_columns(CodedReason(**cause))}"
+        for cause in difference["causes_gone"]
     ]
     return "; ".join(causes)

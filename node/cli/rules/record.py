@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import CommonOptions, argument, option
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_option
 from comity.node.cli.terminal.output import show_lines
-from comity.node.messages.escaping import json_line
+from comity.node.messages.escaping import format_safe_json
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
-app = new_app("record", "Submit and inspect signed records.")
+app = create_command_group("record", "Submit and inspect signed records.")
 
 
-def deliver(
+def deliver_and_report(
     hand: SigningContext,
     signed: SignedRecord,
     out: Path | None,
@@ -37,41 +37,43 @@ def deliver(
     )
 
 
-@command(app, "submit", "comity record submit approval.bin")
+@register_command(app, "submit", "comity record submit approval.bin")
 def submit(
     at: CommonOptions,
     file: Annotated[
-        Path, argument("FILE", "A signed record file, as written by another command's --out option.")
+        Path, declare_argument("FILE", "A signed record file, as written by another command's --out option.")
     ],
 ) -> None:
     """Submit a signed record to the local node, which forwards it to the relevant members."""
-    hand = at.hand()
-    done = hand.deliver(hand.record(str(file)), None)
+    hand = at.load_signing_context()
+    done = hand.deliver(hand.load_record(str(file)), None)
     show_lines(done, at.as_json, f"The node accepted {done['kind']} {done['record']}.")
 
 
-@command(app, "show", "comity record show RECORD", "comity record show credential.bin")
+@register_command(app, "show", "comity record show RECORD", "comity record show credential.bin")
 def show_record(
     at: CommonOptions,
     named: Annotated[
         str,
-        argument(
+        declare_argument(
             "RECORD",
             "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
             " enough).",
         ),
     ],
-    out: Annotated[Path | None, option("FILE", "Also write the raw record to this file.", "--out")] = None,
+    out: Annotated[
+        Path | None, declare_option("FILE", "Also write the raw record to this file.", "--out")
+    ] = None,
 ) -> None:
     """Show a record's header, body, and signatures exactly as they were signed.
 
     Records that are read from a file are not verified.
     """
     from comity.node.signing.context import write_record
-    from comity.node.signing.owner_records import described
+    from comity.node.signing.owner_records import convert_record_to_dict
 
-    signed = at.hand().record(named)
+    signed = at.load_signing_context().load_record(named)
     if out is not None:
         write_record(out, signed)
-    value = described(signed)
-    show_lines(value, at.as_json, *json_line(value, indent=2).split("\n"))
+    value = convert_record_to_dict(signed)
+    show_lines(value, at.as_json, *format_safe_json(value, indent=2).split("\n"))

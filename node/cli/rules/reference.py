@@ -5,23 +5,30 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal, TypeAlias
 
-from comity.node.cli.rules.record import deliver
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import counted, short
-from comity.node.cli.terminal.options import DaysOption, OutOption, SigningOptions, argument, flag, option
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.rules.record import deliver_and_report
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.options import (
+    DaysOption,
+    OutOption,
+    SigningOptions,
+    declare_argument,
+    declare_flag,
+    declare_option,
+)
+from comity.node.cli.terminal.output import print_warnings
 from comity.protocol.errors import ConfigError
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
 """As in `protocol/decision_inputs/evidence.py`, which `comity --help` does not import."""
 
-app = new_app(
+app = create_command_group(
     "reference", "Publish reference values that identify the code, packages, and machines you trust."
 )
 
 RootOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "An additional root certificate to trust, such as a TPM manufacturer's. The root certificates of"
         " AMD, Intel, and AWS are already trusted.",
@@ -29,7 +36,7 @@ RootOption = Annotated[
 ]
 ImageOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "DIGEST",
         "Digest of a container image to require on the machines that --platform identifies. A machine's"
         " attestation hardware must have recorded this digest in one of its registers.",
@@ -37,7 +44,7 @@ ImageOption = Annotated[
 ]
 PlatformOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "HEX",
         "Digest that identifies the software that a trusted machine boots, as printed by `comity"
         " evidence check`.",
@@ -45,14 +52,14 @@ PlatformOption = Annotated[
 ]
 FromIntentOption = Annotated[
     str,
-    option(
+    declare_option(
         "INTENT",
         "Publish the software, platform, and firmware measurements that a step reported in this intent.",
     ),
 ]
 
 
-@command(
+@register_command(
     app,
     "publish",
     "comity reference publish --distributions HEX --code HEX --days 30",
@@ -63,20 +70,24 @@ FromIntentOption = Annotated[
 def publish_reference(
     at: SigningOptions,
     distributions: Annotated[
-        list[str] | None, option("HEX", "Digest of a set of installed Python packages. May be repeated.")
+        list[str] | None,
+        declare_option("HEX", "Digest of a set of installed Python packages. May be repeated."),
     ] = None,
     code: Annotated[
-        list[str] | None, option("HEX", "Digest of a code location's files. May be repeated.")
+        list[str] | None, declare_option("HEX", "Digest of a code location's files. May be repeated.")
     ] = None,
     lock: Annotated[
-        list[str] | None, option("HEX", "Digest of a lock file. If omitted, any lock file is accepted.")
+        list[str] | None,
+        declare_option("HEX", "Digest of a lock file. If omitted, any lock file is accepted."),
     ] = None,
     from_intent: FromIntentOption = "",
     kind: Annotated[
-        Hardware | None, flag("--type", "Type of attestation hardware that the machines use.")
+        Hardware | None, declare_flag("--type", "Type of attestation hardware that the machines use.")
     ] = None,
     platform: PlatformOption = None,
-    firmware: Annotated[list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version.")] = None,
+    firmware: Annotated[
+        list[str] | None, declare_option("NAME:N.N", "Minimum acceptable firmware version.")
+    ] = None,
     image: ImageOption = None,
     root: RootOption = None,
     days: DaysOption = 90,
@@ -90,15 +101,15 @@ def publish_reference(
     """
     from comity.node.signing.reference_values import (
         MachineOptions,
-        measured_for,
-        publisher_warnings,
-        reference_record,
+        fetch_intent_evidence,
+        list_publisher_warnings,
+        sign_reference_values,
     )
 
-    hand, warnings = at.hand(), list[str]()
+    hand, warnings = at.load_signing_context(), list[str]()
     installed, files, locks, platforms = (list(ids or ()) for ids in (distributions, code, lock, platform))
     if from_intent:
-        measured = measured_for(hand, from_intent)
+        measured = fetch_intent_evidence(hand, from_intent)
         installed, files = [*installed, measured["distributions"]], [*files, measured["code"]]
         locks += [measured["lock"]] if "lock" in measured else []
         if (machine := measured.get("machine")) is not None and kind in (None, measured["type"]):
@@ -114,31 +125,35 @@ def publish_reference(
     machines = (
         MachineOptions(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
     )
-    author = hand.organization(at.organization_key, hand.coalition_id())
-    signed = reference_record(author, installed, files, days=days, locks=locks, machines=machines)
-    warnings += publisher_warnings(hand, author.member, kind if platforms else None)
-    warn(warnings, strict=False)
+    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+    signed = sign_reference_values(author, installed, files, days=days, locks=locks, machines=machines)
+    warnings += list_publisher_warnings(hand, author.member, kind if platforms else None)
+    print_warnings(warnings, strict=False)
     counts = {
         "code measurement": len(files),
         f"{kind} platform": len(platforms),
         "root certificate file": len(root or ()),
     }
-    sentence = f"{author.member} trusts {' and '.join(counted(n, what) for what, n in counts.items() if n)}."
-    deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    sentence = (
+        f"{author.member} trusts {' and '.join(format_count(n, what) for what, n in counts.items() if n)}."
+    )
+    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
-@command(app, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
+@register_command(app, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
 def endorse(
     at: SigningOptions,
     file: Annotated[
         Path,
-        argument(
+        declare_argument(
             "FILE",
             "A file from the hardware vendor that contains certificates, a certificate revocation list, or"
             " Intel's signed verification data (collateral).",
         ),
     ],
-    kind: Annotated[Hardware, flag("--type", "Type of attestation hardware that the file applies to.")],
+    kind: Annotated[
+        Hardware, declare_flag("--type", "Type of attestation hardware that the file applies to.")
+    ],
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
@@ -151,12 +166,12 @@ def endorse(
     more than 16 are available, Comity selects the files that the evidence requires first, and then the most
     recent ones.
     """
-    from comity.node.signing.reference_values import endorsement_record
+    from comity.node.signing.reference_values import sign_endorsement
 
-    hand = at.hand()
-    author = hand.organization(at.organization_key, hand.coalition_id())
-    signed = endorsement_record(author, kind, file, days)
-    deliver(
+    hand = at.load_signing_context()
+    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+    signed = sign_endorsement(author, kind, file, days)
+    deliver_and_report(
         hand,
         signed,
         out,
@@ -165,12 +180,12 @@ def endorse(
     )
 
 
-@command(app, "withdraw", "comity reference withdraw RECORD")
+@register_command(app, "withdraw", "comity reference withdraw RECORD")
 def withdraw_reference(
     at: SigningOptions,
     named: Annotated[
         str,
-        argument(
+        declare_argument(
             "RECORD",
             "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
             " enough).",
@@ -184,7 +199,7 @@ def withdraw_reference(
     """
     from comity.node.signing.credentials import sign_revocation
 
-    hand, kinds = at.hand().holding(named), ("reference_values", "endorsement")
+    hand, kinds = at.load_signing_context().with_record_coalition(named), ("reference_values", "endorsement")
     signed = sign_revocation(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
-    sentence = f"{signed.header.member} withdrew {short(signed.header.subject[0].hex())}."
-    deliver(hand, signed, out, sentence, as_json=at.as_json)
+    sentence = f"{signed.header.member} withdrew {shorten_id(signed.header.subject[0].hex())}."
+    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json)

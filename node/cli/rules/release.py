@@ -9,25 +9,30 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from comity.node.cli.rules.release_show import show_result
-from comity.node.cli.rules.release_versions import chosen_versions, confirm, in_words, what_next
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.rules.release_versions import (
+    confirm_versions,
+    describe_next_step,
+    format_release_entry,
+    select_versions,
+)
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import minute, short
-from comity.node.cli.terminal.listing import page_of, show_listed
+from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
+from comity.node.cli.terminal.listing import fetch_page, show_page_as_table
 from comity.node.cli.terminal.options import (
     ListOptions,
     OutOption,
     SigningOptions,
-    argument,
-    flag,
-    number,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
 )
-from comity.node.cli.terminal.output import Console, show_lines, tell
+from comity.node.cli.terminal.output import Console, print_to_stderr, show_lines
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import member_of, pattern_matches
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.identifiers import get_member_id, matches_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +43,7 @@ if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.protocol.serialization.envelope import SignedRecord
 
-app = new_app(
+app = create_command_group(
     "release", "Approve, decline, and inspect releases, which allow partners to receive copies of an asset."
 )
 
@@ -49,7 +54,7 @@ ASSET_DAYS: Final = 90
 
 DaysOption = Annotated[
     int | None,
-    number(
+    declare_number_option(
         1,
         3_650,
         f"Number of days until the approval expires. Defaults to {ASSET_DAYS}, or {VERSION_DAYS} for a"
@@ -59,7 +64,7 @@ DaysOption = Annotated[
 ]
 KeyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Your private key, to sign as an individual. If omitted, the command signs on behalf of the"
         " organization.",
@@ -67,11 +72,11 @@ KeyOption = Annotated[
     ),
 ]
 CredentialOption = Annotated[
-    str, option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
+    str, declare_option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
 ]
 VersionOption = Annotated[
     str,
-    option(
+    declare_option(
         "ID",
         "If the policy requires each version to be approved separately, the ID (or ID prefix) of the"
         " version to act on. Skips the confirmation prompt.",
@@ -80,7 +85,7 @@ VersionOption = Annotated[
 ]
 PartitionOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "KEY",
         "If the policy requires each version to be approved separately, the partition to act on. Defaults"
         " to all partitions that are awaiting approval.",
@@ -89,7 +94,7 @@ PartitionOption = Annotated[
 ]
 YesOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--yes",
         "If the policy requires each version to be approved separately, act on the latest versions without"
         " prompting for confirmation.",
@@ -97,7 +102,7 @@ YesOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "approve",
     "comity release approve released --to institute.example --key dpo.pem --credential CREDENTIAL",
@@ -108,7 +113,7 @@ def approve(
     at: SigningOptions,
     asset: Annotated[
         str,
-        argument(
+        declare_argument(
             "ASSET",
             "Asset to release. Prefix a partner's asset with the partner's domain, as in"
             " institute.example/report.",
@@ -116,7 +121,7 @@ def approve(
     ],
     to: Annotated[
         str,
-        option(
+        declare_option(
             "MEMBER",
             "Member that may receive copies, or '*' for every member that the policy allows. When you"
             " approve a single version, defaults to the members that are waiting to receive it.",
@@ -145,29 +150,29 @@ def approve(
     If your approval does not count toward releasing the latest version, for example because you don't have
     the required authority class, the command explains why and exits with status 1.
     """
-    from comity.attestation.state_machines.releases import version_agreement
+    from comity.attestation.state_machines.releases import sign_version_release_approval
     from comity.node.signing.context import now
 
-    hand = at.hand().holding(credential)
-    author = _author(at, hand, key, credential)
-    whole, is_named = _one_asset(hand, author, asset), bool(version) or partition is not None
+    hand = at.load_signing_context().with_record_coalition(credential)
+    author = _load_signing_identity(at, hand, key, credential)
+    whole, is_named = _resolve_single_asset(hand, author, asset), bool(version) or partition is not None
     # An organization agrees to all versions, as an owner.
-    if not is_named and (key is None or not _needs_version(hand, whole, to)):
-        _agree_to_all(at, hand, author, credential, whole, to, days or ASSET_DAYS, out)
+    if not is_named and (key is None or not _needs_per_version_approval(hand, whole, to)):
+        _approve_all_versions(at, hand, author, credential, whole, to, days or ASSET_DAYS, out)
         return
-    rows = chosen_versions(_versions(hand, whole), version, to, partition, ("waiting",))
-    confirm(at, rows, "Approve these copies?", yes=yes or bool(version))
+    rows = select_versions(_list_version_releases(hand, whole), version, to, partition, ("waiting",))
+    confirm_versions(at, rows, "Approve these copies?", yes=yes or bool(version))
 
-    def sign(row: ReleaseEntry) -> SignedRecord:
+    def sign_version_approval(row: ReleaseEntry) -> SignedRecord:
         version_id, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
-        return version_agreement(
+        return sign_version_release_approval(
             author, version_id, digest, row["to"], now() + (days or VERSION_DAYS) * DAY_S, now()
         )
 
-    _deliver_each(at, hand, credential, rows, map(sign, rows), out, "Approved")
+    _deliver_version_decisions(at, hand, credential, rows, map(sign_version_approval, rows), out, "Approved")
 
 
-def _agree_to_all(
+def _approve_all_versions(
     at: SigningOptions,
     hand: SigningContext,
     author: SigningIdentity,
@@ -177,12 +182,12 @@ def _agree_to_all(
     days: int,
     out: Path | None,
 ) -> None:
-    from comity.attestation.state_machines.releases import agreement
-    from comity.node.coalition.epoch_view import policies_of
+    from comity.attestation.state_machines.releases import sign_asset_release_approval
+    from comity.node.coalition.epoch_view import get_epoch_policies
     from comity.node.signing.context import now
 
-    file = hand.coalition()
-    members, policies = sorted(file.in_force), policies_of(file, file.epochs[-1]).values()
+    file = hand.read_coalition_file()
+    members, policies = sorted(file.current_members), get_epoch_policies(file, file.epochs[-1]).values()
     # A release can name the member of another coalition, into which the data cross.
     named = (name for policy in policies for release in policy.releases for name in release.recipients)
     if to not in (*members, *named, "*"):
@@ -191,13 +196,15 @@ def _agree_to_all(
             f" {', '.join(members)}, or '*' for all members. To release to a member of another coalition,"
             " first add that member to `[[releases]]` in the policy. '*' then includes that member too."
         )
-    signed = agreement(author, whole, to, now() + days * DAY_S, now())
-    before = _releasable(hand, whole, to).causes if out is None else []
+    signed = sign_asset_release_approval(author, whole, to, now() + days * DAY_S, now())
+    before = _fetch_release_status(hand, whole, to).causes if out is None else []
     done = hand.deliver(signed, out, publish=out is None)
-    after = _releasable(hand, whole, to) if out is None else None
+    after = _fetch_release_status(hand, whole, to) if out is None else None
     lacking = after.causes if after else []
     problem = (
-        _why_without_effect(hand, credential, whole, after) if after and lacking and lacking == before else ""
+        _explain_ineffective_approval(hand, credential, whole, after)
+        if after and lacking and lacking == before
+        else ""
     )
     done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
     who = "every member" if to == "*" else to
@@ -211,36 +218,38 @@ def _agree_to_all(
         )
     lines += [f"  still missing: {need.message}" for need in lacking]
     if not lacking:
-        lines.append(f"  If all other requirements are met, {_how_it_leaves(hand, whole, to)}.")
+        lines.append(f"  If all other requirements are met, {_describe_delivery(hand, whole, to)}.")
     show_lines(done, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 
 
-def _how_it_leaves(hand: SigningContext, asset: str, to: str) -> str:
+def _describe_delivery(hand: SigningContext, asset: str, to: str) -> str:
     """Only the writer's running node knows whether an asset is shared."""
     from comity.node.client import NodeError, share_client
 
     with suppress(NodeError, ConfigError):
-        shares = (share for share in share_client.shares(hand.reader()) if share.asset == asset)
+        shares = (
+            share for share in share_client.list_shares(hand.create_reader_client()) if share.asset == asset
+        )
         if any(to in ("*", recipient.member) for share in shares for recipient in share.recipients):
             return "the share's recipients can fetch the asset in their steps"
-        if member_of(asset) == hand.config().member:
+        if get_member_id(asset) == hand.read_config().member:
             return "the copy will be written by the next run that materializes or reads the asset"
     return "the asset's writer can now share or publish it"
 
 
-@command(
+@register_command(
     app,
     "decline",
     "comity release decline released --reason 'groups too small' --key dpo.pem --credential CREDENTIAL",
 )
 def decline(
     at: SigningOptions,
-    asset: Annotated[str, argument("ASSET", "Asset whose release you are declining.")],
+    asset: Annotated[str, declare_argument("ASSET", "Asset whose release you are declining.")],
     reason: Annotated[
         str,
-        option(
+        declare_option(
             "TEXT",
             "Your reason, as a single line that other members can read. Not recorded when you decline a"
             " pooled query response.",
@@ -258,32 +267,34 @@ def decline(
     Declining a version cancels any approvals that it has already received, and the version is no longer
     retained in storage. Newer versions still wait for approval as usual.
     """
-    from comity.attestation.state_machines.releases import version_decline
-    from comity.node.signing.approvals_and_tickets import require_reason
+    from comity.attestation.state_machines.releases import sign_version_release_decline
+    from comity.node.signing.approvals_and_tickets import validate_decline_reason
     from comity.node.signing.context import now
-    from comity.protocol.pooling.records import NO_REASON, is_answer
+    from comity.protocol.pooling.records import NO_REASON, is_site_response_asset
 
-    hand = at.hand().holding(credential)
-    author = _author(at, hand, key, credential)
-    whole = _one_asset(hand, author, asset)
-    if is_answer(whole):
+    hand = at.load_signing_context().with_record_coalition(credential)
+    author = _load_signing_identity(at, hand, key, credential)
+    whole = _resolve_single_asset(hand, author, asset)
+    if is_site_response_asset(whole):
         if reason:
-            tell("Your reason was not recorded, because the requester would be able to read it.")
+            print_to_stderr("Your reason was not recorded, because the requester would be able to read it.")
         reason = NO_REASON
     if not reason:
         raise typer.BadParameter("A reason is required to decline a release.", param_hint="--reason")
-    require_reason(reason)
-    rows = chosen_versions(_versions(hand, whole), version, "", partition, ("waiting", "approved"))
-    confirm(at, rows, "Decline these copies?", yes=yes or bool(version))
+    validate_decline_reason(reason)
+    rows = select_versions(
+        _list_version_releases(hand, whole), version, "", partition, ("waiting", "approved")
+    )
+    confirm_versions(at, rows, "Decline these copies?", yes=yes or bool(version))
     signed = (
-        version_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())
+        sign_version_release_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())
         for row in rows
     )
-    _deliver_each(at, hand, credential, rows, signed, None, "Declined")
+    _deliver_version_decisions(at, hand, credential, rows, signed, None, "Declined")
 
 
-def _one_asset(hand: SigningContext, author: SigningIdentity, asset: str) -> str:
-    whole = whole_pattern(asset, member=author.member, domains=hand.domains())
+def _resolve_single_asset(hand: SigningContext, author: SigningIdentity, asset: str) -> str:
+    whole = qualify_asset_pattern(asset, member=author.member, domains=hand.read_member_domains())
     if "*" in whole:
         raise ConfigError(
             f"{asset}: Patterns are not supported, because each asset is released separately. Specify a"
@@ -292,21 +303,25 @@ def _one_asset(hand: SigningContext, author: SigningIdentity, asset: str) -> str
     return whole
 
 
-def _versions(hand: SigningContext, asset: str) -> list[ReleaseEntry]:
-    return [row for row in hand.reader().releases() if row["asset"] == asset and "version" in row]
+def _list_version_releases(hand: SigningContext, asset: str) -> list[ReleaseEntry]:
+    return [
+        row
+        for row in hand.create_reader_client().list_releases()
+        if row["asset"] == asset and "version" in row
+    ]
 
 
-def _needs_version(hand: SigningContext, asset: str, to: str) -> bool:
+def _needs_per_version_approval(hand: SigningContext, asset: str, to: str) -> bool:
     """Whether a person's approval has to name a version. Without a node that is not known."""
     from comity.node.client import NodeError
 
     with suppress(NodeError, ConfigError):
-        if any(to in ("", "*") or row["to"] in (to, "*") for row in _versions(hand, asset)):
+        if any(to in ("", "*") or row["to"] in (to, "*") for row in _list_version_releases(hand, asset)):
             return True
-    return _releasable(hand, asset, to or "*").each_version
+    return _fetch_release_status(hand, asset, to or "*").each_version
 
 
-def _deliver_each(
+def _deliver_version_decisions(
     at: SigningOptions,
     hand: SigningContext,
     credential: str,
@@ -317,7 +332,7 @@ def _deliver_each(
 ) -> None:
     """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
     from comity.node.client import ReleaseRequest
-    from comity.node.messages.copy_causes import until_copied
+    from comity.node.messages.copy_causes import describe_pending_copy
 
     if not credential:
         raise ConfigError(
@@ -331,19 +346,25 @@ def _deliver_each(
         )
     asset, to = rows[0]["asset"], rows[0]["to"]
     first = ReleaseRequest(rows[0].get("version", ""), to)
-    before = hand.bridge().releasable(first).causes
+    before = hand.create_bridge_client().check_release(first).causes
     done = [hand.deliver(next(records), out, publish=out is None)]
-    after = hand.bridge().releasable(first)
+    after = hand.create_bridge_client().check_release(first)
     lacking = after.causes
-    problem = _why_without_effect(hand, credential, asset, after) if lacking == before and not out else ""
+    problem = (
+        _explain_ineffective_approval(hand, credential, asset, after) if lacking == before and not out else ""
+    )
     done += [hand.deliver(record, None) for record in (() if problem else records)]
     ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
-    subject = f"{in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
+    subject = (
+        f"{format_release_entry(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
+    )
     lines = [f"{verb} {subject}", *(f"  still missing: {need}" for need in missing)]
     if problem:
         lines = [f"Signed {ids[0]}", f"This record has no effect: {problem}."]
     elif verb == "Approved" and not missing:
-        lines += sorted({f"  {until_copied(asset, is_shared=row.get('shared', False))}" for row in rows})
+        lines += sorted(
+            {f"  {describe_pending_copy(asset, is_shared=row.get('shared', False))}" for row in rows}
+        )
     value = done[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
     show_lines(value, at.as_json, *lines)
@@ -351,13 +372,17 @@ def _deliver_each(
         raise typer.Exit(NEGATIVE)
 
 
-command(app, "show", "comity release show released --key dpo.pem --credential CREDENTIAL")(show_result)
+register_command(app, "show", "comity release show released --key dpo.pem --credential CREDENTIAL")(
+    show_result
+)
 
 
-@command(app, "withdraw", "comity release withdraw RECORD")
+@register_command(app, "withdraw", "comity release withdraw RECORD")
 def withdraw(
     at: SigningOptions,
-    named: Annotated[str, argument("RECORD", "ID of the record printed by `comity release approve`.")],
+    named: Annotated[
+        str, declare_argument("RECORD", "ID of the record printed by `comity release approve`.")
+    ],
     key: KeyOption = None,
     credential: CredentialOption = "",
     out: OutOption = None,
@@ -366,16 +391,16 @@ def withdraw(
 
     Existing copies are not removed.
     """
-    from comity.node.signing.approvals_and_tickets import withdrawal
+    from comity.node.signing.approvals_and_tickets import sign_withdrawal
 
-    hand = at.hand().holding(named)
-    author = _author(at, hand, key, credential)
-    record = hand.id_of(named, "observation")
-    done = hand.deliver(withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}
-    show_lines(done, at.as_json, f"{author.member} withdrew {short(record)}.")
+    hand = at.load_signing_context().with_record_coalition(named)
+    author = _load_signing_identity(at, hand, key, credential)
+    record = hand.resolve_record_id(named, "observation")
+    done = hand.deliver(sign_withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}
+    show_lines(done, at.as_json, f"{author.member} withdrew {shorten_id(record)}.")
 
 
-@command(
+@register_command(
     app,
     "list",
     "comity release list",
@@ -393,28 +418,28 @@ def list_releases(at: ListOptions) -> None:
     required approver or another owner of the data has not approved the release yet. If the policy requires
     each version to be approved separately, each version is listed until it has been copied to the partner.
     """
-    page = page_of(at, "releases")
-    show_listed(
+    page = fetch_page(at, "releases")
+    show_page_as_table(
         page,
         at,
         ("ASSET", "TO", "STATE", "BY", "EXPIRES", "RECORD"),
         lambda release: (
-            in_words(release),
+            format_release_entry(release),
             release["to"],
             release["state"],
             ", ".join(release["who"]),
-            minute(release["until"]),
-            short(release["record"]) or "-",
+            format_time_to_minute(release["until"]),
+            shorten_id(release["record"]) or "-",
         ),
         "No releases.",
     )
-    single = (row for row in reversed(page.rows) if "version" in row and what_next(row))
-    notes = {(row["asset"], what_next(row)): row for row in single if not at.as_json}
+    single = (row for row in reversed(page.rows) if "version" in row and describe_next_step(row))
+    notes = {(row["asset"], describe_next_step(row)): row for row in single if not at.as_json}
     for (_, note), row in notes.items():
-        Console().print(f"{in_words(row)} is {row['state']}: {note.removesuffix('.')}.")
+        Console().print(f"{format_release_entry(row)} is {row['state']}: {note.removesuffix('.')}.")
 
 
-def _releasable(hand: SigningContext, asset: str, to: str) -> ReleaseResponse:
+def _fetch_release_status(hand: SigningContext, asset: str, to: str) -> ReleaseResponse:
     """Whether a copy of the newest version may be made.
 
     It has no causes if the node cannot say: another member made the asset, or nobody yet.
@@ -422,15 +447,17 @@ def _releasable(hand: SigningContext, asset: str, to: str) -> ReleaseResponse:
     from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
 
     try:
-        version = hand.reader().said_of_version(asset)["actuation"]
-        return hand.bridge().releasable(ReleaseRequest(version, to))
+        version = hand.create_reader_client().list_version_reports(asset)["actuation"]
+        return hand.create_bridge_client().check_release(ReleaseRequest(version, to))
     except (NodeError, ConfigError):
         return ReleaseResponse(allowed=False)
 
 
-def _why_without_effect(hand: SigningContext, credential: str, asset: str, status: ReleaseResponse) -> str:
+def _explain_ineffective_approval(
+    hand: SigningContext, credential: str, asset: str, status: ReleaseResponse
+) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
-    from comity.node.signing.context import credential_body
+    from comity.node.signing.context import decode_credential_body
 
     classes = sorted({str(need.parameters["class"]) for need in status.causes if "class" in need.parameters})
     if not classes:
@@ -441,7 +468,7 @@ def _why_without_effect(hand: SigningContext, credential: str, asset: str, statu
             f"the organization has approved, but the release requires approval from {wanted}, using --key"
             " and --credential"
         )
-    body = credential_body(hand.credential(credential))
+    body = decode_credential_body(hand.load_credential(credential))
     if "approve" not in body.actions:
         return (
             f"the credential for {body.subject} does not allow approvals. Issue a new one with --action"
@@ -449,7 +476,7 @@ def _why_without_effect(hand: SigningContext, credential: str, asset: str, statu
         )
     if body.subject_kind != "person" and status.each_version:
         return f"only a person can approve an individual version, and {body.subject} is not a person"
-    if not any(pattern_matches(pattern, asset) for pattern in body.assets):
+    if not any(matches_pattern(pattern, asset) for pattern in body.assets):
         return f"the credential for {body.subject} does not cover {asset}"
     return (
         f"the release requires approval from {wanted}. The credential for {body.subject} is for a different"
@@ -457,12 +484,14 @@ def _why_without_effect(hand: SigningContext, credential: str, asset: str, statu
     )
 
 
-def _author(at: SigningOptions, hand: SigningContext, key: Path | None, credential: str) -> SigningIdentity:
+def _load_signing_identity(
+    at: SigningOptions, hand: SigningContext, key: Path | None, credential: str
+) -> SigningIdentity:
     if (key is None) != (not credential):
         raise ConfigError(
             "--key and --credential must be used together. Pass both to sign as an individual, or neither"
             " to sign for the organization."
         )
     if key is None:
-        return hand.organization(at.organization_key, hand.coalition_id())
-    return hand.holder(key, hand.credential(credential))
+        return hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+    return hand.load_holder_identity(key, hand.load_credential(credential))

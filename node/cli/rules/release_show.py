@@ -10,10 +10,10 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.cli.terminal.formatting import say_facts
-from comity.node.cli.terminal.options import SigningOptions, argument, option
-from comity.node.cli.terminal.output import Console, table
-from comity.node.messages.escaping import is_visible, json_line, names_as_written
+from comity.node.cli.terminal.formatting import print_facts
+from comity.node.cli.terminal.options import SigningOptions, declare_argument, declare_option
+from comity.node.cli.terminal.output import Console, print_table
+from comity.node.messages.escaping import format_safe_json, is_visible, restore_asset_names
 from comity.protocol.errors import ConfigError
 
 _DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
@@ -22,13 +22,14 @@ _DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
 def show_result(
     at: SigningOptions,
     name: Annotated[
-        str, argument("ASSET", "An asset (to show its latest version), ASSET@PARTITION, or a version ID.")
+        str,
+        declare_argument("ASSET", "An asset (to show its latest version), ASSET@PARTITION, or a version ID."),
     ],
     key: Annotated[
-        Path | None, option("FILE", "Your private key. Required to see the rows.", "--key")
+        Path | None, declare_option("FILE", "Your private key. Required to see the rows.", "--key")
     ] = None,
     credential: Annotated[
-        str, option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
+        str, declare_option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
     ] = "",
 ) -> None:
     """Inspect a result that is awaiting release approval.
@@ -48,38 +49,45 @@ def show_result(
 
     if (key is None) != (not credential):
         raise ConfigError("--key and --credential must be used together. Pass both to see the rows.")
-    hand, out = at.hand().holding(credential), Console()
-    kept = hand.reader().result(name)
+    hand, out = at.load_signing_context().with_record_coalition(credential), Console()
+    kept = hand.create_reader_client().get_result_details(name)
     if not at.as_json:
-        say_facts(out, kept["facts"])
+        print_facts(out, kept["facts"])
         out.print("", f"Version {kept['version']}", f"Content digest: {kept['digest']}")
     parts = []
     if key is not None:
-        author = hand.holder(key, hand.credential(credential))
+        author = hand.load_holder_identity(key, hand.load_credential(credential))
         body = Observation(
             NO_SALT, LOOKED, shown=bytes.fromhex(kept["digest"]), parameters={"nonce": secrets.token_hex(16)}
         )
-        asked = author.write(
+        asked = author.create_record(
             "observation", body, now(), subject=(bytes.fromhex(kept["version"]),), outcome="observed"
         )
-        parts = hand.operator().look(asked.encoded())
+        parts = hand.create_operator_client().preview_result(asked.to_bytes())
     if at.as_json:
-        sys.stdout.write(json_line(names_as_written(kept) | {"parts": msgspec.to_builtins(parts)}) + "\n")
+        sys.stdout.write(
+            format_safe_json(restore_asset_names(kept) | {"parts": msgspec.to_builtins(parts)}) + "\n"
+        )
         return
     for part in parts:
         out.print("", part.title, *part.notes)
         if part.rows:
-            table(out, list(map(_cell, part.columns)), (list(map(_cell, row)) for row in part.rows), "")
+            print_table(
+                out,
+                list(map(_format_cell, part.columns)),
+                (list(map(_format_cell, row)) for row in part.rows),
+                "",
+            )
     if not parts and kept["ended"]:
         out.print(f"The rows can no longer be shown: {kept['ended']}")
     elif not parts:
         out.print("To see the rows, add --key and --credential.")
 
 
-def _cell(text: str | None) -> str:
+def _format_cell(text: str | None) -> str:
     """A cell that cannot be taken for a missing value, for two cells, or for the name of an asset."""
     if text is None:
         return "NULL"
     if _DOUBTFUL.search(text) or not is_visible(text):
-        return json_line(text).replace("_u-", "_u\\u002d")
+        return format_safe_json(text).replace("_u-", "_u\\u002d")
     return text

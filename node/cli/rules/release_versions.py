@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.formatting import minute, short
-from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.errors import require_confirmation
+from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
+from comity.node.cli.terminal.output import Console, print_table
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ SHOWN_MAX: Final = 20
 """Versions that are listed before the question. More would push the first ones off the screen."""
 
 
-def chosen_versions(
+def select_versions(
     rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
 ) -> list[ReleaseEntry]:
     """One version, or else the newest that is in one of some states, of each partition and for each recipient.
@@ -47,43 +47,44 @@ def chosen_versions(
             " the asset."
         )
         if fits:
-            why = f"{in_words(fits[-1])} is {fits[-1]['state']}: {what_next(fits[-1])}"
+            why = f"{format_release_entry(fits[-1])} is {fits[-1]['state']}: {describe_next_step(fits[-1])}"
         raise ConfigError(f"Nothing was signed. {why.removesuffix('.')}.")
     # The first shows whether a signature helps, so it is one that lacks the most.
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
 
-def confirm(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
+def confirm_versions(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
     """Show versions, and ask before they are signed. If nobody can be asked, `yes` is required."""
     if not at.as_json:
         out = Console()
         cells = [
-            (in_words(row), minute(row["at"]), row.get("rows", "-"), row["to"]) for row in rows[:SHOWN_MAX]
+            (format_release_entry(row), format_time_to_minute(row["at"]), row.get("rows", "-"), row["to"])
+            for row in rows[:SHOWN_MAX]
         ]
-        table(out, ("VERSION", "CREATED", "ROWS", "TO"), cells, "")
+        print_table(out, ("VERSION", "CREATED", "ROWS", "TO"), cells, "")
         out.print(f"and {len(rows) - SHOWN_MAX:,} more" if len(rows) > SHOWN_MAX else "")
-    if not yes and not at.can_ask:
+    if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because Comity cannot prompt for confirmation here. Specify the version"
             " with --version, or add --yes."
         )
     if not yes:
-        require_yes(question)
+        require_confirmation(question)
 
 
-def in_words(row: ReleaseEntry) -> str:
+def format_release_entry(row: ReleaseEntry) -> str:
     """The asset of an entry, with its partition and version if it is about one version."""
     slot = "@".join(filter(None, (row["asset"] or "(asset unknown to this node)", row.get("partition"))))
-    return f"{slot} {short(row['version'])}" if "version" in row else slot
+    return f"{slot} {shorten_id(row['version'])}" if "version" in row else slot
 
 
-def what_next(row: ReleaseEntry) -> str:
+def describe_next_step(row: ReleaseEntry) -> str:
     """Why a version is not copied although it waits for nobody, and what to do."""
-    from comity.node.messages.copy_causes import making_again, until_copied
+    from comity.node.messages.copy_causes import describe_pending_copy, suggest_rematerialization
 
     reason = row.get("reason")
     if row["state"] == "waiting":
         return reason or ""
     if reason:
-        return f"{reason.removesuffix('.')}. {making_again(row['asset'], row['state'])}"
-    return until_copied(row["asset"], is_shared=row.get("shared", False))
+        return f"{reason.removesuffix('.')}. {suggest_rematerialization(row['asset'], row['state'])}"
+    return describe_pending_copy(row["asset"], is_shared=row.get("shared", False))

@@ -6,13 +6,13 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.options import option, wants_closed
-from comity.node.cli.terminal.output import Console, table
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.options import declare_option, should_use_closed_policy
+from comity.node.cli.terminal.output import Console, print_table
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.export_schemas import REVIEW
 from comity.node.client.local_node import POLICY_FILE
-from comity.node.messages.escaping import word
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ _ROWS_MAX: Final = 6
 """The most assets that are listed one by one. More are summarized, so that the output fits on a screen."""
 DagsterOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "PATH",
         "Dagster project to propose rules for. Pass its directory or its definitions file.",
         "--dagster",
@@ -50,12 +50,16 @@ def propose_rules(
         closed: the value of `ClosedOption`.
     """
     from comity.node.coalition.governance_files import read_policy
-    from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
-    from comity.node.coalition.scripted_tables import scripted_tables
+    from comity.node.coalition.initial_policy import (
+        generate_policy_files,
+        propose_policy_additions,
+        write_missing_policy_files,
+    )
+    from comity.node.coalition.scripted_tables import find_script_outputs
     from comity.node.dev.dagster_processes import ProjectFailedError
 
     ruled = (folder / POLICY_FILE).exists()
-    with work("reading the Dagster project", as_json=as_json):
+    with show_progress("reading the Dagster project", as_json=as_json):
         locations = read_project(dagster) if scripts is None else {}
     read = {name: location for name, location in locations.items() if not location.problem}
     unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
@@ -66,27 +70,27 @@ def propose_rules(
         )
     tables = tuple({table.asset: table for location in read.values() for table in location.tables}.values())
     if not locations and dagster is None:
-        tables = tuple(scripted_tables(scripts or Path()))
+        tables = tuple(find_script_outputs(scripts or Path()))
     lacking: dict[str, str] = {}
     if ruled and tables:
         source = read_policy(folder / POLICY_FILE)
-        entries, rule = additions(source.policy, tables)
+        entries, rule = propose_policy_additions(source.policy, tables)
         if entries:
             lacking[str(folder / POLICY_FILE)] = entries
         # A policy without a Cedar file gets the rule by itself.
         if rule and source.rules_path.suffix != ".toml":
             lacking[str(source.rules_path)] = rule
-    is_closed = wants_closed(closed, as_json=as_json)
+    is_closed = should_use_closed_policy(closed, as_json=as_json)
     only_read = {name for entry in read.values() for name in entry.read}
-    files, notable = proposed_files(tables, only_read, is_closed=is_closed)
+    files, notable = generate_policy_files(tables, only_read, is_closed=is_closed)
     return {
-        "written": list(map(str, write_missing(folder, files))),
+        "written": list(map(str, write_missing_policy_files(folder, files))),
         "ruled": ruled,
         "closed": is_closed and not ruled,
         "policy": str(folder / POLICY_FILE),
         "locations": list(read),
         "assets": len(tables),
-        "proposals": [] if ruled else [proposal.value() for proposal in notable],
+        "proposals": [] if ruled else [proposal.to_json() for proposal in notable],
         "additions": lacking,
         "unread": [
             {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
@@ -96,10 +100,15 @@ def propose_rules(
 
 def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, CodeLocationSummary]:
     """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
-    from comity.node.dev.dagster_processes import CodeLocationSummary, read_tables
-    from comity.node.dev.project import NoProjectError, find_projects, only_definitions_in, require_packages
+    from comity.node.dev.dagster_processes import CodeLocationSummary, read_code_location_tables
+    from comity.node.dev.project import (
+        NoProjectError,
+        find_projects,
+        find_sole_definitions_file,
+        require_dagster_packages,
+    )
 
-    is_project = any(Path(sign).exists() for sign in _SIGNS) or only_definitions_in(Path()) is not None
+    is_project = any(Path(sign).exists() for sign in _SIGNS) or find_sole_definitions_file(Path()) is not None
     if dagster is None and not is_project:
         return {}
     try:
@@ -108,14 +117,14 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
                 "No such file or directory. Specify the Dagster project's directory or definitions file."
             )
         projects = list(find_projects(dagster or Path()))
-        require_packages(webserver=False)
+        require_dagster_packages(webserver=False)
     except ConfigError as exc:
         is_other = dagster is None and isinstance(exc, NoProjectError)
         return {} if is_other else {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
-    return read_tables(projects, traces=traces)
+    return read_code_location_tables(projects, traces=traces)
 
 
-def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
+def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:
     """Print what was found in a project, so that people look at it."""
     for failure in value["unread"]:
         out.print(f"No rules were proposed for the assets in {failure['location']}: {failure['problem']}")
@@ -133,16 +142,16 @@ def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
         out.print("", *text.splitlines(), "")
     if value["additions"]:
         out.print("If your node is already running with this policy, publish the change:")
-        out.print(f"  comity policy publish --policy {word(str(value['policy']))}")
+        out.print(f"  comity policy publish --policy {quote_for_shell(str(value['policy']))}")
     if not value["ruled"]:
-        _say_effects(out, value)
+        _print_rule_effects(out, value)
 
 
-def _say_effects(out: Console, value: dict[str, Any]) -> None:
+def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
     """Print what new rules will do in the next run, and what they cannot know."""
     proposals = value["proposals"]
     if value["assets"]:
-        out.print(f"Proposed rules based on the project's {counted(value['assets'], 'asset')}.")
+        out.print(f"Proposed rules based on the project's {format_count(value['assets'], 'asset')}.")
     else:
         out.print("No Dagster assets or comity.step outputs were found in this directory.")
         out.print(
@@ -150,12 +159,12 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
             " comity --dagster FILE`."
         )
     if value["closed"] and len(proposals) > _ROWS_MAX:
-        _print_summary(out, proposals, value["policy"])
+        _print_proposal_summary(out, proposals, value["policy"])
         return
     if proposals:
         rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
         out.print("Review these assets, and correct the rules if needed:")
-        table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
+        print_table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
     effects = [row["next_run"] for row in proposals if row["next_run"]]
     for line in effects or ["No exports were detected, so no columns are dropped yet."]:
         out.print(line)
@@ -174,22 +183,22 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
     out.print(f"To get started, you only need to edit {value['policy']}.")
 
 
-def _print_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
+def _print_proposal_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
     reasons = Counter[str](row["leaves"] for row in proposals if row["leaves"])
     exports = sum(bool(row["next_run"]) for row in proposals)
     out.print(
-        f'Proposed {counted(exports, "export")}, with data_class = "outgoing". Check the entries in {policy}.'
+        f'Proposed {format_count(exports, "export")}, with data_class = "outgoing". Check the entries in {policy}.'
     )
     examples = {row["leaves"]: row["asset"] for row in reversed(proposals)}
     for reason, count in reasons.most_common(_ROWS_MAX):
-        out.print(f"  {counted(count, 'asset')}, such as {examples[reason]}: {reason}")
+        out.print(f"  {format_count(count, 'asset')}, such as {examples[reason]}: {reason}")
     if len(reasons) > _ROWS_MAX:
-        out.print(f"  ... and {counted(len(reasons) - _ROWS_MAX, 'other reason')}")
+        out.print(f"  ... and {format_count(len(reasons) - _ROWS_MAX, 'other reason')}")
     personal = sum(bool(row["personal"]) for row in proposals)
     out.print(
-        f"Found possible PII in {counted(personal, 'asset')}. To find exports that were missed, run this in"
+        f"Found possible PII in {format_count(personal, 'asset')}. To find exports that were missed, run this in"
         " your project:",
-        f"  comity policy lint {word(policy)} --dagster .",
+        f"  comity policy lint {quote_for_shell(policy)} --dagster .",
         "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
         f" then run: {REVIEW}",
     )

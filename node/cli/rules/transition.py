@@ -6,32 +6,32 @@ import contextlib
 from operator import itemgetter
 from typing import Annotated, Literal
 
-from comity.node.cli.rules.record import deliver
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import minute, short
-from comity.node.cli.terminal.listing import page_of, show_listed
+from comity.node.cli.rules.record import deliver_and_report
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
+from comity.node.cli.terminal.listing import fetch_page, show_page_as_table
 from comity.node.cli.terminal.options import (
     DaysOption,
     ListOptions,
     OutOption,
     SigningOptions,
     StrictOption,
-    argument,
-    flag,
-    number,
-    option,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
 )
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.terminal.output import print_warnings
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
-app = new_app(
+app = create_command_group(
     "transition", "Waive your consent right over derived data, or allow its use at a lower trust tier."
 )
 
 KindOption = Annotated[
     Literal["waive", "release", "trust", "cross"],
-    flag(
+    declare_flag(
         "--type",
         "What to allow. Use `waive` to give up your right to consent to uses of the outputs, as `comity"
         " waive` does (`release` is a synonym, and is the name stored in the record). Use `trust` to let a"
@@ -41,7 +41,7 @@ KindOption = Annotated[
 ]
 MinTierOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         3,
         "With --type trust: the lowest trust tier at which the data may be processed.",
@@ -51,7 +51,7 @@ MinTierOption = Annotated[
 ]
 AssetOption = Annotated[
     str,
-    option(
+    declare_option(
         "PATTERN",
         "Output assets that the statement applies to. Start the pattern with the domain of the member that"
         " writes them, as in institute.example/report.",
@@ -59,7 +59,7 @@ AssetOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "publish",
     "comity transition publish --type trust --min-tier 0 --asset institute.example/pooled --days 30",
@@ -70,10 +70,11 @@ def publish_transition(
     asset: AssetOption,
     kind: KindOption = "release",
     to: Annotated[
-        str, option("ID", "With --type cross: the full 64-character ID of the destination coalition.")
+        str, declare_option("ID", "With --type cross: the full 64-character ID of the destination coalition.")
     ] = "",
     purpose: Annotated[
-        str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
+        str,
+        declare_option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose."),
     ] = "",
     tier_to: MinTierOption = 0,
     days: DaysOption = 90,
@@ -90,51 +91,51 @@ def publish_transition(
     An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
     waive their rights over the output, the output no longer inherits that input's classes.
     """
-    from comity.node.signing.context import is_id
-    from comity.node.signing.known_names import known_names
-    from comity.node.signing.owner_records import transition_record
+    from comity.node.signing.context import is_record_id
+    from comity.node.signing.known_names import load_known_names
+    from comity.node.signing.owner_records import sign_transition
 
     kind = "release" if kind == "waive" else kind
-    if (kind == "cross") != is_id(to) or (to and kind != "cross"):
+    if (kind == "cross") != is_record_id(to) or (to and kind != "cross"):
         raise ConfigError(
             "--type cross requires --to with the coalition's full 64-character ID, and --to cannot be used"
             " with other types. Members of that coalition can look up the ID with `comity coalition list"
             " --json`."
         )
-    hand = at.hand()
-    author = hand.organization(at.organization_key, hand.coalition_id())
+    hand = at.load_signing_context()
+    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
     # The writer of the output may join the coalition later.
-    whole = whole_pattern(asset, member=author.member)
-    if kind == "cross" and len(hand.coalition().members) == 1:
+    whole = qualify_asset_pattern(asset, member=author.member)
+    if kind == "cross" and len(hand.read_coalition_file().members) == 1:
         raise ConfigError(
             "This coalition has no other members. Use --coalition to select the coalition in which your"
             " data is shared."
         )
     # The names of a crossing are those of the other coalition.
-    known = known_names(hand) if kind != "cross" else None
-    warnings = known.asset_warnings((whole,)) + known.purpose_warnings((purpose,)) if known else []
+    known = load_known_names(hand) if kind != "cross" else None
+    warnings = known.list_asset_warnings((whole,)) + known.list_purpose_warnings((purpose,)) if known else []
     if asset not in (whole, "**"):
         warnings.append(
             f"{asset} is interpreted as {whole}. To refer to another member's output, prefix it with that"
             " member's name."
         )
-    warn(warnings, strict=strict)
-    signed = transition_record(
+    print_warnings(warnings, strict=strict)
+    signed = sign_transition(
         author, kind, whole, purpose=purpose, tier_to=tier_to, days=days, to=bytes.fromhex(to) or None
     )
     what = {
         "release": "waives its consent right over",
         "trust": f"allows its data to be processed at trust tier {tier_to} for",
         "cross": (
-            f"allows its data to be imported into the coalition {short(to)}, whose members then decide"
+            f"allows its data to be imported into the coalition {shorten_id(to)}, whose members then decide"
             " without its vote, as part of"
         ),
     }[kind]
     sentence = f"{author.member} {what} {whole}" + (f", when created for {purpose}." if purpose else ".")
-    deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
-@command(
+@register_command(
     app,
     "list",
     "comity transition list",
@@ -153,8 +154,8 @@ def publish_transition(
 )
 def list_transitions(at: ListOptions) -> None:
     """List the owners' consent waivers, trust downgrades, and transfer permissions stored on this node."""
-    show_listed(
-        page_of(at, "transitions"),
+    show_page_as_table(
+        fetch_page(at, "transitions"),
         at,
         ("ASSET", "TYPE", "MEMBER", "PURPOSE", "TIER", "STATE", "EXPIRES", "TRANSITION"),
         lambda transition: (
@@ -164,19 +165,19 @@ def list_transitions(at: ListOptions) -> None:
             transition["purpose"] or "any",
             transition["tier_to"] if transition["type"] == "trust" else "-",
             "active" if transition["state"] == "in force" else transition["state"],
-            minute(transition["not_after"]),
-            short(transition["transition"]),
+            format_time_to_minute(transition["not_after"]),
+            shorten_id(transition["transition"]),
         ),
         "No transitions.",
     )
 
 
-@command(app, "withdraw", "comity transition withdraw TRANSITION")
+@register_command(app, "withdraw", "comity transition withdraw TRANSITION")
 def withdraw_transition(
     at: SigningOptions,
     named: Annotated[
         str,
-        argument(
+        declare_argument(
             "TRANSITION",
             "The statement to withdraw. Pass its ID from `comity transition list` (a prefix of at least 6"
             " characters is enough), or a file that contains the signed statement.",
@@ -191,15 +192,15 @@ def withdraw_transition(
     from comity.node.client import NodeError
     from comity.node.signing.credentials import sign_revocation
 
-    hand, warnings = at.hand().holding(named), list[str]()
+    hand, warnings = at.load_signing_context().with_record_coalition(named), list[str]()
     signed = sign_revocation(
         hand, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
     )
     taken = signed.header.subject[0].hex()
     with contextlib.suppress(NodeError):
-        rows = hand.reader().transitions()
+        rows = hand.create_reader_client().list_transitions()
         if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
-            warnings.append(f"{short(taken)} has already been withdrawn, so this has no effect.")
+            warnings.append(f"{shorten_id(taken)} has already been withdrawn, so this has no effect.")
         # A renewal leaves the earlier record in force until its end.
         terms = itemgetter("member", "type", "asset", "purpose", "tier_to")
         same = {terms(row) for row in rows if row["transition"] == taken}
@@ -209,6 +210,6 @@ def withdraw_transition(
                     "Another transition for the same outputs is still active. To withdraw it too, run:"
                     f" comity transition withdraw {row['transition'][:16]}"
                 )
-    warn(warnings, strict=False)
-    sentence = f"{signed.header.member} withdrew {short(taken)}."
-    deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    print_warnings(warnings, strict=False)
+    sentence = f"{signed.header.member} withdrew {shorten_id(taken)}."
+    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)

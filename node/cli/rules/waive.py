@@ -6,31 +6,32 @@ from inspect import unwrap
 from typing import Annotated
 
 from comity.node.cli.rules.transition import publish_transition
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     DaysOption,
     OutOption,
     SigningOptions,
     StrictOption,
-    option,
+    declare_option,
 )
 
-app = new_app()
+app = create_command_group()
 
 
-@command(app, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
+@register_command(app, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
 def waive(
     at: SigningOptions,
     asset: Annotated[
         str,
-        option(
+        declare_option(
             "PATTERN",
             "Output assets that the waiver applies to. Start the pattern with the domain of the member that"
             " writes them, as in institute.example/report.",
         ),
     ],
     purpose: Annotated[
-        str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
+        str,
+        declare_option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose."),
     ] = "",
     days: DaysOption = 90,
     strict: StrictOption = False,

@@ -9,24 +9,30 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
-from comity.node.cli.terminal.formatting import counted
-from comity.node.cli.terminal.options import CommonOptions, RunCredentialOption, argument, number, option
-from comity.node.cli.terminal.output import Console, show, table, tell
-from comity.node.messages.escaping import visible_word
+from comity.node.cli.terminal.formatting import format_count
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    RunCredentialOption,
+    declare_argument,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_to_stderr
+from comity.node.messages.escaping import escape_inline
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import AdoptionReport
 
-app = new_app()
+app = create_command_group()
 
 ENTRY_POINTS: Final = "comity.adoption"
 _CONTENT: Final = {True: "with a content hash", False: "without a content hash"}
 
 
-@command(
+@register_command(
     app,
     "adopt",
     "comity adopt '*' --file definitions.py",
@@ -36,23 +42,27 @@ def adopt(
     at: CommonOptions,
     select: Annotated[
         str,
-        argument(
+        declare_argument(
             "SELECTION",
             "Assets to adopt, in Dagster's asset selection syntax, such as '*', patients, or group:raw.",
         ),
     ],
     file: Annotated[
-        Path | None, option("FILE", "File that contains the Dagster definitions.", "--file", "-f")
+        Path | None, declare_option("FILE", "File that contains the Dagster definitions.", "--file", "-f")
     ] = None,
     module: Annotated[
-        str, option("MODULE", "Module that contains the Dagster definitions.", "--module", "-m")
+        str, declare_option("MODULE", "Module that contains the Dagster definitions.", "--module", "-m")
     ] = "",
     purpose: Annotated[
         str,
-        option("NAME", "Purpose to use if none is set in the Dagster definitions or the node's settings."),
+        declare_option(
+            "NAME", "Purpose to use if none is set in the Dagster definitions or the node's settings."
+        ),
     ] = "",
     credential: RunCredentialOption = "",
-    wait: Annotated[int, number(0, 3_600, "Maximum time to wait for the decision.", metavar="SECONDS")] = 60,
+    wait: Annotated[
+        int, declare_number_option(0, 3_600, "Maximum time to wait for the decision.", metavar="SECONDS")
+    ] = 60,
 ) -> None:
     """Register existing data in the lineage so that governed steps can read it.
 
@@ -67,8 +77,8 @@ def adopt(
         raise ConfigError(
             "Specify the project with either --file definitions.py or --module package.definitions."
         )
-    hand = at.hand()
-    hand.require_made()
+    hand = at.load_signing_context()
+    hand.require_node_directory()
     wish: dict[str, Any] = {
         "home": str(hand.home.path),
         "select": select,
@@ -76,18 +86,18 @@ def adopt(
         "module": module,
         "search": [str(Path.cwd())],
         "purpose": purpose,
-        "credential": hand.id_of(credential, "credential") if credential else "",
+        "credential": hand.resolve_record_id(credential, "credential") if credential else "",
         "wait_s": float(wait),
     }
-    report = _load_adoption()(wish, tell)
-    show(report, at.as_json, lambda out: _say_report(out, report))
+    report = _load_adoption_entry_point()(wish, print_to_stderr)
+    print_output(report, at.as_json, lambda out: _print_adoption_report(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
     if report["outcome"] == "refuse":
         raise typer.Exit(NEGATIVE)
 
 
-def _load_adoption() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
+def _load_adoption_entry_point() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
     """Load the bridge's adoption by its entry point, because the node must not import Dagster."""
     from importlib.metadata import entry_points
 
@@ -102,14 +112,14 @@ def _load_adoption() -> Callable[[dict[str, Any], Callable[[str], None]], Adopti
     return program
 
 
-def _say_report(out: Console, report: AdoptionReport) -> None:
+def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
     rows = [
-        (visible_word(row["asset"]), row["partitions"], "adopted", _CONTENT[row["content"] == "bound"])
+        (escape_inline(row["asset"]), row["partitions"], "adopted", _CONTENT[row["content"] == "bound"])
         for row in report["adopted"]
     ]
     rows += [
-        (visible_word(row["asset"]), row["partitions"], "skipped", row["why"]) for row in report["left_out"]
+        (escape_inline(row["asset"]), row["partitions"], "skipped", row["why"]) for row in report["left_out"]
     ]
-    table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
+    print_table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
     if report["known"]:
-        out.print(f"{counted(report['known'], 'version')} already had lineage.")
+        out.print(f"{format_count(report['known'], 'version')} already had lineage.")

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import INTERRUPTED, NEGATIVE
-from comity.node.cli.terminal.formatting import counted, short
-from comity.node.cli.terminal.options import JsonOption, number, option
-from comity.node.cli.terminal.output import Console, show, table
-from comity.node.messages.escaping import json_line, word
+from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.options import JsonOption, declare_number_option, declare_option
+from comity.node.cli.terminal.output import Console, print_output, print_table
+from comity.node.messages.escaping import format_safe_json, quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from comity.node.dev.folder import DevFolder
     from comity.node.dev.processes import ChildProcess, DevProcesses
 
-app = new_app()
+app = create_command_group()
 
 LOOK_EVERY_S: Final = 0.2
 """Seconds between two checks whether a process has ended."""
 
 KeepOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "DIR",
         "Create all files in this directory and keep them afterward. The directory must be new or empty, or"
         " come from an earlier `comity dev --keep` session, which is then resumed. By default, a temporary"
@@ -40,16 +40,16 @@ KeepOption = Annotated[
 ]
 DagsterOption = Annotated[
     str | None,
-    option(
+    declare_option(
         "PATH",
         "Dagster project to govern. Pass its definitions file, its directory, or a module name.",
         "--dagster",
     ),
 ]
-OnceOption = Annotated[str, option("JOB", "Run this job once, then exit.", "--once")]
+OnceOption = Annotated[str, declare_option("JOB", "Run this job once, then exit.", "--once")]
 MaterializeOption = Annotated[
     str,
-    option(
+    declare_option(
         "SELECTION",
         "Materialize these assets once, then exit. Use * for all assets, NAME,NAME for a list, +NAME for an"
         " asset and everything upstream of it, or any other Dagster asset selection. Assets that require"
@@ -58,10 +58,10 @@ MaterializeOption = Annotated[
     ),
 ]
 PartitionOption = Annotated[
-    str, option("KEY", "Partition to use with --once or --materialize.", "--partition")
+    str, declare_option("KEY", "Partition to use with --once or --materialize.", "--partition")
 ]
 PortOption = Annotated[
-    int, number(1, 65_535, "Port for the Dagster webserver, which listens on 127.0.0.1 only.")
+    int, declare_number_option(1, 65_535, "Port for the Dagster webserver, which listens on 127.0.0.1 only.")
 ]
 UnboundOption = Annotated[
     Literal["refuse", "allow"],
@@ -74,7 +74,7 @@ UnboundOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "dev",
     "comity dev",
@@ -121,13 +121,13 @@ def dev(
     With --json, the command prints one line when it is ready and another when it exits.
     """
     began = time.time()
-    from comity.node.dev.folder import dev_folder
+    from comity.node.dev.folder import prepare_dev_folder
 
-    work = _project_work(dagster, once, materialize, partition, port, unbound)
-    _DevSession(dev_folder(keep), work, as_json, began).run()
+    work = _parse_project_options(dagster, once, materialize, partition, port, unbound)
+    _DevSession(prepare_dev_folder(keep), work, as_json, began).run()
 
 
-def _project_work(
+def _parse_project_options(
     dagster: str | None,
     once: str,
     materialize: str,
@@ -137,7 +137,7 @@ def _project_work(
 ) -> ProjectOptions | None:
     from comity.node.dev.coalition_setup import require_free_port
     from comity.node.dev.dagster_processes import ProjectOptions
-    from comity.node.dev.project import find_project, require_packages
+    from comity.node.dev.project import find_project, require_dagster_packages
 
     if dagster is None:
         if once or materialize or partition:
@@ -153,7 +153,7 @@ def _project_work(
     project = find_project(dagster)
     if not runs:
         require_free_port(port, "use --port to choose a different port")
-    require_packages(webserver=not runs)
+    require_dagster_packages(webserver=not runs)
     run = {"job": once, "select": materialize or "*", "partition": partition}
     return ProjectOptions(project, run if runs else None, port, unbound)
 
@@ -170,72 +170,78 @@ class _DevSession:
     """The program that loads the project, and runs it once if that is asked for."""
 
     @property
-    def runs(self) -> bool:
+    def is_single_run(self) -> bool:
         return self.work is not None and self.work.run is not None
 
     def run(self) -> None:
-        from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts
+        from comity.node.dev.interrupts import ignore_interrupts, install_interrupt_handlers
         from comity.node.dev.processes import DevProcesses
 
-        heed_interrupts()
+        install_interrupt_handlers()
         processes = DevProcesses(self.folder)
         resumed, ready = self.folder.mark.exists(), False
         end: dict[str, Any] = {"reason": "failed"}
         try:
-            setup = self._set_up(processes, resumed=resumed)
+            setup = self._start_coalition(processes, resumed=resumed)
             ready = True
-            show(setup, self.as_json, lambda out: _say_ready(out, setup, runs=self.runs))
+            print_output(
+                setup, self.as_json, lambda out: _print_ready_message(out, setup, runs=self.is_single_run)
+            )
             end = self._run_or_wait(processes)
         except KeyboardInterrupt:
             end = {"reason": "interrupted"}
         finally:
             ignore_interrupts()
             if processes.nodes:
-                self._say("Stopping the nodes.")
-            processes.end()
+                self._print_progress("Stopping the nodes.")
+            processes.stop_all()
             kept = self.folder.kept and (ready or resumed)
             if not kept:
                 self.folder.clear()
         end |= {"ended": True, "folder": str(self.folder.path), "kept": kept}
-        show(end, self.as_json, lambda out: _say_end(out, end, runs=self.runs))
+        print_output(end, self.as_json, lambda out: _print_exit_summary(out, end, runs=self.is_single_run))
         if end["reason"] == "interrupted":
-            if self.runs or not ready:
+            if self.is_single_run or not ready:
                 raise typer.Exit(INTERRUPTED)
         elif not end.get("run", {}).get("success"):
             raise typer.Exit(NEGATIVE)
 
-    def _set_up(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
+    def _start_coalition(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
         """Load the project, and start three nodes. Without a project, they make a first decision."""
-        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.coalition.coalition_file import read_coalition_file
         from comity.node.dev.coalition_setup import (
             FIRST_ASSET,
-            found_members,
-            make_first_asset,
+            create_dev_coalition,
+            materialize_first_asset,
             require_resumable,
         )
-        from comity.node.dev.dagster_processes import answer_of, load, serve
+        from comity.node.dev.dagster_processes import (
+            read_program_response,
+            start_project_process,
+            start_webserver,
+        )
         from comity.node.dev.folder import COALITION, REALM
         from comity.node.node_dir.private_files import write_file
 
         folder = self.folder
         if resumed:
             require_resumable(folder)
-        folder.make()
+        folder.create_directories()
         if self.work is not None:
-            self.program = load(processes, self.work)
-            self._say("Loading the project")
+            self.program = start_project_process(processes, self.work)
+            self._print_progress("Loading the project")
         if resumed:
-            file = read_coalition(folder.coalition)
+            file = read_coalition_file(folder.coalition)
         else:
-            self._say(f"Creating a disposable three-member coalition in {folder.path}")
-            file = found_members(folder)
+            self._print_progress(f"Creating a disposable three-member coalition in {folder.path}")
+            file = create_dev_coalition(folder)
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
-        project = answer_of(self.program) if self.program is not None else None
+        project = read_program_response(self.program) if self.program is not None else None
         if project is not None and not self.as_json:
-            in_danger = say_real_stores(Console(), project)
-            if in_danger and self.runs and sys.stdin.isatty():
+            in_danger = warn_about_real_stores(Console(), project)
+            if in_danger and self.is_single_run and sys.stdin.isatty():
                 typer.confirm("Continue?", abort=True)
-        self._say("Starting three nodes")
+        self._print_progress("Starting three nodes")
         processes.start_nodes()
         processes.wait_until_voting()
         coalition = file.coalition.hex() if file.coalition is not None else ""
@@ -258,27 +264,27 @@ class _DevSession:
             ],
         }
         if self.work is None:
-            answer = make_first_asset(folder)
+            answer = materialize_first_asset(folder)
             setup["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
         else:
             setup["project"] = project
             setup["unbound"] = self.work.unbound
-            if not self.runs:
-                setup["webserver"] = serve(processes, self.work.port)
-        write_file(folder.mark, (json_line({"realm": REALM, "coalition": coalition}) + "\n").encode())
+            if not self.is_single_run:
+                setup["webserver"] = start_webserver(processes, self.work.port)
+        write_file(folder.mark, (format_safe_json({"realm": REALM, "coalition": coalition}) + "\n").encode())
         setup["seconds"] = round(time.time() - self.began, 1)
         return setup
 
     def _run_or_wait(self, processes: DevProcesses) -> dict[str, Any]:
         """Run the project once, or wait until something ends the command."""
-        from comity.node.dev.dagster_processes import RUN_S_MAX, answer_of
+        from comity.node.dev.dagster_processes import RUN_S_MAX, read_program_response
         from comity.node.dev.lifeline import END_S
 
-        if self.runs and self.program is not None:
-            self.program.tell("go")
-            run = answer_of(self.program, RUN_S_MAX)
+        if self.is_single_run and self.program is not None:
+            self.program.write_line("go")
+            run = read_program_response(self.program, RUN_S_MAX)
             # The project may have something to do at its exit.
-            self.program.end(time.monotonic() + END_S)
+            self.program.wait_or_kill(time.monotonic() + END_S)
             written = [row for row in run["outcomes"] if row["outcome"] in ("execute", "restrict")]
             at = min((float(row["at"]) for row in written if row["at"]), default=0.0)
             run["first_made_s"] = round(at - self.began, 1) if at else None
@@ -294,26 +300,28 @@ class _DevSession:
                 if member not in gone and child.process.poll() is not None:
                     gone.add(member)
                     home = next(e.home.path for e in self.folder.members if e.member == member)
-                    self._say(f"{child.name} exited. To restart it, run: comity node start --home {home}")
+                    self._print_progress(
+                        f"{child.name} exited. To restart it, run: comity node start --home {home}"
+                    )
 
-    def _say(self, line: str) -> None:
+    def _print_progress(self, line: str) -> None:
         if not self.as_json:
             Console().print(line)
 
 
-def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
+def _print_ready_message(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
     """Print that the three nodes run, and what to try, unless the project only `runs` once."""
     out.print(
         f"Ready in {setup['seconds']} s. The coalition {setup['coalition_name']}"
-        f" ({short(setup['coalition'])}) has three disposable members and uses the environment"
+        f" ({shorten_id(setup['coalition'])}) has three disposable members and uses the environment"
         f" {setup['realm']}."
     )
     if runs:
-        _say_project(out, setup["project"])
+        _print_project_summary(out, setup["project"])
         return
     out.print("")
     rows = ((row["member"], row["pid"], row["home"]) for row in setup["members"])
-    table(out, ("MEMBER", "PID", "NODE DIRECTORY"), rows, "")
+    print_table(out, ("MEMBER", "PID", "NODE DIRECTORY"), rows, "")
     out.print("")
     if "first" in setup:
         out.print(
@@ -321,12 +329,12 @@ def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
             f" {setup['first']['outcome']}."
         )
     if "project" in setup:
-        _say_project(out, setup["project"])
+        _print_project_summary(out, setup["project"])
         out.print(f"The Dagster webserver is running at {setup['webserver']}")
-    _say_next(out, setup)
+    _print_suggested_commands(out, setup)
 
 
-def _say_next(out: Console, setup: dict[str, Any]) -> None:
+def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
     third, asset = setup["members"][-1], setup["first"]["asset"] if "first" in setup else "ASSET"
     lines = (
         ("comity node status", "show which members are reachable, and whether there is a quorum"),
@@ -334,7 +342,7 @@ def _say_next(out: Console, setup: dict[str, Any]) -> None:
             "comity decision list",
             "list past decisions; `comity decision show ID` shows how each member voted and why",
         ),
-        (f"comity lineage show {word(asset)}", "show where an asset came from"),
+        (f"comity lineage show {quote_for_shell(asset)}", "show where an asset came from"),
         ("comity waiting", "list pending requests and what they are waiting for"),
         (
             f"kill {third['pid']}",
@@ -343,10 +351,13 @@ def _say_next(out: Console, setup: dict[str, Any]) -> None:
                 " requests are paused"
             ),
         ),
-        (f"comity node start --home {word(third['home'])}", "restart that node; the paused requests resume"),
+        (
+            f"comity node start --home {quote_for_shell(third['home'])}",
+            "restart that node; the paused requests resume",
+        ),
     )
     out.print("Try these commands in another terminal:")
-    out.print(f"  export COMITY_HOME={word(setup['members'][0]['home'])}")
+    out.print(f"  export COMITY_HOME={quote_for_shell(setup['members'][0]['home'])}")
     for typed, why in lines:
         out.print(f"  {typed}", f"      {why}")
     out.print(f"The rules are in {setup['folder']}/site. See docs/dev.md for next steps.")
@@ -354,7 +365,7 @@ def _say_next(out: Console, setup: dict[str, Any]) -> None:
     out.print(f"Press Ctrl-C to stop the nodes and {end}.")
 
 
-def say_real_stores(out: Console, project: Any) -> bool:
+def warn_about_real_stores(out: Console, project: Any) -> bool:
     """Warn about assets whose data go to their real place, also in a trial. Returns whether there are any.
 
     If the project runs once, only the assets of that run count (`selected`).
@@ -376,10 +387,10 @@ def say_real_stores(out: Console, project: Any) -> bool:
     return True
 
 
-def _say_project(out: Console, project: Any) -> None:
+def _print_project_summary(out: Console, project: Any) -> None:
     assets, jobs = project["assets"], project["jobs"]
     out.print(
-        f"The project has {counted(len(assets), 'asset')} to materialize"
+        f"The project has {format_count(len(assets), 'asset')} to materialize"
         + (f", and defines these jobs: {', '.join(jobs)}" if jobs else "")
         + ". Its default io_manager is replaced with one that stores data in the dev directory."
     )
@@ -404,10 +415,10 @@ def _say_project(out: Console, project: Any) -> None:
         )
 
 
-def _say_end(out: Console, end: dict[str, Any], *, runs: bool) -> None:
+def _print_exit_summary(out: Console, end: dict[str, Any], *, runs: bool) -> None:
     """Print why `comity dev` ended, and the result of its single run, if it has one."""
     if "run" in end:
-        _say_run(out, end["run"], end["folder"] if end["kept"] else "")
+        _print_run_result(out, end["run"], end["folder"] if end["kept"] else "")
     elif end["reason"] != "interrupted":
         out.print(f"Stopped unexpectedly: {end['reason']}.")
     elif runs:
@@ -416,8 +427,8 @@ def _say_end(out: Console, end: dict[str, Any], *, runs: bool) -> None:
         out.print(f"Kept {end['folder']}. To resume, run:", f"  comity dev --keep {end['folder']}")
 
 
-def _say_run(out: Console, run: Any, kept: str) -> None:
-    table(
+def _print_run_result(out: Console, run: Any, kept: str) -> None:
+    print_table(
         out,
         ("ASSETS", "PARTITION", "OUTCOME", "CONTENT", "INTENT"),
         (
@@ -426,7 +437,7 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
                 row["partition"] or "-",
                 row["outcome"] + (f" ({', '.join(row['causes'])})" if row["causes"] else ""),
                 row["bound"] or "-",
-                short(row["intent"]) or "-",
+                shorten_id(row["intent"]) or "-",
             )
             for row in run["outcomes"]
         ),

@@ -15,23 +15,23 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE
-from comity.node.cli.terminal.formatting import short, term
+from comity.node.cli.terminal.formatting import format_reason, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,
     TicketOption,
-    argument,
-    hand_of,
-    number,
-    option,
+    declare_argument,
+    declare_number_option,
+    declare_option,
+    load_signing_context,
 )
-from comity.node.cli.terminal.output import print_json, tell, warn
+from comity.node.cli.terminal.output import print_json, print_to_stderr, print_warnings
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 
-app = new_app()
+app = create_command_group()
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import ExecReport
@@ -62,7 +62,7 @@ _OUTPUT_LABELS: Final = {
 """Display labels for output states. States that are not listed are printed unchanged."""
 
 
-@command(
+@register_command(
     app,
     "exec",
     "comity exec --intent release.toml -- Rscript release.R",
@@ -71,10 +71,12 @@ _OUTPUT_LABELS: Final = {
 )
 def exec_process(
     at: CommonOptions,
-    command: Annotated[list[str], argument("COMMAND", "The command to run, followed by its arguments.")],
+    command: Annotated[
+        list[str], declare_argument("COMMAND", "The command to run, followed by its arguments.")
+    ],
     intent: Annotated[
         Path,
-        option(
+        declare_option(
             "FILE",
             "Intent file that declares the outputs, inputs, and purpose. See docs/exec.md.",
             "--intent",
@@ -82,7 +84,7 @@ def exec_process(
     ],
     wait: Annotated[
         int,
-        number(
+        declare_number_option(
             0,
             7 * 24 * 3_600,
             "Maximum time to wait for a deferred decision or a quorum.",
@@ -91,7 +93,7 @@ def exec_process(
     ] = 0,
     run: Annotated[
         str,
-        option(
+        declare_option(
             "ID",
             "ID of a deferred run to resume under its existing intent. By default, a new run is started.",
         ),
@@ -123,14 +125,14 @@ def exec_process(
     pending.
     """
     document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
-    process = _load_process()
-    _warn_of_purpose(document.values)
-    report = process(document, tell)
+    process = _load_process_runner()
+    _warn_if_purpose_unknown(document.values)
+    report = process(document, print_to_stderr)
     if at.as_json:
         print_json(report)
     else:
-        _say_report(report)
-    if status := _exit_status(report):
+        _print_exec_report(report)
+    if status := _compute_exit_status(report):
         raise typer.Exit(status)
 
 
@@ -144,14 +146,14 @@ def _read_intent_file(
     at: CommonOptions,
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
-    from comity.node.client import worker_access
+    from comity.node.client import read_worker_access
     from comity.node.node_dir.private_files import read_file, read_toml
 
     document = read_toml(intent, INTENT_BYTES_MAX)
     # A worker has no home: the variables that it has instead are read when the node is asked.
-    hand = at.hand() if at.home is not None or worker_access() is None else None
+    hand = at.load_signing_context() if at.home is not None or read_worker_access() is None else None
     if hand is not None:
-        hand.require_made()
+        hand.require_node_directory()
     options = {
         "home": str(hand.home.path) if hand is not None else "",
         "folder": str(intent.resolve().parent),
@@ -163,25 +165,29 @@ def _read_intent_file(
     if ticket is not None:
         options["ticket"] = base64.b64encode(read_file(ticket, RECORD_BYTES_MAX)[0]).decode("ascii")
     if credential:
-        options["credential"] = hand.id_of(credential, "credential") if hand is not None else credential
+        options["credential"] = (
+            hand.resolve_record_id(credential, "credential") if hand is not None else credential
+        )
     repeated = sorted(options.keys() & document.values.keys() - {"credential"})
     if repeated:
-        raise document.error(
+        raise document.build_error(
             (repeated[0],), "this value is set on the command line, so remove it from the intent file"
         )
     return replace(document, values=document.values | options)
 
 
-def _warn_of_purpose(values: Mapping[str, Any]) -> None:
+def _warn_if_purpose_unknown(values: Mapping[str, Any]) -> None:
     """Warn before the wait for a decision that no rule names the purpose."""
-    from comity.node.signing.known_names import wanted_purpose_warnings
+    from comity.node.signing.known_names import list_requested_purpose_warnings
 
     purpose = values.get("purpose")
     if isinstance(purpose, str) and values["home"]:
-        warn(wanted_purpose_warnings(hand_of(Path(values["home"])), purpose), strict=False)
+        print_warnings(
+            list_requested_purpose_warnings(load_signing_context(Path(values["home"])), purpose), strict=False
+        )
 
 
-def _load_process() -> ProcessRunner:
+def _load_process_runner() -> ProcessRunner:
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINTS))
@@ -201,13 +207,13 @@ _AS_WANTED: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungovern
 """The results of outputs if nothing is wrong."""
 
 
-def _is_stopped(report: ExecReport) -> bool:
+def _was_blocked(report: ExecReport) -> bool:
     """Return whether Comity has not started the command, or a copy of a column has stopped all of its outputs."""
     return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
 
 
-def _exit_status(report: ExecReport) -> int:
-    if _is_stopped(report):
+def _compute_exit_status(report: ExecReport) -> int:
+    if _was_blocked(report):
         return DEFERRED if report["outcome"] in ("defer", "held") else NEGATIVE
     if report["status"]:
         return int(report["status"])
@@ -215,45 +221,49 @@ def _exit_status(report: ExecReport) -> int:
     return 0 if _AS_WANTED.issuperset(results) else NEGATIVE
 
 
-def _say_report(report: ExecReport) -> None:
+def _print_exec_report(report: ExecReport) -> None:
     """Print the result to the error output, because the standard output belongs to the command."""
-    intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
-    if _is_stopped(report):
+    intent = f" (intent {shorten_id(report['intent'])})" if report["intent"] else ""
+    if _was_blocked(report):
         if report["status"] is not None:
-            tell(f"Nothing was committed. Outcome: {report['outcome']}{intent}")
+            print_to_stderr(f"Nothing was committed. Outcome: {report['outcome']}{intent}")
         elif report["outcome"] == "refuse" and report["permit"]:
-            tell(
+            print_to_stderr(
                 "The command was not started. The members permitted it, but this machine refused it, so the"
                 f" permit was not used{intent}."
             )
         else:
-            tell(f"The command was not started. Outcome: {report['outcome']}{intent}")
+            print_to_stderr(f"The command was not started. Outcome: {report['outcome']}{intent}")
         for cause in report["causes"]:
-            tell(f"  because {term(cause)}")
+            print_to_stderr(f"  because {format_reason(cause)}")
         for need in report["needs"]:
-            tell(f"  needs {term(need)}")
+            print_to_stderr(f"  needs {format_reason(need)}")
         for member, vote in report["votes"].items():
-            tell(f"  vote from {member}: {vote}")
+            print_to_stderr(f"  vote from {member}: {vote}")
         if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
-            tell(f"  To see the evidence checks, run: comity why {report['intent'][:16]}")
+            print_to_stderr(f"  To see the evidence checks, run: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):
-            tell(f"  To resume under the same intent, add: --run {report['run']}")
+            print_to_stderr(f"  To resume under the same intent, add: --run {report['run']}")
     elif report["status"]:
-        tell(f"Nothing was committed, because the command exited with status {report['status']}{intent}.")
+        print_to_stderr(
+            f"Nothing was committed, because the command exited with status {report['status']}{intent}."
+        )
     else:
-        _say_outputs(report, intent)
+        _print_output_results(report, intent)
 
 
-def _say_outputs(report: ExecReport, intent: str) -> None:
+def _print_output_results(report: ExecReport, intent: str) -> None:
 
     for name, output in report["outputs"].items():
         became = _OUTPUT_LABELS.get(output["became"], output["became"])
-        record = f" (record {short(output['actuation'])})" if output["actuation"] else ""
+        record = f" (record {shorten_id(output['actuation'])})" if output["actuation"] else ""
         if output["became"] == "taken_away":
-            tell(f"{name}: dry run verified and discarded{record}; {output['file']} is unchanged{intent}")
+            print_to_stderr(
+                f"{name}: dry run verified and discarded{record}; {output['file']} is unchanged{intent}"
+            )
         else:
-            tell(f"{name}: {became}{record}, {output['file']}{intent}")
+            print_to_stderr(f"{name}: {became}{record}, {output['file']}{intent}")
         for change in output["changes"]:
-            tell(f"  {change}")
+            print_to_stderr(f"  {change}")
         for cause in output["causes"]:
-            tell(f"  because {term(cause)}")
+            print_to_stderr(f"  because {format_reason(cause)}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -18,17 +18,17 @@ from comity.node.cli.terminal.options import (
     PersonCredentialOption,
     PersonKeyOption,
     StrictOption,
-    argument,
-    number,
-    option,
+    declare_argument,
+    declare_number_option,
+    declare_option,
 )
-from comity.node.cli.terminal.output import show_lines, warn
+from comity.node.cli.terminal.output import print_warnings, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.launching.dagster_webserver import RunState, Webserver
 
-app = new_app()
+app = create_command_group()
 
 POLL_S: Final = 1.0
 CONFIG_BYTES_MAX: Final = 1_048_576
@@ -42,15 +42,15 @@ _SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason
 
 JobArgument = Annotated[
     str,
-    argument(
+    declare_argument(
         "JOB",
         "Job to launch. To materialize assets that are not part of a job, use __ASSET_JOB with --select.",
     ),
 ]
-UrlOption = Annotated[str, option("URL", "URL of the Dagster webserver.", "--url")]
+UrlOption = Annotated[str, declare_option("URL", "URL of the Dagster webserver.", "--url")]
 HeaderOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAME: VALUE",
         "An HTTP header to send to the webserver, such as an auth token. May be repeated. To keep secrets"
         f" off the command line, put them in the {HEADERS_VARIABLE} environment variable instead, one header"
@@ -60,7 +60,7 @@ HeaderOption = Annotated[
 ]
 SelectOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "ASSET",
         "An asset to materialize from the job, such as `partner_export`. Defaults to all assets in the job."
         " May be repeated.",
@@ -69,26 +69,26 @@ SelectOption = Annotated[
 ]
 AssetOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "PATTERN",
         "Assets that the ticket allows the run to materialize, such as `drafts/**`. Required unless you use"
         " --select. May be repeated.",
         "--asset",
     ),
 ]
-PartitionOption = Annotated[str, option("KEY", "The partition to materialize.", "--partition")]
+PartitionOption = Annotated[str, declare_option("KEY", "The partition to materialize.", "--partition")]
 PurposeOption = Annotated[
-    str, option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.", "--purpose")
+    str, declare_option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.", "--purpose")
 ]
 ConfigOption = Annotated[
-    Path | None, option("FILE", "A JSON file containing the run configuration.", "--config")
+    Path | None, declare_option("FILE", "A JSON file containing the run configuration.", "--config")
 ]
 TagOption = Annotated[
-    list[str] | None, option("KEY=VALUE", "A tag to add to the run. May be repeated.", "--tag")
+    list[str] | None, declare_option("KEY=VALUE", "A tag to add to the run. May be repeated.", "--tag")
 ]
 LocationOption = Annotated[
     str,
-    option(
+    declare_option(
         "NAME",
         "Code location that contains the job. Needed if several locations define a job with this name.",
         "--location",
@@ -96,13 +96,13 @@ LocationOption = Annotated[
 ]
 RepositoryOption = Annotated[
     str,
-    option(
+    declare_option(
         "NAME", "Dagster repository that contains the job, within the job's code location.", "--repository"
     ),
 ]
 MinutesOption = Annotated[
     int,
-    number(
+    declare_number_option(
         1,
         10_080,
         "Number of minutes until the ticket expires. A run that is still waiting for approval at that point"
@@ -111,11 +111,14 @@ MinutesOption = Annotated[
     ),
 ]
 WaitOption = Annotated[
-    int, number(0, 86_400, "Maximum time to wait for the run to finish.", "--wait", metavar="SECONDS")
+    int,
+    declare_number_option(
+        0, 86_400, "Maximum time to wait for the run to finish.", "--wait", metavar="SECONDS"
+    ),
 ]
 
 
-@command(
+@register_command(
     app,
     "launch",
     "comity launch study --key op.pem --credential CREDENTIAL --url http://127.0.0.1:3000",
@@ -151,10 +154,14 @@ def launch(  # options of a command
     With --wait, the command exits with status 1 if the run did not succeed. It exits with status 75 if the
     run did not finish in time, for example because it is paused.
     """
-    from comity.node.launching.dagster_webserver import Launch, Webserver, ticket_tags
-    from comity.node.signing.approvals_and_tickets import TicketOptions, beyond_credential, launch_ticket
-    from comity.node.signing.context import credential_body
-    from comity.node.signing.counterparts import credentials_for_run, holder_under
+    from comity.node.launching.dagster_webserver import Launch, Webserver, build_ticket_tags
+    from comity.node.signing.approvals_and_tickets import (
+        TicketOptions,
+        find_ticket_scope_problems,
+        sign_launch_ticket,
+    )
+    from comity.node.signing.context import decode_credential_body
+    from comity.node.signing.counterparts import load_credentials_for_run, switch_credential
 
     patterns = tuple(select or asset or ())
     if not patterns:
@@ -162,29 +169,29 @@ def launch(  # options of a command
             "The ticket must list the assets that the run may materialize. Pass --select ASSET or --asset"
             " PATTERN."
         )
-    tags = _tags(tag or [])
-    hand = at.hand(passphrase_file)
-    held, *others = credentials_for_run(hand, credential)
-    holder = hand.holder(key, held)
+    tags = _parse_tags(tag or [])
+    hand = at.load_signing_context(passphrase_file)
+    held, *others = load_credentials_for_run(hand, credential)
+    holder = hand.load_holder_identity(key, held)
     partitions = (partition,) if partition else ()
-    words = TicketOptions("", job, patterns, partitions, purpose, minutes, hand.domains())
-    warnings = beyond_credential(credential_body(held), words, holder.member)
-    warn(warnings, strict=strict)
-    webserver = Webserver(url, _headers(header or []))
+    words = TicketOptions("", job, patterns, partitions, purpose, minutes, hand.read_member_domains())
+    warnings = find_ticket_scope_problems(decode_credential_body(held), words, holder.member)
+    print_warnings(warnings, strict=strict)
+    webserver = Webserver(url, _parse_headers(header or []))
     place = webserver.find(job, location, repository)
     if not _PARTITION_TAGS & tags.keys():
         webserver.require_partition(place, partition, select or ())
-    ticket = launch_ticket(holder, words)
-    further = (launch_ticket(holder_under(holder, other), words) for other in others)
-    tags |= ticket_tags(b"".join(record.encoded() for record in (ticket, *further)))
-    run = webserver.launch(Launch(place, tuple(select or ()), partition, _config(config), tags))
-    state = _wait_for_end(webserver, run, wait)
-    _show(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)
+    ticket = sign_launch_ticket(holder, words)
+    further = (sign_launch_ticket(switch_credential(holder, other), words) for other in others)
+    tags |= build_ticket_tags(b"".join(record.to_bytes() for record in (ticket, *further)))
+    run = webserver.launch(Launch(place, tuple(select or ()), partition, _read_run_config(config), tags))
+    state = _wait_for_run(webserver, run, wait)
+    _print_run_state(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)
     if wait and state.status != "SUCCESS":
         raise typer.Exit(NEGATIVE if state.ended else DEFERRED)
 
 
-def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> None:
+def _print_run_state(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> None:
     tags = {name: state.tags[name] for name in _SHOWN if name in state.tags}
     where = f"{url.rstrip('/')}/runs/{state.run}"
     value = {"run": state.run, "url": where, "status": state.status, "tags": tags, **more}
@@ -192,16 +199,16 @@ def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> 
     show_lines(value, as_json, f"Run {state.run} is {state.status}: {where}", *lines)
 
 
-def _wait_for_end(webserver: Webserver, run: str, wait_s: int) -> RunState:
+def _wait_for_run(webserver: Webserver, run: str, wait_s: int) -> RunState:
     deadline = time.monotonic() + wait_s
-    state = webserver.state(run)
+    state = webserver.get_run_state(run)
     while not state.ended and time.monotonic() < deadline:
         time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
-        state = webserver.state(run)
+        state = webserver.get_run_state(run)
     return state
 
 
-def _config(path: Path | None) -> dict[str, Any]:
+def _read_run_config(path: Path | None) -> dict[str, Any]:
     from comity.node.node_dir.private_files import read_file
 
     if path is None:
@@ -215,7 +222,7 @@ def _config(path: Path | None) -> dict[str, Any]:
     return cast("dict[str, Any]", value)
 
 
-def _headers(texts: list[str]) -> dict[str, str]:
+def _parse_headers(texts: list[str]) -> dict[str, str]:
     """The headers of the environment and of the command line. The latter replace the former, in any case of letters."""
     headers: dict[str, str] = {}
     for text in (*os.environ.get(HEADERS_VARIABLE, "").splitlines(), *texts):
@@ -231,7 +238,7 @@ def _headers(texts: list[str]) -> dict[str, str]:
     return headers
 
 
-def _tags(texts: list[str]) -> dict[str, str]:
+def _parse_tags(texts: list[str]) -> dict[str, str]:
     tags: dict[str, str] = {}
     for text in texts:
         name, separator, value = text.partition("=")

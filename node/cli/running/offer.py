@@ -10,16 +10,23 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.formatting import counted, minute, short
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import require_confirmation
+from comity.node.cli.terminal.formatting import format_count, format_time_to_minute, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
-from comity.node.cli.terminal.options import CommonOptions, DaysOption, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.options import (
+    CommonOptions,
+    DaysOption,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+)
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings, show_lines
+from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.problems import RequestRefusedError
-from comity.node.messages.commands import for_coalition
-from comity.node.messages.escaping import word
+from comity.node.messages.commands import add_coalition_option
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -61,7 +68,7 @@ _STATE_LABELS: Final = {"": "not requested", "waits": "waiting", "left": "sent"}
 
 ColumnMappingOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAME=YOURS",
         "Map a column in the coalition's table definition (NAME) to the corresponding column in your table"
         " (YOURS). May be repeated.",
@@ -70,7 +77,7 @@ ColumnMappingOption = Annotated[
 ]
 ValueMappingOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAME:YOURS=THEIRS",
         "Map a value in your table (YOURS) to the value that the coalition uses (THEIRS) in the column"
         " NAME. For example, sex:F=female maps F to female. Leave THEIRS empty to treat the value as"
@@ -80,7 +87,7 @@ ValueMappingOption = Annotated[
 ]
 WithoutColumnsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAME",
         "A column that the coalition's policy defines for this table, but that you don't have or don't want"
         " to offer. May be repeated.",
@@ -88,11 +95,14 @@ WithoutColumnsOption = Annotated[
     ),
 ]
 EncodingOption = Annotated[
-    str, option("NAME", "Encoding to use if a CSV file is not valid UTF-8. Defaults to cp1252.", "--encoding")
+    str,
+    declare_option(
+        "NAME", "Encoding to use if a CSV file is not valid UTF-8. Defaults to cp1252.", "--encoding"
+    ),
 ]
 TimeZoneOption = Annotated[
     str,
-    option(
+    declare_option(
         "ZONE",
         "Time zone used to convert timezone-aware timestamps to dates. Defaults to this machine's time zone.",
         "--time-zone",
@@ -100,7 +110,7 @@ TimeZoneOption = Annotated[
 ]
 CutOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--cut",
         "Offer only the rows that exist now (a data cut). Rows added later are excluded until you offer the"
         " table again.",
@@ -108,7 +118,7 @@ CutOption = Annotated[
 ]
 ReleaseWithheldOption = Annotated[
     str,
-    option(
+    declare_option(
         "QUERY",
         "As an approver, send the aggregates that the node withheld from its response to this query. The"
         " node withheld them because comparing them with earlier responses could reveal information about"
@@ -118,7 +128,7 @@ ReleaseWithheldOption = Annotated[
     ),
 ]
 
-app = new_app()
+app = create_command_group()
 
 
 class _TableMismatchError(RequestRefusedError):
@@ -127,7 +137,7 @@ class _TableMismatchError(RequestRefusedError):
 
 NameOption = Annotated[
     str,
-    option(
+    declare_option(
         "TABLE",
         "Name of the table in the coalition's policy. If the policy defines only one table, defaults to"
         " that table. Otherwise, defaults to the name of the file or asset that you offer.",
@@ -136,7 +146,7 @@ NameOption = Annotated[
 ]
 PerDayOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         1_000_000,
         "Maximum number of queries per member per day. Use this to set a lower limit than the coalition's"
@@ -148,17 +158,19 @@ _AGGREGATE_LABELS: Final = {"counts of rows": "row counts", "counts of persons":
 
 RequesterOption = Annotated[
     list[str] | None,
-    option("MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"),
+    declare_option(
+        "MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"
+    ),
 ]
 WithdrawOption = Annotated[
-    str, option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
+    str, declare_option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
 ]
 ShowOption = Annotated[
-    str, option("QUERY", "Show a query and everything that was sent in response.", "--show")
+    str, declare_option("QUERY", "Show a query and everything that was sent in response.", "--show")
 ]
 MinGroupSizeOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         1_000_000,
         "Minimum number of people in a group. Use this to set a higher minimum than the coalition's policy"
@@ -169,7 +181,7 @@ MinGroupSizeOption = Annotated[
 ]
 AcceptLossOption = Annotated[
     str,
-    option(
+    declare_option(
         "TABLE",
         "Resume normal responses for this table if the node's history of earlier responses is lost, is full,"
         " or no longer matches the table. The node uses that history to stop requesters from singling out"
@@ -179,12 +191,16 @@ AcceptLossOption = Annotated[
 ]
 ApprovalOption = Annotated[
     str,
-    option("CLASS", "Require a person in this authority class to approve each response.", "--approval"),
+    declare_option(
+        "CLASS", "Require a person in this authority class to approve each response.", "--approval"
+    ),
 ]
-SourceArgument = Annotated[str, argument("SOURCE", "The CSV file, Parquet file, or governed asset to offer.")]
+SourceArgument = Annotated[
+    str, declare_argument("SOURCE", "The CSV file, Parquet file, or governed asset to offer.")
+]
 
 
-@command(
+@register_command(
     app,
     "offer",
     "comity offer visits.csv --cut",
@@ -209,17 +225,21 @@ def offer(
     asker: RequesterOption = None,
     per_day: PerDayOption = 0,
     days: DaysOption = 365,
-    limit: Annotated[int, number(1, 100_000, "Maximum number of queries to list.", "--limit")] = 20,
+    limit: Annotated[
+        int, declare_number_option(1, 100_000, "Maximum number of queries to list.", "--limit")
+    ] = 20,
     question: ShowOption = "",
     withdraw: WithdrawOption = "",
     accept_loss: AcceptLossOption = "",
     yes: Annotated[
-        bool, flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
+        bool, declare_flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
     ] = False,
     let_go: ReleaseWithheldOption = "",
-    key: Annotated[Path | None, option("FILE", "With --release-withheld: your private key.", "--key")] = None,
+    key: Annotated[
+        Path | None, declare_option("FILE", "With --release-withheld: your private key.", "--key")
+    ] = None,
     credential: Annotated[
-        str, option("CREDENTIAL", "With --release-withheld: your credential.", "--credential")
+        str, declare_option("CREDENTIAL", "With --release-withheld: your credential.", "--credential")
     ] = "",
 ) -> None:
     """Offer a table for your coalition's pooled queries, or list offers and queries.
@@ -246,58 +266,67 @@ def offer(
         raise ConfigError(
             "These options apply only when creating an offer. Specify the file or asset you want to offer."
         )
-    client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
+    client = NodeClient.from_directory(at.load_signing_context().home.path, "operator").with_coalition(
+        at.coalition
+    )
     if source:
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
-        file, asset = _file_and_asset(source)
+        file, asset = _resolve_offer_source(source)
         values = _parse_value_mappings(value or [])
         form = OfferRequest(
-            name.lower() or _table_for(at, source), file, asset, columns, values, without or []
+            name.lower() or _infer_table_name(at, source), file, asset, columns, values, without or []
         )
-        form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _local_zone())
+        form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _detect_local_time_zone())
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
-        _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
+        _create_offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
         _withdraw_or_accept_loss(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
     elif question:
-        _show(at, client, _question(client, question))
+        _print_query_details(at, client, _find_query_by_prefix(client, question))
     elif let_go:
-        _let_go(at, _question(client, let_go), key, credential, yes=yes)
+        _release_withheld_aggregates(at, _find_query_by_prefix(client, let_go), key, credential, yes=yes)
     else:
-        _list(at, client, limit)
+        _print_offers_and_queries(at, client, limit)
 
 
-def _offered_tables(at: CommonOptions) -> list[OfferedTable]:
+def _fetch_offered_tables(at: CommonOptions) -> list[OfferedTable]:
     from comity.node.client import NodeClient, pool_client
 
-    return pool_client.offered_tables(NodeClient.of_home(at.hand().home.path).within(at.coalition))
+    return pool_client.list_offered_tables(
+        NodeClient.from_directory(at.load_signing_context().home.path).with_coalition(at.coalition)
+    )
 
 
-def _table_for(at: CommonOptions, source: str) -> str:
-    names = {offered.terms.name for offered in _offered_tables(at)}
+def _infer_table_name(at: CommonOptions, source: str) -> str:
+    names = {offered.terms.name for offered in _fetch_offered_tables(at)}
     return names.pop() if len(names) == 1 else Path(source).stem.lower()
 
 
-def _own_entry(at: CommonOptions, name: str) -> OfferEntry | None:
-    member = at.hand().config().member
+def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
+    member = at.load_signing_context().read_config().member
     entries = (
-        entry for offered in _offered_tables(at) if offered.terms.name == name for entry in offered.offers
+        entry
+        for offered in _fetch_offered_tables(at)
+        if offered.terms.name == name
+        for entry in offered.offers
     )
     return next((entry for entry in entries if entry.site == member), None)
 
 
-def _dropped_options(before: OfferEntry, now: OfferEntry) -> list[str]:
+def _list_dropped_restrictions(before: OfferEntry, now: OfferEntry) -> list[str]:
     """The options by which an earlier offer was stricter."""
-    options = [f"--approval {word(name)}" for name in before.approvals if name not in now.approvals]
+    options = [
+        f"--approval {quote_for_shell(name)}" for name in before.approvals if name not in now.approvals
+    ]
     if before.least_group > now.least_group:
         options.append(f"--min-group-size {before.least_group}")
     if not now.askers:
         options += (f"--requester {member}" for member in before.askers)
-    options += (f"--without {word(name)}" for name in before.lacks if name not in now.lacks)
+    options += (f"--without {quote_for_shell(name)}" for name in before.lacks if name not in now.lacks)
     return [*options, "--cut"] if before.cut and not now.cut else options
 
 
-def _local_zone() -> str:
+def _detect_local_time_zone() -> str:
     """The name of this machine's time zone; UTC if it has none."""
     import zoneinfo
 
@@ -328,30 +357,30 @@ def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
     return values
 
 
-def _file_and_asset(source: str) -> tuple[str, str]:
+def _resolve_offer_source(source: str) -> tuple[str, str]:
     """The file of a governed asset is offered as that asset. Otherwise its rules would not apply."""
-    from comity.steps.storage.disk.asset_folder import actuation_beside
+    from comity.steps.storage.disk.asset_folder import read_materialization_record
 
     path = Path(source).absolute()
     if not path.is_file():
         return "", source
-    version = actuation_beside(path.resolve())
+    version = read_materialization_record(path.resolve())
     return (str(path), "") if version is None else (str(path.resolve()), version.asset)
 
 
-def _offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
+def _create_offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
     from comity.node.client import NodeError, pool_client
 
-    before = _own_entry(at, form.table)
-    with work("reading the table", as_json=at.as_json):
+    before = _find_own_offer(at, form.table)
+    with show_progress("reading the table", as_json=at.as_json):
         try:
-            offered = pool_client.offer(client, form)
+            offered = pool_client.offer_table(client, form)
         except NodeError as exc:
             if exc.code == "offer_refused":
                 raise _TableMismatchError(exc.code, exc.message, hint=exc.hint) from None
             raise
-    if before is not None and (dropped := _dropped_options(before, offered.entry)):
-        warn(
+    if before is not None and (dropped := _list_dropped_restrictions(before, offered.entry)):
+        print_warnings(
             [
                 (
                     f"Your previous offer used {' '.join(dropped)}, but this one does not. To keep those"
@@ -360,7 +389,7 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
             ],
             strict=False,
         )
-    lines = _offer_lines(offered)
+    lines = _describe_offer(offered)
     if not form.asset:
         lines.append(
             f"The node rereads the file whenever it changes. Your rules for the asset {form.table} apply to"
@@ -373,18 +402,22 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
     )
 
 
-def _offer_lines(offered: OwnOffer) -> list[str]:
+def _describe_offer(offered: OwnOffer) -> list[str]:
     entry = offered.entry
     lines = [
-        f"{offered.source} is offered as {offered.table} in {offered.coalition_name}, until {minute(entry.until)}."
+        (
+            f"{offered.source} is offered as {offered.table} in {offered.coalition_name},"
+            f" until {format_time_to_minute(entry.until)}."
+        )
     ]
     if offered.rows or not offered.problems:
         lines.append(
-            f"  Queries cover {counted(offered.rows, 'row')} from {counted(offered.persons, 'individual')}."
+            f"  Queries cover {format_count(offered.rows, 'row')} from {format_count(offered.persons, 'individual')}."
         )
     if entry.cut:
         lines.append(
-            f"  The data cut was taken at {minute(entry.cut)}. New rows ({offered.waiting_rows:,} so far)"
+            f"  The data cut was taken at {format_time_to_minute(entry.cut)}."
+            f" New rows ({offered.waiting_rows:,} so far)"
             " are excluded until you offer the table again. Corrections and withdrawals take effect"
             " immediately."
         )
@@ -398,7 +431,7 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     if entry.lacks:
         lines.append(f"  Queries that use {', '.join(entry.lacks)} are declined.")
     if offered.form is not None:
-        lines += _option_lines(offered.form)
+        lines += _describe_offer_options(offered.form)
     if offered.figures_held:
         held = ", ".join(
             f"{figures:,} {_AGGREGATE_LABELS.get(kind, kind)}"
@@ -412,21 +445,21 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
-def _option_lines(form: OfferRequest) -> list[str]:
-    options = [f"--column {word(f'{name}={own}')}" for name, own in form.columns.items()]
+def _describe_offer_options(form: OfferRequest) -> list[str]:
+    options = [f"--column {quote_for_shell(f'{name}={own}')}" for name, own in form.columns.items()]
     for name, values in form.values.items():
-        options += [f"--value {word(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
+        options += [f"--value {quote_for_shell(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
     if form.encoding:
-        options.append(f"--encoding {word(form.encoding)}")
+        options.append(f"--encoding {quote_for_shell(form.encoding)}")
     if form.questions_per_day:
         options.append(f"--per-day {form.questions_per_day}")
     return [f"  Other options: {' '.join(options)}"] if options else []
 
 
-def _require_accepted(at: CommonOptions, risk: str) -> None:
-    if not at.can_ask:
+def _confirm_risk(at: CommonOptions, risk: str) -> None:
+    if not at.is_interactive:
         raise ConfigError(f"No changes were made. {risk} To accept this risk, add --yes.")
-    require_yes(f"{risk} Your decision will be recorded. Accept this risk?")
+    require_confirmation(f"{risk} Your decision will be recorded. Accept this risk?")
 
 
 def _withdraw_or_accept_loss(
@@ -436,14 +469,14 @@ def _withdraw_or_accept_loss(
     from comity.node.client.pool_schemas import OfferChangeRequest
 
     if accept_loss and not yes:
-        _require_accepted(at, _RISK_OF_LOSS)
-    with work("updating the offer", as_json=at.as_json):
+        _confirm_risk(at, _RISK_OF_LOSS)
+    with show_progress("updating the offer", as_json=at.as_json):
         change = (
             OfferChangeRequest(withdraw, "withdraw")
             if withdraw
             else OfferChangeRequest(accept_loss, "accept_loss")
         )
-        offered = pool_client.change_offer(client, change)
+        offered = pool_client.update_offer(client, change)
     text = (
         f"Withdrew the offer for {withdraw}. No more responses will be sent, but requesters keep the"
         " aggregates they have already received."
@@ -454,16 +487,16 @@ def _withdraw_or_accept_loss(
     show_lines(msgspec.to_builtins(offered), at.as_json, text, *offered.problems)
 
 
-def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
+def _print_offers_and_queries(at: CommonOptions, client: NodeClient, limit: int) -> None:
     from comity.node.client import pool_client
 
-    with work("checking the tables against their definitions", as_json=at.as_json):
-        offers = pool_client.own_offers(client)
-    newest = pool_client.questions(client, limit + 1)
+    with show_progress("checking the tables against their definitions", as_json=at.as_json):
+        offers = pool_client.list_own_offers(client)
+    newest = pool_client.list_queries(client, limit + 1)
     questions, is_cut = newest[:limit], len(newest) > limit
 
-    def say(out: Console) -> None:
-        lines = [line for offered in offers for line in _offer_lines(offered)]
+    def print_result(out: Console) -> None:
+        lines = [line for offered in offers for line in _describe_offer(offered)]
         out.print(
             *lines
             or [
@@ -476,15 +509,15 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
         )
         rows = (
             (
-                short(asked.question),
-                minute(asked.at),
+                shorten_id(asked.question),
+                format_time_to_minute(asked.at),
                 asked.asker,
-                _state_in_list(asked),
+                _format_response_state(asked),
                 _shorten_sql(asked.sql),
             )
             for asked in questions
         )
-        table(
+        print_table(
             out, ("QUERY", "RECEIVED", "REQUESTER", "RESPONSE", "SQL"), rows, "No queries have been received."
         )
         if is_cut:
@@ -494,10 +527,14 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
                 "To see what was sent for a query, or why nothing was, run `comity offer --show QUERY`."
             )
 
-    show(msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}), at.as_json, say)
+    print_output(
+        msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}),
+        at.as_json,
+        print_result,
+    )
 
 
-def _state_in_list(asked: PooledQueryEntry) -> str:
+def _format_response_state(asked: PooledQueryEntry) -> str:
     label = _STATE_LABELS.get(asked.state, asked.state)
     return f"sent; newer response: {label}" if asked.left and asked.state != "left" else label
 
@@ -507,10 +544,12 @@ def _shorten_sql(sql: str) -> str:
     return line if len(line) <= SQL_SHOWN else f"{line[:SQL_SHOWN]}..."
 
 
-def _question(client: NodeClient, beginning: str) -> PooledQueryEntry:
+def _find_query_by_prefix(client: NodeClient, beginning: str) -> PooledQueryEntry:
     from comity.node.client import pool_client
 
-    entries = pool_client.questions(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
+    entries = (
+        pool_client.list_queries(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
+    )
     if len(entries) != 1:
         raise ConfigError(
             f"{beginning} does not match exactly one query ID. To list the queries, run:",
@@ -519,23 +558,23 @@ def _question(client: NodeClient, beginning: str) -> PooledQueryEntry:
     return entries[0]
 
 
-def _show(at: CommonOptions, client: NodeClient, asked: PooledQueryEntry) -> None:
+def _print_query_details(at: CommonOptions, client: NodeClient, asked: PooledQueryEntry) -> None:
     from comity.node.client import NodeError, pool_client
     from comity.protocol.pooling.display_tables import DisplayTable
 
     left: dict[str, DisplayTable | str] = {}
     for version in asked.left:
         try:
-            left[version] = pool_client.figures(client, version)
+            left[version] = pool_client.get_aggregates(client, version)
         except NodeError as exc:
             left[version] = exc.message
 
-    def say(out: Console) -> None:
+    def print_result(out: Console) -> None:
         out.print(
-            f"{asked.asker} queried {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:"
+            f"{asked.asker} queried {', '.join(asked.sites)} at {format_time_to_minute(asked.at)}, for {asked.purpose}:"
         )
         out.print(*(VerbatimText(f"| {line}") for line in asked.sql.splitlines()))
-        reason = for_coalition(asked.reason, asked.coalition_name)
+        reason = add_coalition_option(asked.reason, asked.coalition_name)
         answer = (
             "An earlier response has been sent. A newer response"
             if asked.left and asked.state != "left"
@@ -543,23 +582,23 @@ def _show(at: CommonOptions, client: NodeClient, asked: PooledQueryEntry) -> Non
         )
         out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", reason))))
         for version, figures in left.items():
-            out.print("", f"Sent in version {short(version)}:")
+            out.print("", f"Sent in version {shorten_id(version)}:")
             if isinstance(figures, str):
                 out.print(f"The aggregates cannot be shown: {figures}")
             else:
                 rows = ([cell.text for cell in row] for row in figures.rows)
-                table(out, figures.headings, rows, "The response contains no groups.")
+                print_table(out, figures.headings, rows, "The response contains no groups.")
         if asked.withheld:
             out.print(
                 "",
-                f"In version {short(asked.answer)}, these aggregates are withheld or sent only as a range:",
+                f"In version {shorten_id(asked.answer)}, these aggregates are withheld or sent only as a range:",
             )
-            table(out, ("GROUP", "AGGREGATE", "REASON"), asked.withheld, "")
+            print_table(out, ("GROUP", "AGGREGATE", "REASON"), asked.withheld, "")
 
-    show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
+    print_output(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, print_result)
 
 
-def _let_go(
+def _release_withheld_aggregates(
     at: CommonOptions, asked: PooledQueryEntry, key: Path | None, credential: str, *, yes: bool
 ) -> None:
     from comity.attestation.authority.authoring import NO_SALT
@@ -574,15 +613,13 @@ def _let_go(
     if not asked.answer:
         raise ConfigError("Your organization has no response to that query.")
     if not yes:
-        _require_accepted(
-            at, f"{asked.asker} submitted the query {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}"
-        )
-    hand = replace(at, coalition=asked.coalition).hand()
+        _confirm_risk(at, f"{asked.asker} submitted the query {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}")
+    hand = replace(at, coalition=asked.coalition).load_signing_context()
     body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
-    record = hand.holder(key, hand.credential(credential)).write(
+    record = hand.load_holder_identity(key, hand.load_credential(credential)).create_record(
         "observation", body, now(), subject=(bytes.fromhex(asked.answer),), outcome="approved"
     )
-    hand.operator().submit_record(record.encoded())
+    hand.create_operator_client().submit_record(record.to_bytes())
     show_lines(
         {"record": record.id.hex(), "question": asked.question},
         at.as_json,

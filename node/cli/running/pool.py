@@ -9,23 +9,30 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 import typer
 
-from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, STATUSES
-from comity.node.cli.terminal.formatting import minute, short
+from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
     RunCredentialOption,
-    argument,
-    flag,
-    number,
-    option,
-    require_free,
+    declare_argument,
+    declare_flag,
+    declare_number_option,
+    declare_option,
+    require_unused_path,
 )
-from comity.node.cli.terminal.output import Console, print_json, show, show_lines, table, tell
-from comity.node.client.problems import RequestRefusedError, first_of
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.output import (
+    Console,
+    print_json,
+    print_output,
+    print_table,
+    print_to_stderr,
+    show_lines,
+)
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -36,11 +43,11 @@ if TYPE_CHECKING:
 ROWS_SHOWN: Final = 200
 """Rows that are printed if the result also goes to a file."""
 
-app = new_app()
+app = create_command_group()
 
 ProofOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Write a proof that can be checked with `comity verify`. The proof contains each site's response.",
         "--proof",
@@ -48,7 +55,7 @@ ProofOption = Annotated[
 ]
 AssetOption = Annotated[
     str,
-    option(
+    declare_option(
         "NAME",
         "Also store the result as a governed asset with this name, in COMITY_STORE or the `data` directory.",
         "--asset",
@@ -56,7 +63,7 @@ AssetOption = Annotated[
 ]
 WaitOption = Annotated[
     int,
-    number(
+    declare_number_option(
         0,
         3_600,
         "Number of seconds to wait for sites that are offline or whose responses are pending.",
@@ -65,7 +72,7 @@ WaitOption = Annotated[
 ]
 DescribeOption = Annotated[
     str,
-    option(
+    declare_option(
         "TABLE",
         "Instead of running a SELECT statement, generate descriptive statistics for this table, like the"
         ' "Table 1" of a clinical study.',
@@ -74,7 +81,7 @@ DescribeOption = Annotated[
 ]
 ColumnsOption = Annotated[
     list[str] | None,
-    option(
+    declare_option(
         "NAMES",
         "With --describe: comma-separated list of columns to include. Defaults to all columns.",
         "--columns",
@@ -82,7 +89,7 @@ ColumnsOption = Annotated[
 ]
 ByOption = Annotated[
     str,
-    option(
+    declare_option(
         "KEY",
         "With --describe: the column to group by. The coalition's policy must list it as one of the"
         " table's keys.",
@@ -91,7 +98,7 @@ ByOption = Annotated[
 ]
 PartialOption = Annotated[
     bool,
-    flag(
+    declare_flag(
         "--partial",
         "Combine the available responses even if some sites have not responded. If a site's response is"
         " missing, none of the resulting aggregates is exact.",
@@ -99,7 +106,7 @@ PartialOption = Annotated[
 ]
 
 
-@command(
+@register_command(
     app,
     "pool",
     "comity pool --tables",
@@ -113,29 +120,33 @@ PartialOption = Annotated[
 )
 def pool(
     at: CommonOptions,
-    sql: Annotated[str, argument("SQL", "A single SELECT statement that queries one offered table.")] = "",
+    sql: Annotated[
+        str, declare_argument("SQL", "A single SELECT statement that queries one offered table.")
+    ] = "",
     describe: DescribeOption = "",
     by: ByOption = "",
     columns: ColumnsOption = None,
     tables: Annotated[
-        bool, flag("--tables", "List the available tables, their columns, and the sites that offer them.")
+        bool,
+        declare_flag("--tables", "List the available tables, their columns, and the sites that offer them."),
     ] = False,
     explain: Annotated[
-        bool, flag("--explain", "Show what each site would run, without sending the query.")
+        bool, declare_flag("--explain", "Show what each site would run, without sending the query.")
     ] = False,
     sites: Annotated[
-        list[str] | None, option("MEMBERS", "Comma-separated list of sites to query. Defaults to all sites.")
+        list[str] | None,
+        declare_option("MEMBERS", "Comma-separated list of sites to query. Defaults to all sites."),
     ] = None,
     partial: PartialOption = False,
-    by_site: Annotated[bool, flag("--by-site", "Also show the aggregates for each site.")] = False,
+    by_site: Annotated[bool, declare_flag("--by-site", "Also show the aggregates for each site.")] = False,
     out: Annotated[
-        Path | None, option("FILE", "Write the result to this CSV or Parquet file.", "--out")
+        Path | None, declare_option("FILE", "Write the result to this CSV or Parquet file.", "--out")
     ] = None,
     proof: ProofOption = None,
     asset: AssetOption = "",
     purpose: Annotated[
         str,
-        option(
+        declare_option(
             "NAME",
             "Purpose of the query, such as research. Defaults to the purpose configured for the node or the"
             " coalition.",
@@ -159,29 +170,31 @@ def pool(
 
     # Arrow imports NumPy, whose idle threads would spin.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    client = _client(at)
+    client = _create_client(at)
     if tables or not any((sql, describe, by, columns)):
-        offered = pool_client.offered_tables(client)
-        show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
+        offered = pool_client.list_offered_tables(client)
+        print_output(
+            msgspec.to_builtins(offered), at.as_json, lambda console: _print_offered_tables(console, offered)
+        )
         return
     _require_writable(out, proof, force=force)
     from comity.steps.pooling import requester
 
-    chosen = _listed(sites)
-    sql, notes = requester.question_text(client, sql, describe, by, _listed(columns), chosen)
+    chosen = _split_comma_separated(sites)
+    sql, notes = requester.build_query_sql(client, sql, describe, by, _split_comma_separated(columns), chosen)
     if explain:
-        _explain(at, client, sql, chosen, notes)
+        _explain_query(at, client, sql, chosen, notes)
         return
-    place = requester.table_for(asset, None)
+    place = requester.resolve_result_asset(asset, None)
     request = requester.PoolOptions(
         sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
     )
-    _pool(at, client, request, out, proof)
+    _run_pooled_query(at, client, request, out, proof)
 
 
 def _require_writable(out: Path | None, proof: Path | None, *, force: bool) -> None:
     for file in filter(None, (out, proof)):
-        require_free(file, force=force)
+        require_unused_path(file, force=force)
         if not os.access(file.parent, os.W_OK):
             raise ConfigError(f"Cannot write {file}, because its directory does not exist or is read-only.")
     from comity.steps.pooling.result_table import require_result_path
@@ -190,34 +203,36 @@ def _require_writable(out: Path | None, proof: Path | None, *, force: bool) -> N
         require_result_path(out)
 
 
-def _listed(texts: list[str] | None) -> list[str]:
+def _split_comma_separated(texts: list[str] | None) -> list[str]:
     return [name.strip() for text in texts or () for name in text.split(",")]
 
 
-def _client(at: CommonOptions) -> NodeClient:
+def _create_client(at: CommonOptions) -> NodeClient:
     from comity.node.client import NodeClient
-    from comity.node.client.connections import worker_access
-    from comity.node.node_dir.node_directory import find_home
+    from comity.node.client.connections import read_worker_access
+    from comity.node.node_dir.node_directory import find_node_directory
 
-    access = worker_access() if at.home is None else None
+    access = read_worker_access() if at.home is None else None
     if access:
-        return NodeClient.of_worker(access).within(at.coalition)
-    return NodeClient.of_home(find_home(at.home, os.environ).path).within(at.coalition)
+        return NodeClient.from_worker_access(access).with_coalition(at.coalition)
+    return NodeClient.from_directory(find_node_directory(at.home, os.environ).path).with_coalition(
+        at.coalition
+    )
 
 
-def _pool(
+def _run_pooled_query(
     at: CommonOptions, client: NodeClient, request: PoolOptions, out: Path | None, proof: Path | None
 ) -> None:
     from comity.steps.lifecycle.errors import StepDeferred, StepError
     from comity.steps.pooling import requester
     from comity.steps.pooling.result_table import write_result
 
-    def say_answer(site: str, answer: CollectResponse) -> None:
+    def print_site_response(site: str, answer: CollectResponse) -> None:
         if not at.as_json:
-            tell(requester.site_state_text(site, answer))
+            print_to_stderr(requester.format_site_state(site, answer))
 
     try:
-        outcome = requester.pooled(client, request, say_answer)
+        outcome = requester.run_pooled_query(client, request, print_site_response)
     except StepDeferred as exc:
         states = exc.details.values()
         hint = "Contact the site's operator." if "declined" in states else "Rerun the command later."
@@ -226,13 +241,13 @@ def _pool(
         if at.as_json:
             code = next(iter(exc.codes), "not_permitted")
             print_json({"error": {"code": code, "message": str(exc), "hint": hint}, "sites": exc.details})
-        tell(f"{str(exc).removesuffix('.')}. {hint}")
+        print_to_stderr(f"{str(exc).removesuffix('.')}. {hint}")
         raise typer.Exit(DEFERRED) from exc
     except StepError as exc:
         raise exc.node_error or RequestRefusedError(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
     lines = [
         (
-            f"Recorded the result as version {short(outcome.version)}. The participating sites are among its"
+            f"Recorded the result as version {shorten_id(outcome.version)}. The participating sites are among its"
             " owners."
         )
     ]
@@ -247,20 +262,24 @@ def _pool(
             f"Wrote {proof}. The proof contains each site's response, so treat it as equally confidential."
         )
         lines.append(
-            f"To verify it, run: comity verify {word(proof)} --fingerprint"
-            f" {_fingerprint(outcome.proof.bundle)}"
+            f"To verify it, run: comity verify {quote_for_shell(proof)} --fingerprint"
+            f" {_compute_roots_fingerprint(outcome.proof.bundle)}"
         )
-    show(_as_json(outcome), at.as_json, lambda console: _say(console, outcome, lines, is_cut=out is not None))
+    print_output(
+        _convert_result_to_dict(outcome),
+        at.as_json,
+        lambda console: _print_pooled_result(console, outcome, lines, is_cut=out is not None),
+    )
 
 
-def _fingerprint(bundle: bytes) -> str:
-    from comity.attestation.bundles.roots import fingerprint, roots_at
+def _compute_roots_fingerprint(bundle: bytes) -> str:
+    from comity.attestation.bundles.roots import build_roots, compute_roots_fingerprint
     from comity.protocol.exchange.bundle import decode_bundle
 
-    return fingerprint(roots_at(decode_bundle(bundle).epochs, -1)).hex()
+    return compute_roots_fingerprint(build_roots(decode_bundle(bundle).epochs, -1)).hex()
 
 
-def _as_json(outcome: PoolResult) -> dict[str, Any]:
+def _convert_result_to_dict(outcome: PoolResult) -> dict[str, Any]:
 
     return {
         "question": outcome.question.question,
@@ -274,21 +293,23 @@ def _as_json(outcome: PoolResult) -> dict[str, Any]:
     }
 
 
-def _say(out: Console, outcome: PoolResult, lines: list[str], *, is_cut: bool) -> None:
+def _print_pooled_result(out: Console, outcome: PoolResult, lines: list[str], *, is_cut: bool) -> None:
     result = outcome.result
     rows = result.texts[:ROWS_SHOWN] if is_cut else result.texts
-    table(out, result.headings, rows, "The result has no rows.")
+    print_table(out, result.headings, rows, "The result has no rows.")
     if len(rows) < len(result.texts):
         out.print(f"and {len(result.texts) - len(rows):,} more rows")
     out.print("", *result.notes, *lines)
 
 
-def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str], notes: list[str]) -> None:
-    from comity.steps.pooling.compiler import site_sql
-    from comity.steps.pooling.requester import compiled_for
+def _explain_query(
+    at: CommonOptions, client: NodeClient, sql: str, chosen: list[str], notes: list[str]
+) -> None:
+    from comity.steps.pooling.compiler import format_site_sql
+    from comity.steps.pooling.requester import compile_for_offered_table
 
-    compiled, offered = compiled_for(client, sql)
-    text, sites = site_sql(compiled.plan, compiled.terms), dict[str, str]()
+    compiled, offered = compile_for_offered_table(client, sql)
+    text, sites = format_site_sql(compiled.plan, compiled.terms), dict[str, str]()
     for offer in offered.offers:
         lacked = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
         reason = offer.ended or (lacked and f"it does not offer {lacked}")
@@ -302,7 +323,7 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str],
     show_lines(value, at.as_json, *lines, *notes, "Nothing was sent.")
 
 
-def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
+def _print_offered_tables(out: Console, tables: list[OfferedTable]) -> None:
     if not tables:
         out.print("No active policy defines a table for pooled queries. See docs/pool.md.")
     for offered in tables:
@@ -317,8 +338,8 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
             uses += ["sum, mean, variance"] if column.measure else []
             uses += ["median, histogram"] if column.edges else []
             uses += [f"group and filter at thresholds {', '.join(column.cutoffs)}"] if column.cutoffs else []
-            columns.append((column.name, column.type, ", ".join(uses), first_of(column.values)))
-        table(out, ("COLUMN", "TYPE", "OPERATIONS", "VALUES"), columns, "")
+            columns.append((column.name, column.type, ", ".join(uses), format_truncated_list(column.values)))
+        print_table(out, ("COLUMN", "TYPE", "OPERATIONS", "VALUES"), columns, "")
         if terms.person is None:
             out.print("Each row represents one person.")
         out.print()
@@ -329,12 +350,12 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
                 ", ".join(offer.approvals) or "none",
                 ", ".join(offer.lacks),
                 ", ".join(offer.askers),
-                minute(offer.cut)[:10] if offer.cut else "none",
-                offer.ended or minute(offer.until),
+                format_time_to_minute(offer.cut)[:10] if offer.cut else "none",
+                offer.ended or format_time_to_minute(offer.until),
             )
             for offer in offered.offers
         )
-        table(
+        print_table(
             out,
             ("SITE", "MIN GROUP SIZE", "APPROVAL", "NOT OFFERED", "RESTRICTED TO", "DATA CUT", "EXPIRES"),
             offers,
@@ -344,6 +365,6 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
             if offer.loss_accepted:
                 out.print(
                     f"{offer.site} lost its history of earlier responses, and accepted the risk at"
-                    f" {minute(offer.loss_accepted)}."
+                    f" {format_time_to_minute(offer.loss_accepted)}."
                 )
         out.print()

@@ -7,26 +7,26 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.formatting import minute
-from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
+from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.formatting import format_time_to_minute
+from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
 from comity.node.cli.terminal.output import show_lines
-from comity.node.messages.commands import NEED_COALITION, completed
-from comity.node.messages.escaping import word
+from comity.node.messages.commands import NEED_COALITION, add_option_to_commands
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.node.client.share_schemas import ShareRecipient, ShareState
     from comity.node.node_dir.node_directory import NodeDirectory
 
-app = new_app()
+app = create_command_group()
 
 COLUMNS_SHOWN_MAX: Final = 20
 """The most column names that are printed for one share. `--json` has all of them."""
 
 
-@command(
+@register_command(
     app,
     "share",
     "comity share partner_export",
@@ -38,7 +38,7 @@ def share(
     at: CommonOptions,
     asset: Annotated[
         str,
-        argument(
+        declare_argument(
             "ASSET",
             "The asset to share. It must belong to your organization, and the step that produces it must"
             " return a table.",
@@ -46,12 +46,13 @@ def share(
     ] = "",
     to: Annotated[
         list[str] | None,
-        option(
+        declare_option(
             "MEMBER", "A partner to add as a recipient. Defaults to all current members. May be repeated."
         ),
     ] = None,
     stop: Annotated[
-        bool, flag("--stop", "Stop sharing immediately. With --to, stop sharing only with those partners.")
+        bool,
+        declare_flag("--stop", "Stop sharing immediately. With --to, stop sharing only with those partners."),
     ] = False,
 ) -> None:
     """Share an asset with partners through your node, or list shares and what partners have fetched.
@@ -74,26 +75,28 @@ def share(
 
     if not asset and (to or stop):
         raise ConfigError("--to and --stop require an asset:", command="comity share ASSET")
-    client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
+    client = NodeClient.from_directory(at.load_signing_context().home.path, "operator").with_coalition(
+        at.coalition
+    )
     if asset:
-        states = share_client.change_share(client, ShareRequest(asset, to or [], stop))
+        states = share_client.update_share(client, ShareRequest(asset, to or [], stop))
     else:
-        states = share_client.shares(client)
-    lines = [line for state in states for line in ("", *_lines(state))][1:]
+        states = share_client.list_shares(client)
+    lines = [line for state in states for line in ("", *_format_share(state))][1:]
     if stop:
         lines.append("Partners keep any data that they have already fetched.")
     nothing = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
-    incoming = [] if asset else list(_format_incoming(at.hand().home))
+    incoming = [] if asset else list(_format_incoming(at.load_signing_context().home))
     show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing, *incoming)
 
 
 def _format_incoming(home: NodeDirectory) -> Iterator[str]:
     """List the assets that partners share with this organization, or have stopped sharing."""
-    from comity.node.core.partner_listings import index_terms
-    from comity.node.node_dir.share_state import read_partner_shares, shared_by_partners
+    from comity.node.core.partner_listings import index_share_terms
+    from comity.node.node_dir.share_state import read_partner_shares, update_partner_shared_assets
 
-    by_asset = index_terms(map(read_partner_shares, home.coalitions()))
-    assets = sorted(by_asset.keys() & shared_by_partners(home))
+    by_asset = index_share_terms(map(read_partner_shares, home.list_coalitions()))
+    assets = sorted(by_asset.keys() & update_partner_shared_assets(home))
     if assets:
         yield from ("", "Shared by partners:")
     for asset in assets:
@@ -101,22 +104,25 @@ def _format_incoming(home: NodeDirectory) -> Iterator[str]:
         status = "shared with you" if terms.is_shared else "no longer shared with you"
         if terms.recipients:
             status += f", and restricted to {', '.join(terms.recipients)}"
-        yield f"  {assets_as_written(asset)} is {status}."
+        yield f"  {unescape_asset_names(asset)} is {status}."
 
 
-def _name(state: ShareState) -> str:
-    return AssetName.of_id(state.asset).written_path
+def _format_asset_name(state: ShareState) -> str:
+    return AssetName.from_id(state.asset).unescaped_path
 
 
-def _lines(state: ShareState) -> Iterator[str]:
+def _format_share(state: ShareState) -> Iterator[str]:
     if not state.recipients:
-        yield f"{_name(state)} is no longer shared in {state.coalition}."
+        yield f"{_format_asset_name(state)} is no longer shared in {state.coalition}."
         if state.is_restricted:
             yield "  Former recipients still need your consent to pass this data on to other members."
         return
     members = ", ".join(recipient.member for recipient in state.recipients)
-    yield f"{_name(state)} is shared with {members} in {state.coalition}, since {minute(state.since)}."
-    yield from (f"  {line}" for line in _columns(state))
+    yield (
+        f"{_format_asset_name(state)} is shared with {members} in {state.coalition},"
+        f" since {format_time_to_minute(state.since)}."
+    )
+    yield from (f"  {line}" for line in _format_exported_columns(state))
     if state.has_file:
         yield (
             f"  The node has version {state.generation}, and stores {state.bytes_kept:,} bytes for this"
@@ -140,16 +146,20 @@ def _lines(state: ShareState) -> Iterator[str]:
         yield "  This share does not restrict onward sharing. To restrict it, use --to."
     yield from (f"  Missing: {sentence}" for sentence in state.missing)
     for recipient in state.recipients:
-        yield f"  {recipient.member} {_fetched(recipient)}."
-        yield from (f"    Missing: {_with_coalition(sentence, state)}" for sentence in recipient.missing)
+        yield f"  {recipient.member} {_format_last_fetch(recipient)}."
+        yield from (
+            f"    Missing: {_add_coalition_option(sentence, state)}" for sentence in recipient.missing
+        )
         yield from (f"    Warning: {warning}" for warning in recipient.warnings)
 
 
-def _with_coalition(sentence: str, state: ShareState) -> str:
-    return completed(sentence, NEED_COALITION, "--coalition", lambda: word(state.coalition))
+def _add_coalition_option(sentence: str, state: ShareState) -> str:
+    return add_option_to_commands(
+        sentence, NEED_COALITION, "--coalition", lambda: quote_for_shell(state.coalition)
+    )
 
 
-def _columns(state: ShareState) -> Iterator[str]:
+def _format_exported_columns(state: ShareState) -> Iterator[str]:
     columns = ", ".join(state.columns[:COLUMNS_SHOWN_MAX])
     if len(state.columns) > COLUMNS_SHOWN_MAX:
         columns += f" and {len(state.columns) - COLUMNS_SHOWN_MAX:,} more (see --json)"
@@ -163,14 +173,15 @@ def _columns(state: ShareState) -> Iterator[str]:
     )
     yield (
         "This export has no `keep` allowlist. To add one, run `comity policy review --coalition"
-        f" {word(state.coalition)}`."
+        f" {quote_for_shell(state.coalition)}`."
     )
 
 
-def _fetched(recipient: ShareRecipient) -> str:
+def _format_last_fetch(recipient: ShareRecipient) -> str:
     if not recipient.fetched:
         return "has not fetched anything yet"
     partition = f" of partition {recipient.fetched_partition}" if recipient.fetched_partition else ""
     return (
-        f"last fetched version {recipient.fetched_generation}{partition}, at {minute(recipient.fetched_at)}"
+        f"last fetched version {recipient.fetched_generation}{partition},"
+        f" at {format_time_to_minute(recipient.fetched_at)}"
     )

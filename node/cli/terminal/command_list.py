@@ -94,7 +94,7 @@ _MEANT: Final = {
 """Words that people know from other tools, and the commands for them."""
 
 
-def meant_by(word: str, commands: Collection[str]) -> list[str]:
+def suggest_commands(word: str, commands: Collection[str]) -> list[str]:
     """Return the commands that somebody may mean by a word that is not a command.
 
     Args:

@@ -14,11 +14,11 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from comity.node.cli.terminal import invocation
-from comity.node.cli.terminal.command_list import FRONT, GROUPS, meant_by
-from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
+from comity.node.cli.terminal.command_list import FRONT, GROUPS, suggest_commands
+from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, exit_with_error
 from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
 from comity.node.cli.terminal.output import print_json
-from comity.node.messages.escaping import visible
+from comity.node.messages.escaping import escape_invisible
 from comity.protocol.errors import ComityError, ConfigError
 
 P = ParamSpec("P")
@@ -29,7 +29,7 @@ EXTRAS: Final = frozenset(
 """Packages of the extra `node` that Comity alone does not install."""
 
 
-def new_app(name: str = "", text: str = "") -> typer.Typer:
+def create_command_group(name: str = "", text: str = "") -> typer.Typer:
     """A group of commands. If it has no name, its commands join the group that it is added to."""
     return typer.Typer(
         name=name,
@@ -41,7 +41,7 @@ def new_app(name: str = "", text: str = "") -> typer.Typer:
     )
 
 
-def command(
+def register_command(
     group: typer.Typer,
     name: str,
     *examples: str,
@@ -61,15 +61,15 @@ def command(
     """
     listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
-    def add(function: Callable[P, None]) -> Callable[P, None]:
-        run = _with_options_and_errors(_in_each(function) if in_each else function, option_help or {})
+    def decorate(function: Callable[P, None]) -> Callable[P, None]:
+        run = _wrap_command(_wrap_for_each_coalition(function) if in_each else function, option_help or {})
         epilog = f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}"
         group.command(name, cls=_CommandWithAliases, epilog=epilog)(run)
         if former:
             group.command(former, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
         return run
 
-    return add
+    return decorate
 
 
 class _CommandWithAliases(TyperCommand):
@@ -86,7 +86,7 @@ class _CommandWithAliases(TyperCommand):
                 parameter.opts, parameter.secondary_opts = positive, negative
 
 
-def skip_unnamed(group: typer.Typer, words: Sequence[str]) -> None:
+def stub_unused_commands(group: typer.Typer, words: Sequence[str]) -> None:
     """Leave only the name and the help of the commands that a command line does not name.
 
     Typer would otherwise build the options of all commands at every start.
@@ -94,13 +94,13 @@ def skip_unnamed(group: typer.Typer, words: Sequence[str]) -> None:
     for listed in group.registered_commands:
         if listed.name not in (None, *words):
             listed.help = listed.help or inspect.getdoc(listed.callback)
-            listed.callback = _skipped
+            listed.callback = _fail_if_invoked
     for below in group.registered_groups:
         if below.typer_instance is not None:
-            skip_unnamed(below.typer_instance, words)
+            stub_unused_commands(below.typer_instance, words)
 
 
-def _skipped() -> None:
+def _fail_if_invoked() -> None:
     raise AssertionError("only a command specified on the command line can run")
 
 
@@ -122,7 +122,7 @@ class RootCommandGroup(TyperGroup):
             return super().invoke(ctx)
         except typer.BadParameter as exc:
             if type(exc) is typer.BadParameter:
-                exc.message = _number_wanted(exc.param) or exc.message.removeprefix("Value error, ")
+                exc.message = _describe_number_range(exc.param) or exc.message.removeprefix("Value error, ")
             raise
 
     def list_commands(self, ctx: Any) -> list[str]:
@@ -156,7 +156,7 @@ class RootCommandGroup(TyperGroup):
                 for group, listed in self.commands.items()
                 for name in getattr(listed, "commands", ())
             ]
-            if meant := meant_by(args[0], [*self.commands, *below]):
+            if meant := suggest_commands(args[0], [*self.commands, *below]):
                 exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(meant)}?"
             raise
 
@@ -170,8 +170,8 @@ class RootCommandGroup(TyperGroup):
         **extra: Any,
     ) -> Any:
         words = list(sys.argv[1:] if args is None else args)
-        invocation.begin(words)
-        _flags_take_no_value(self)
+        invocation.set_running_command(words)
+        _hide_flag_metavars(self)
         run = functools.partial(super().main, words, prog_name, complete_var)
         if "--json" not in words or not standalone_mode:
             return run(standalone_mode, windows_expand_args, **extra)
@@ -179,7 +179,7 @@ class RootCommandGroup(TyperGroup):
         try:
             status = run(False, windows_expand_args, **extra)
         except _USAGE_ERROR as exc:
-            message = visible(exc.format_message())
+            message = escape_invisible(exc.format_message())
             print_json(
                 {
                     "error": {
@@ -196,7 +196,7 @@ class RootCommandGroup(TyperGroup):
         sys.exit(status if isinstance(status, int) else OK)
 
 
-def _number_wanted(parameter: Any) -> str:
+def _describe_number_range(parameter: Any) -> str:
     """Say which numbers an option takes; empty if it takes no numbers."""
     # Earlier releases of Typer keep the limits in the parameter's type.
     limits = parameter if hasattr(parameter, "max") else getattr(parameter, "type", None)
@@ -207,29 +207,36 @@ def _number_wanted(parameter: Any) -> str:
     return f"expected {kind} " + (f"of at least {least}" if most is None else f"between {least} and {most}")
 
 
-def _flags_take_no_value(command: Any) -> None:
+def _hide_flag_metavars(command: Any) -> None:
     """Have help show a flag without the type that its parser gives it."""
     for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
             parameter.metavar = ""
     for subcommand in getattr(command, "commands", {}).values():
-        _flags_take_no_value(subcommand)
+        _hide_flag_metavars(subcommand)
 
 
-def _in_each(command: Callable[P, None]) -> Callable[P, None]:
+def _wrap_for_each_coalition(command: Callable[P, None]) -> Callable[P, None]:
     """Make a reading command answer for each coalition, if several could be meant. With `--json` it needs one."""
     function: Callable[..., None] = command
 
     @functools.wraps(function)
-    def run(at: CommonOptions, **given: Any) -> None:
-        if at.as_json or at.coalition or given.get("file") or at.hand().home.undecided is None:
+    def run_per_coalition(at: CommonOptions, **given: Any) -> None:
+        if (
+            at.as_json
+            or at.coalition
+            or given.get("file")
+            or at.load_signing_context().home.undecided is None
+        ):
             function(at=at, **given)
             return
-        from comity.node.cli.terminal.each_coalition import run_in_each
+        from comity.node.cli.terminal.each_coalition import run_for_each_coalition
 
-        run_in_each(at.hand().home, lambda name: function(at=replace(at, coalition=name), **given))
+        run_for_each_coalition(
+            at.load_signing_context().home, lambda name: function(at=replace(at, coalition=name), **given)
+        )
 
-    return cast("Callable[P, None]", run)
+    return cast("Callable[P, None]", run_per_coalition)
 
 
 def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
@@ -240,7 +247,7 @@ def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
     return parameter.replace(annotation=cast("Any", Annotated)[value_type, declaration])
 
 
-def _with_options_and_errors(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
+def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
     """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
     function: Callable[..., None] = command
     none = (None, dict[str, inspect.Parameter]())
@@ -248,14 +255,14 @@ def _with_options_and_errors(command: Callable[P, None], option_help: Mapping[st
     options = options | {name: _replace_help(options[name], text) for name, text in option_help.items()}
 
     @functools.wraps(function)
-    def run(**given: Any) -> None:
+    def run_command(**given: Any) -> None:
         as_json = bool(given.get("as_json"))
         if shared is not None:
             given["at"] = shared(**{name: given.pop(name) for name in options})
         try:
             function(**given)
         except ComityError as exc:
-            fail(exc, as_json=as_json)
+            exit_with_error(exc, as_json=as_json)
         except ModuleNotFoundError as exc:
             package = (exc.name or "").partition(".")[0]
             if package not in EXTRAS:
@@ -263,7 +270,7 @@ def _with_options_and_errors(command: Callable[P, None], option_help: Mapping[st
             needed = f"This command requires the `node` extra (the {package} package is missing)"
             mended = "Install it from the same source as Comity:"
             install = "pip install '/path/to/comity[node]'"
-            fail(ConfigError(f"{needed}. {mended}", command=install), as_json=as_json)
+            exit_with_error(ConfigError(f"{needed}. {mended}", command=install), as_json=as_json)
         except BrokenPipeError:
             # The program that reads the output has closed it, as `head` does.
             sys.stderr.close()
@@ -271,9 +278,9 @@ def _with_options_and_errors(command: Callable[P, None], option_help: Mapping[st
         except OSError as exc:
             # Any command may meet a folder of another user or a full disk, wherever it reads or writes.
             why = exc.strerror or str(exc)
-            fail(ConfigError(f"{exc.filename}: {why}" if exc.filename else why), as_json=as_json)
+            exit_with_error(ConfigError(f"{exc.filename}: {why}" if exc.filename else why), as_json=as_json)
 
-    wrapper: Any = run
+    wrapper: Any = run_command
     if shared is not None:
         declared = inspect.signature(function, eval_str=True).parameters.values()
         parameters = [*(option for option in declared if option.name != "at"), *options.values()]

@@ -6,39 +6,39 @@ from collections.abc import Callable
 
 import typer
 
-from comity.node.cli.terminal.errors import OK, described
+from comity.node.cli.terminal.errors import OK, describe_error
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NotFoundError
-from comity.node.client.coalition_choice import label, present
-from comity.node.coalition.memberships import coalition_problems, home_coalitions
+from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
+from comity.node.coalition.memberships import find_coalition_problems, list_all_coalitions
 from comity.node.core.covered_assets import OUT
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 
-def run_in_each(home: NodeDirectory, command: Callable[[str], None]) -> None:
+def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) -> None:
     """Run a command with the id of each coalition that the organization takes part in. The worst status counts.
 
     Raises:
         ComityError: no coalition knows what the command asks for, or only one that is out could.
     """
-    by_home = home_coalitions(home)
+    by_home = list_all_coalitions(home)
     memberships = list(by_home.values())
-    chosen, out = present(memberships), Console()
+    chosen, out = filter_active_coalitions(memberships), Console()
     status, unanswered = OK, list[ComityError]()
     for place, belonging in by_home.items():
         if belonging not in chosen:
             continue
-        out.print(f"== {label(belonging, memberships)} ==")
+        out.print(f"== {get_coalition_label(belonging, memberships)} ==")
         try:
             command(belonging.coalition or belonging.name)
         except NotFoundError as exc:
             unanswered.append(exc)
             out.print("No matching record in this coalition.")
         except ComityError as exc:
-            code, message, _ = described(exc)
+            code, message, _ = describe_error(exc)
             if code != OUT and not (
-                isinstance(exc, ConfigError | StoreError) and place in coalition_problems(home)
+                isinstance(exc, ConfigError | StoreError) and place in find_coalition_problems(home)
             ):
                 raise
             unanswered.insert(0, exc)

@@ -13,7 +13,7 @@ import typer
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.output import print_json
 from comity.node.client.problems import RequestRefusedError
-from comity.node.messages.escaping import visible
+from comity.node.messages.escaping import escape_invisible
 from comity.protocol.errors import (
     ComityError,
     ConfigError,
@@ -74,7 +74,7 @@ STATUSES: Final = "[bold]Exit status:[/bold] {}.".format(
 
 
 @contextmanager
-def naming(file: Path) -> Generator[None, None, None]:
+def prefix_errors_with_path(file: Path) -> Generator[None, None, None]:
     """Begin the message of a `ConfigError` with the name of the file."""
     try:
         yield
@@ -85,7 +85,7 @@ def naming(file: Path) -> Generator[None, None, None]:
         raise ConfigError(f"{file}: {problem}", command=exc.command) from exc
 
 
-def confirmed_afresh(question: str) -> bool:
+def flush_and_confirm(question: str) -> bool:
     """Ask the person at the terminal. Keys that were typed before the question are no answer."""
     with suppress(ImportError, OSError, ValueError):
         import termios
@@ -95,28 +95,28 @@ def confirmed_afresh(question: str) -> bool:
     return typer.confirm(question)
 
 
-def require_yes(question: str, *, afresh: bool = False) -> None:
+def require_confirmation(question: str, *, afresh: bool = False) -> None:
     """Ask the person at the terminal, and end the command unless the answer is yes."""
-    if not (confirmed_afresh if afresh else typer.confirm)(question):
+    if not (flush_and_confirm if afresh else typer.confirm)(question):
         raise typer.Exit(NEGATIVE)
 
 
-def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
+def exit_with_error(exc: ComityError, *, as_json: bool) -> NoReturn:
     """Print an error to the error output, and for programs also to the output, and end."""
-    code, message, hint = described(exc)
-    message, hint = invocation.as_typed(message), invocation.as_typed(hint)
+    code, message, hint = describe_error(exc)
+    message, hint = invocation.add_command_options(message), invocation.add_command_options(hint)
     if as_json:
         print_json({"error": {"code": code, "message": message, "hint": hint}})
     lines = message.split("\n") if exc.of_lines else [message]
     if isinstance(exc, ConfigError) and exc.command:
         problem = str(exc).removesuffix(f" {exc.command}")
-        lines = [invocation.as_typed(problem), f"  {invocation.as_typed(exc.command)}"]
-    text = "\n".join(map(visible, lines))
-    sys.stderr.write(f"comity: {text}\n" + (f"  {visible(hint)}\n" if hint else ""))
-    raise typer.Exit(status_of(exc))
+        lines = [invocation.add_command_options(problem), f"  {invocation.add_command_options(exc.command)}"]
+    text = "\n".join(map(escape_invisible, lines))
+    sys.stderr.write(f"comity: {text}\n" + (f"  {escape_invisible(hint)}\n" if hint else ""))
+    raise typer.Exit(get_exit_status(exc))
 
 
-def described(exc: ComityError) -> tuple[str, str, str]:
+def describe_error(exc: ComityError) -> tuple[str, str, str]:
     """Return code, message and hint of an error."""
     from comity.node.client import NodeError
 
@@ -133,7 +133,7 @@ def described(exc: ComityError) -> tuple[str, str, str]:
     return next((code for kind, code in codes.items() if isinstance(exc, kind)), "failed"), str(exc), ""
 
 
-def status_of(exc: ComityError) -> int:
+def get_exit_status(exc: ComityError) -> int:
     from comity.node.client import (
         InvalidRequestError,
         InvalidTokenError,
@@ -149,6 +149,6 @@ def status_of(exc: ComityError) -> int:
         return USAGE
     if isinstance(exc, InvalidRequestError) and exc.code == InvalidRequestError.default_code:
         return USAGE
-    if described(exc)[0] in (UNDECIDED, UNKNOWN):
+    if describe_error(exc)[0] in (UNDECIDED, UNKNOWN):
         return USAGE
     return NEGATIVE

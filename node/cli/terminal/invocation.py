@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client.local_node import latest_local_node
-from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, completed
+from comity.node.client.local_node import find_latest_local_node
+from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, add_option_to_commands
 from comity.protocol.errors import ComityError
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class RunningCommand:
     warned: set[str] = field(default_factory=set[str])
 
     @property
-    def only_reads(self) -> bool:
+    def is_read_only(self) -> bool:
         return not self.names.isdisjoint(LOOKING)
 
 
@@ -52,66 +52,76 @@ class VerbatimText(str):
 _RUNNING: Final[ContextVar[RunningCommand | None]] = ContextVar("running", default=None)
 
 
-def begin(words: Sequence[str]) -> None:
+def set_running_command(words: Sequence[str]) -> None:
     _RUNNING.set(RunningCommand(frozenset({" ".join(words[:1]), " ".join(words[:2])})))
 
 
-def running() -> RunningCommand:
+def get_running_command() -> RunningCommand:
     return _RUNNING.get() or RunningCommand()
 
 
-def as_typed(text: str) -> str:
+def add_command_options(text: str) -> str:
     """Complete the commands in a text. Comments in rules stay as they are."""
     if isinstance(text, VerbatimText) or "comity " not in text or text.lstrip().startswith(("//", "#")):
         return text
-    now = running()
+    now = get_running_command()
     if now.is_local and (home := now.home) is not None:
-        return completed(text, ACTING, "--home", lambda: str(home.path))
-    return completed(text, NEED_COALITION, "--coalition", lambda: _label(now.home))
+        return add_option_to_commands(text, ACTING, "--home", lambda: str(home.path))
+    return add_option_to_commands(
+        text, NEED_COALITION, "--coalition", lambda: _get_coalition_argument(now.home)
+    )
 
 
-def _label(home: NodeDirectory | None) -> str:
+def _get_coalition_argument(home: NodeDirectory | None) -> str:
     """The word that chooses the coalition; a placeholder if none is meant; empty if no word is needed."""
-    from comity.node.client.coalition_choice import label, present
-    from comity.node.node_dir.node_directory import find_home
+    from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
+    from comity.node.node_dir.node_directory import find_node_directory
 
     with suppress(ComityError, OSError, RuntimeError):
-        place = home or find_home(None, os.environ)
-        if place.has_several:
-            from comity.node.coalition.memberships import home_coalitions
+        place = home or find_node_directory(None, os.environ)
+        if place.has_multiple_coalitions:
+            from comity.node.coalition.memberships import list_all_coalitions
 
-            by_home = home_coalitions(place)
+            by_home = list_all_coalitions(place)
             memberships = list(by_home.values())
             current = by_home.get(place) if home is not None and place.undecided is None else None
-            chosen = present(memberships)
+            chosen = filter_active_coalitions(memberships)
             if current is None:
                 return "NAME" if len(chosen) > 1 else ""
-            return "" if chosen == [current] else label(current, memberships)
+            return "" if chosen == [current] else get_coalition_label(current, memberships)
     return ""
 
 
-def local_home(given: Path | None) -> Path | None:
+def find_local_node_directory(given: Path | None) -> Path | None:
     """The home of the local node of the current folder, if the command only reads and there is no other home."""
-    from comity.node.node_dir.node_directory import HOME_VARIABLE, find_home
+    from comity.node.node_dir.node_directory import HOME_VARIABLE, find_node_directory
 
     is_named = given is not None or HOME_VARIABLE in os.environ
-    if is_named or not running().only_reads or find_home(None, os.environ).config.exists():
+    if (
+        is_named
+        or not get_running_command().is_read_only
+        or find_node_directory(None, os.environ).config.exists()
+    ):
         return None
 
-    node = latest_local_node(Path.cwd())
+    node = find_latest_local_node(Path.cwd())
     return node.home if node is not None else None
 
 
-def warnings_of(home: NodeDirectory) -> list[str]:
+def collect_coalition_warnings(home: NodeDirectory) -> list[str]:
     """Return a warning for each coalition that is out, once in each command."""
-    now = running()
-    if not home.has_several or not now.names.isdisjoint(_TELL_THEMSELVES):
+    now = get_running_command()
+    if not home.has_multiple_coalitions or not now.names.isdisjoint(_TELL_THEMSELVES):
         return []
-    from comity.node.coalition.memberships import coalition_problems
+    from comity.node.coalition.memberships import find_coalition_problems
 
-    new = {name: problem for name, problem in coalition_problems(home).values() if name not in now.warned}
+    new = {
+        name: problem for name, problem in find_coalition_problems(home).values() if name not in now.warned
+    }
     now.warned.update(new)
     effect = (
-        "its records are missing from the results" if now.only_reads else "this command does not apply to it"
+        "its records are missing from the results"
+        if now.is_read_only
+        else "this command does not apply to it"
     )
     return [f"Coalition {name} is unavailable, so {effect}: {problem}" for name, problem in new.items()]

@@ -7,25 +7,25 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from comity.node.client import InputSpec, NodeClient, NotFoundError, StepRequest
-from comity.node.signing.step_options import StepOptions, step_form
+from comity.node.signing.step_options import StepOptions, build_step_request
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import LineageVersion
 
 
-def newest_lineage(client: NodeClient, asset: str) -> list[LineageVersion]:
+def fetch_latest_lineage(client: NodeClient, asset: str) -> list[LineageVersion]:
     """The version that was made last, of any partition, and then its ancestors."""
     try:
-        answer: Any = client.lineage(asset)
+        answer: Any = client.get_lineage(asset)
     except NotFoundError:
         return []
     if "partitions" in answer:
         newest = max(answer["partitions"], key=itemgetter("made_at"))
-        answer = client.lineage(asset, newest["partition"])
+        answer = client.get_lineage(asset, newest["partition"])
     return list(answer["actuations"])
 
 
-def same_step(asset: str, versions: list[LineageVersion]) -> StepRequest:
+def rebuild_step_request(asset: str, versions: list[LineageVersion]) -> StepRequest:
     newest = versions[0]
     inputs = [
         InputSpec(read["asset"], read["partition"])
@@ -33,5 +33,5 @@ def same_step(asset: str, versions: list[LineageVersion]) -> StepRequest:
         if read["actuation"] in newest["inputs"]
     ]
     purpose = newest["governance"]["purpose"] if "governance" in newest else ""
-    form = step_form(None, StepOptions((asset,), newest["partition"], purpose=purpose))
+    form = build_step_request(None, StepOptions((asset,), newest["partition"], purpose=purpose))
     return replace(form, inputs=inputs)

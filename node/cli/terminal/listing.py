@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.options import ListOptions
-from comity.node.cli.terminal.output import Console, show, table, warn
-from comity.node.cli.terminal.time_options import seconds_of
-from comity.protocol.serialization.name_escaping import whole_pattern
+from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
+from comity.node.cli.terminal.time_options import parse_time_option
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.list_filters import ListFilter, ListPage
@@ -30,13 +30,15 @@ REQUESTS_MAX: Final = 50
 """Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
 
 
-def selection_of(at: ListOptions) -> ListFilter:
+def build_list_filter(at: ListOptions) -> ListFilter:
     """The entries that a command was asked for."""
     from comity.node.client.list_filters import ListFilter
 
     return ListFilter(
-        since=seconds_of("--since", at.since),
-        before=at.before if _PLACE.fullmatch(at.before) else str(seconds_of("--before", at.before) or ""),
+        since=parse_time_option("--since", at.since),
+        before=at.before
+        if _PLACE.fullmatch(at.before)
+        else str(parse_time_option("--before", at.before) or ""),
         asset=at.asset,
         data_class=at.data_class,
         outcome=_STATES_BY_LABEL.get(at.outcome, at.outcome),
@@ -46,59 +48,63 @@ def selection_of(at: ListOptions) -> ListFilter:
     )
 
 
-def assets_wanted(at: ListOptions) -> str:
+def resolve_asset_pattern(at: ListOptions) -> str:
     """The pattern of whole asset ids that a list was asked for; empty for all assets."""
     if not at.asset:
         return ""
 
-    hand = at.hand()
-    return whole_pattern(at.asset, member=hand.config().member, domains=hand.domains(), of_everybody=True)
+    hand = at.load_signing_context()
+    return qualify_asset_pattern(
+        at.asset, member=hand.read_config().member, domains=hand.read_member_domains(), of_everybody=True
+    )
 
 
-def page_of(at: ListOptions, name: ListName) -> ListPage:
+def fetch_page(at: ListOptions, name: ListName) -> ListPage:
     """The entries of a list that a command was asked for, at most one page."""
-    chosen = selection_of(at)
-    reader = at.hand().reader()
-    page = reader.listed(name, chosen)
+    chosen = build_list_filter(at)
+    reader = at.load_signing_context().create_reader_client()
+    page = reader.get_list_page(name, chosen)
     for _ in range(REQUESTS_MAX):
         # The node looks through a part of its records at a time, so that votes do not wait.
         if page.rows or not page.next:
             break
-        page = reader.listed(name, replace(chosen, before=page.next))
+        page = reader.get_list_page(name, replace(chosen, before=page.next))
     if not page.rows:
-        warn(_unknown_filter_warnings(at, name, chosen), strict=False)
+        print_warnings(_check_filter_names(at, name, chosen), strict=False)
     return page
 
 
-def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: ListFilter) -> list[str]:
+def _check_filter_names(at: ListOptions, name: ListName, chosen: ListFilter) -> list[str]:
     """Warnings about options that match no entry because nothing here has that name."""
     if chosen == replace(chosen, asset="", data_class="", person="", member=""):
         return []
-    from comity.attestation.policy.releases import class_within
-    from comity.node.signing.known_names import known_names, unknown_person
+    from comity.attestation.policy.releases import is_class_within
+    from comity.node.signing.known_names import list_unknown_person_warnings, load_known_names
 
-    hand, warnings = at.hand(), list[str]()
-    known = known_names(hand)
+    hand, warnings = at.load_signing_context(), list[str]()
+    known = load_known_names(hand)
     if known is None:
         return warnings
     if chosen.member and chosen.member not in known.domains:
-        warnings += known.asset_warnings((f"{chosen.member}/**",))
+        warnings += known.list_asset_warnings((f"{chosen.member}/**",))
     if chosen.asset:
-        warnings += known.asset_warnings((assets_wanted(at),))
+        warnings += known.list_asset_warnings((resolve_asset_pattern(at),))
     if name == "credentials":
-        warnings += known.class_warnings(filter(None, (chosen.data_class,)))
-    elif chosen.data_class and not any(class_within(kind, chosen.data_class) for kind in known.data_classes):
-        warnings += known.data_class_warnings((chosen.data_class,))
-    return warnings + unknown_person(hand, chosen.person)
+        warnings += known.list_class_warnings(filter(None, (chosen.data_class,)))
+    elif chosen.data_class and not any(
+        is_class_within(kind, chosen.data_class) for kind in known.data_classes
+    ):
+        warnings += known.list_data_class_warnings((chosen.data_class,))
+    return warnings + list_unknown_person_warnings(hand, chosen.person)
 
 
 def show_list(page: ListPage, at: ListOptions, people: Callable[[Console], None]) -> None:
     """Print a list, and say which entries are not in it."""
-    show(page.rows, at.as_json, people)
-    say_left_out(page, at)
+    print_output(page.rows, at.as_json, people)
+    print_list_footer(page, at)
 
 
-def say_left_out(page: ListPage, at: ListOptions) -> None:
+def print_list_footer(page: ListPage, at: ListOptions) -> None:
     """Say in one line how many entries were left out. With `--json` the error output says it.
 
     If the options match no entry, the line repeats them, so that nobody takes the list for empty.
@@ -116,11 +122,11 @@ def say_left_out(page: ListPage, at: ListOptions) -> None:
             f"{entries} not shown. For the next page, use --before {page.next}. To filter the list, use"
             " --since, --asset, --class, --outcome, --person, or --member.\n"
         )
-    elif not page.rows and not at.as_json and (chosen := _options_of(at)):
+    elif not page.rows and not at.as_json and (chosen := _format_filter_options(at)):
         Console().print(f"The list is filtered by {' '.join(chosen)}.")
 
 
-def _options_of(at: ListOptions) -> list[str]:
+def _format_filter_options(at: ListOptions) -> list[str]:
     """The options that choose entries, as somebody would type them."""
     options = {
         "--since": at.since,
@@ -134,7 +140,7 @@ def _options_of(at: ListOptions) -> list[str]:
     return [f"{name} {shlex.quote(value)}" for name, value in options.items() if value]
 
 
-def show_listed(
+def show_page_as_table(
     page: ListPage,
     at: ListOptions,
     columns: Sequence[str],
@@ -142,4 +148,4 @@ def show_listed(
     empty: str,
 ) -> None:
     """Print a list: as JSON, or as a table with a row for each entry."""
-    show_list(page, at, lambda out: table(out, columns, map(cells, page.rows), empty))
+    show_list(page, at, lambda out: print_table(out, columns, map(cells, page.rows), empty))

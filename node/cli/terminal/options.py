@@ -10,43 +10,45 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.terminal import invocation
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.terminal.output import print_warnings
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
 
 
-def option(metavar: str, text: str, *names: str) -> Any:
+def declare_option(metavar: str, text: str, *names: str) -> Any:
     """Declare an option with a value. `names` are its name, which defaults to the parameter's, and hidden aliases."""
     return typer.Option(*names, metavar=metavar, help=text)
 
 
-def number(least: float, most: float, text: str, *names: str, metavar: str | None = None) -> Any:
+def declare_number_option(
+    least: float, most: float, text: str, *names: str, metavar: str | None = None
+) -> Any:
     """An option whose value is a number from `least` to `most`."""
     return typer.Option(*names, min=least, max=most, metavar=metavar, help=text)
 
 
-def flag(name: str, text: str, *, former: str = "") -> Any:
+def declare_flag(name: str, text: str, *, former: str = "") -> Any:
     """Declare an option without a value. `former` is an earlier name that still works, but is not shown in help."""
     return typer.Option(name, *filter(None, [former]), help=text)
 
 
-def argument(metavar: str, text: str) -> Any:
+def declare_argument(metavar: str, text: str) -> Any:
     """A value without the name of an option."""
     return typer.Argument(metavar=metavar, help=text)
 
 
-JsonOption = Annotated[bool, flag("--json", "Print the output as JSON.")]
+JsonOption = Annotated[bool, declare_flag("--json", "Print the output as JSON.")]
 HomeOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "DIR", "Path to the node directory. Defaults to COMITY_HOME if set, otherwise ~/.comity.", "--home"
     ),
 ]
 NewHomeArgument = Annotated[
     Path | None,
-    argument(
+    declare_argument(
         "NODE_DIR",
         "Path of the node directory to create. Defaults to COMITY_HOME if set, otherwise ~/.comity.",
     ),
@@ -95,7 +97,7 @@ NewOrganizationKeyOption = Annotated[
 ]
 PassphraseOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE",
         "Read the passphrase for an encrypted key from this file instead of prompting for it.",
         "--passphrase-file",
@@ -103,30 +105,36 @@ PassphraseOption = Annotated[
 ]
 OutOption = Annotated[
     Path | None,
-    option("FILE", "Write the signed record to this file instead of submitting it to the node.", "--out"),
+    declare_option(
+        "FILE", "Write the signed record to this file instead of submitting it to the node.", "--out"
+    ),
 ]
 StrictOption = Annotated[
-    bool, flag("--strict", "Treat warnings as errors: exit with status 2 without signing anything.")
+    bool, declare_flag("--strict", "Treat warnings as errors: exit with status 2 without signing anything.")
 ]
-ForceOption = Annotated[bool, flag("--force", "Overwrite the output file if it already exists.")]
-DaysOption = Annotated[int, number(1, 3_650, "Number of days until the signed statement expires.", "--days")]
+ForceOption = Annotated[bool, declare_flag("--force", "Overwrite the output file if it already exists.")]
+DaysOption = Annotated[
+    int, declare_number_option(1, 3_650, "Number of days until the signed statement expires.", "--days")
+]
 NodeDaysOption = Annotated[
-    int, number(1, 3_650, "Number of days until the node's certificate expires.", "--days")
+    int, declare_number_option(1, 3_650, "Number of days until the node's certificate expires.", "--days")
 ]
-DraftFileOption = Annotated[Path, option("FILE", "Path of the coalition file to write.", "--out")]
+DraftFileOption = Annotated[Path, declare_option("FILE", "Path of the coalition file to write.", "--out")]
 ClosedOption = Annotated[
     bool | None,
-    flag(
+    declare_flag(
         "--closed/--open",
         "Generate a closed policy, which exports only allowlisted columns, or an open policy, which exports"
         " any column whose name does not suggest PII. Defaults to --closed in an interactive terminal and"
         " --open in scripts.",
     ),
 ]
-IntentArgument = Annotated[str, argument("INTENT", "The intent ID, or a prefix of at least 6 characters.")]
+IntentArgument = Annotated[
+    str, declare_argument("INTENT", "The intent ID, or a prefix of at least 6 characters.")
+]
 VersionArgument = Annotated[
     str,
-    argument(
+    declare_argument(
         "ASSET",
         "An asset name, or the ID of a materialization record (a prefix of at least 6 characters is"
         " enough). For a partner's asset, include the partner's domain, as in"
@@ -134,14 +142,15 @@ VersionArgument = Annotated[
     ),
 ]
 VersionPartitionOption = Annotated[
-    str | None, option("KEY", "The partition key, if the asset has more than one partition.", "--partition")
+    str | None,
+    declare_option("KEY", "The partition key, if the asset has more than one partition.", "--partition"),
 ]
 PersonKeyOption = Annotated[
-    Path, option("FILE", "Private key file of the person or agent who is signing.", "--key")
+    Path, declare_option("FILE", "Private key file of the person or agent who is signing.", "--key")
 ]
 PersonCredentialOption = Annotated[
     str,
-    option(
+    declare_option(
         "CREDENTIAL",
         "The credential to use, as a file path or the ID of a credential stored on the local node.",
         "--credential",
@@ -149,14 +158,16 @@ PersonCredentialOption = Annotated[
 ]
 RunCredentialOption = Annotated[
     str,
-    option("ID", "ID of the credential to use. Defaults to the node's own credential.", "--credential"),
+    declare_option(
+        "ID", "ID of the credential to use. Defaults to the node's own credential.", "--credential"
+    ),
 ]
 TicketOption = Annotated[
-    Path | None, option("FILE", "A launch ticket file created by `comity ticket`.", "--ticket")
+    Path | None, declare_option("FILE", "A launch ticket file created by `comity ticket`.", "--ticket")
 ]
 DraftPoliciesOption = Annotated[
     list[Path] | None,
-    option(
+    declare_option(
         "FILE",
         "Evaluate against this draft policy file (TOML) instead of the active policies. Repeat the option"
         " for every policy in the draft.",
@@ -165,20 +176,25 @@ DraftPoliciesOption = Annotated[
 ]
 DraftTaxonomyOption = Annotated[
     Path | None,
-    option(
+    declare_option(
         "FILE", "Taxonomy file to use with the draft policies. Defaults to the active taxonomy.", "--taxonomy"
     ),
 ]
 
 
-def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> SigningContext:
+def load_signing_context(
+    home: Path | None, passphrase_file: Path | None = None, coalition: str = ""
+) -> SigningContext:
     """The home that a command works with."""
     from comity.node.signing.context import SigningContext
 
-    local = invocation.local_home(home)
-    hand = replace(SigningContext.of(local or home, passphrase_file, coalition), resumes=True)
-    invocation.running().home, invocation.running().is_local = hand.home, local is not None
-    warn(invocation.warnings_of(hand.home), strict=False)
+    local = invocation.find_local_node_directory(home)
+    hand = replace(SigningContext.from_directory(local or home, passphrase_file, coalition), resumes=True)
+    invocation.get_running_command().home, invocation.get_running_command().is_local = (
+        hand.home,
+        local is not None,
+    )
+    print_warnings(invocation.collect_coalition_warnings(hand.home), strict=False)
     return hand
 
 
@@ -191,13 +207,13 @@ class CommonOptions:
     coalition: CoalitionOption = ""
 
     @property
-    def can_ask(self) -> bool:
+    def is_interactive(self) -> bool:
         """Whether a person is there to answer a question."""
         return not self.as_json and sys.stdin.isatty()
 
-    def hand(self, passphrase_file: Path | None = None) -> SigningContext:
+    def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
         """The home that the command works with."""
-        return hand_of(self.home, passphrase_file, self.coalition)
+        return load_signing_context(self.home, passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +223,9 @@ class SigningOptions(CommonOptions):
     organization_key: OrganizationKeyOption = None
     passphrase_file: PassphraseOption = None
 
-    def hand(self, passphrase_file: Path | None = None) -> SigningContext:
+    def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
         """The home that the command works with, and the passphrase of its keys."""
-        return hand_of(self.home, passphrase_file or self.passphrase_file, self.coalition)
+        return load_signing_context(self.home, passphrase_file or self.passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,36 +234,38 @@ class ListOptions(CommonOptions):
 
     since: Annotated[
         str,
-        option(
+        declare_option(
             "TIME",
             "Only show entries at or after this time (UTC), such as 2026-01-31 or 2026-01-31T18:00:00.",
         ),
     ] = ""
     before: Annotated[
         str,
-        option(
+        declare_option(
             "TIME",
             "Only show entries before this time. To get the next page of a long list, pass the cursor printed"
             " at the end of the previous page instead of a time.",
         ),
     ] = ""
-    asset: Annotated[str, option("PATTERN", "Only show entries for assets that match this pattern.")] = ""
-    data_class: Annotated[
-        str, option("CLASS", "Only show entries for assets with this data class.", "--class")
+    asset: Annotated[
+        str, declare_option("PATTERN", "Only show entries for assets that match this pattern.")
     ] = ""
-    outcome: Annotated[str, option("STATUS", "Only show entries with this status.")] = ""
+    data_class: Annotated[
+        str, declare_option("CLASS", "Only show entries for assets with this data class.", "--class")
+    ] = ""
+    outcome: Annotated[str, declare_option("STATUS", "Only show entries with this status.")] = ""
     person: Annotated[
         str,
-        option(
+        declare_option(
             "NAME",
             "Only show entries that were requested or approved by this person or agent, such as operator/me.",
         ),
     ] = ""
-    member: Annotated[str, option("DOMAIN", "Only show entries for this member.")] = ""
-    limit: Annotated[int, number(0, 1_000, "Maximum number of entries per page.")] = 0
+    member: Annotated[str, declare_option("DOMAIN", "Only show entries for this member.")] = ""
+    limit: Annotated[int, declare_number_option(0, 1_000, "Maximum number of entries per page.")] = 0
 
 
-def require_free(out: Path | None, *others: Path, force: bool) -> None:
+def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
     """Refuse an existing file `out`, except with `force` or among `others`, which the command changes anyway."""
     if out is None or force or out.resolve() in {path.resolve() for path in others}:
         return
@@ -258,7 +276,7 @@ def require_free(out: Path | None, *others: Path, force: bool) -> None:
         )
 
 
-def wants_closed(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
+def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
     """Whether to propose a closed policy. A script that names neither has exports that must go on running."""
     if closed is not None:
         return closed

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
 from comity.node.cli.terminal import invocation
-from comity.node.messages.escaping import json_line, names_as_written, visible
+from comity.node.messages.escaping import escape_invisible, format_safe_json, restore_asset_names
 from comity.protocol.errors import ConfigError
 
 WIDTH: Final = 1_000
@@ -31,7 +31,9 @@ class Console:
     def print(self, *lines: str) -> None:
         """Print lines, or an empty one. If the reader of the output has gone, the command ends unfinished."""
         try:
-            sys.stdout.write("\n".join(visible(invocation.as_typed(line)) for line in lines) + "\n")
+            sys.stdout.write(
+                "\n".join(escape_invisible(invocation.add_command_options(line)) for line in lines) + "\n"
+            )
             sys.stdout.flush()
         except BrokenPipeError:
             # Python would try again at its exit.
@@ -39,7 +41,7 @@ class Console:
             sys.exit(1)
 
 
-def show(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
+def print_output(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
     """Print a value: as JSON in one line, or in words."""
     if as_json:
         print_json(value)
@@ -49,49 +51,49 @@ def show(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:
 
 def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001  the switch
     """Print a value: as JSON in one line, or as these lines for people."""
-    show(value, as_json, lambda out: out.print(*lines))
+    print_output(value, as_json, lambda out: out.print(*lines))
 
 
 def print_json(value: Json) -> None:
     """Print one JSON value for programs. Assets have the names that people gave them, which every command takes."""
     # Programs read JSON as UTF-8. Of the other encodings, only the part that is ASCII agrees with it.
     is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
-    encode = json_line if is_utf8 else json.dumps
-    sys.stdout.write(encode(names_as_written(value)) + "\n")
+    encode = format_safe_json if is_utf8 else json.dumps
+    sys.stdout.write(encode(restore_asset_names(value)) + "\n")
     sys.stdout.flush()
 
 
-def tell(text: str) -> None:
+def print_to_stderr(text: str) -> None:
     """Print a line to the error output, if the output belongs to a program that the command runs."""
-    sys.stderr.write(f"comity: {visible(text)}\n")
+    sys.stderr.write(f"comity: {escape_invisible(text)}\n")
     sys.stderr.flush()
 
 
-def joined_messages(messages: Sequence[str]) -> str:
+def join_messages(messages: Sequence[str]) -> str:
     """Join messages on one line, adding a semicolon after each one that does not end with a period."""
     separated = (message if message.endswith(".") else f"{message};" for message in messages[:-1])
     return " ".join([*separated, *messages[-1:]])
 
 
-def warn(warnings: Sequence[str], *, strict: bool) -> None:
+def print_warnings(warnings: Sequence[str], *, strict: bool) -> None:
     """Print warnings to the error output. With `strict`, any warning raises `ConfigError` instead."""
     if warnings and strict:
         raise ConfigError(
-            f"Nothing was signed, because --strict treats warnings as errors: {joined_messages(warnings)}"
+            f"Nothing was signed, because --strict treats warnings as errors: {join_messages(warnings)}"
         )
     for warning in warnings:
-        sys.stderr.write(f"comity: warning: {visible(invocation.as_typed(warning))}\n")
+        sys.stderr.write(f"comity: warning: {escape_invisible(invocation.add_command_options(warning))}\n")
 
 
-def table(out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty: str) -> None:
+def print_table(out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty: str) -> None:
     """Print a table with headings, or a sentence if there are no rows."""
-    from comity.node.cli.terminal.table_layout import table_lines
+    from comity.node.cli.terminal.table_layout import format_table
 
-    cells = [[visible(str(cell)) for cell in row] for row in rows]
+    cells = [[escape_invisible(str(cell)) for cell in row] for row in rows]
     if not cells:
         out.print(empty)
         return
-    for line in table_lines([columns, *cells], out.width):
+    for line in format_table([columns, *cells], out.width):
         out.print(invocation.VerbatimText(line))
 
 
@@ -103,4 +105,4 @@ def show_rows(
     empty: str,
 ) -> None:
     """Print a list: as JSON, or as a table with a row for each entry."""
-    show(rows, as_json, lambda out: table(out, columns, map(cells, rows), empty))
+    print_output(rows, as_json, lambda out: print_table(out, columns, map(cells, rows), empty))

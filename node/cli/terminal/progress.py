@@ -11,7 +11,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from comity.node.messages.escaping import visible
+from comity.node.messages.escaping import escape_invisible
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -37,7 +37,7 @@ class ProgressLine:
         self._lock = threading.Lock()
         self._over = False
 
-    def told(self, text: str, done: int = 0, total: int = 0) -> None:
+    def update(self, text: str, done: int = 0, total: int = 0) -> None:
         """Set what is done now, and how many of how many if that is known."""
         if self._console is None:
             return
@@ -45,9 +45,9 @@ class ProgressLine:
         with self._lock:
             self._text = f"{text}{counted}"
             if self._progress is not None:
-                self._progress.update(self._progress.task_ids[0], description=self._line())
+                self._progress.update(self._progress.task_ids[0], description=self._format_description())
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Show the line, unless the work is over."""
         with self._lock:
             if self._console is None or self._over:
@@ -63,40 +63,42 @@ class ProgressLine:
                 redirect_stdout=False,
                 redirect_stderr=False,
             )
-            self._progress.add_task(self._line(), total=None)
+            self._progress.add_task(self._format_description(), total=None)
             self._progress.start()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Remove the line."""
         with self._lock:
             self._over = True
             if self._progress is not None:
                 self._progress.stop()
 
-    def _line(self) -> str:
+    def _format_description(self) -> str:
         width = self._console.width if self._console is not None else 0
-        return visible(self._text)[: max(20, width - WIDTH_LEFT)]
+        return escape_invisible(self._text)[: max(20, width - WIDTH_LEFT)]
 
 
 @contextmanager
-def work(text: str, *, as_json: bool, console: Console | None = None) -> Generator[ProgressLine, None, None]:
+def show_progress(
+    text: str, *, as_json: bool, console: Console | None = None
+) -> Generator[ProgressLine, None, None]:
     """Show the work inside, after half a second.
 
     Args:
         console: a terminal. Default: the error output, if it is a terminal.
     """
-    shown = ProgressLine(text, None if as_json else console or _terminal())
-    timer = threading.Timer(SHOWN_AFTER_S, shown.begin)
+    shown = ProgressLine(text, None if as_json else console or _create_stderr_console())
+    timer = threading.Timer(SHOWN_AFTER_S, shown.start)
     timer.daemon = True
     timer.start()
     try:
         yield shown
     finally:
         timer.cancel()
-        shown.end()
+        shown.stop()
 
 
-def _terminal() -> Console | None:
+def _create_stderr_console() -> Console | None:
     """Return a console if the error output is a terminal. Environment variables can make Rich take a file for one."""
     if not sys.stderr.isatty():
         return None

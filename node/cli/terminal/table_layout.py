@@ -14,14 +14,16 @@ _GAP: Final = 2
 _INDENT: Final = 2
 
 
-def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
+def format_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
     """The lines of a table whose first row has the headings.
 
     The column with the longest texts wraps first. If the columns do not fit beside each other even then, the last ones
     continue on a line below. Only a word that is longer than a line makes a longer line.
     """
     columns = list(zip(*rows, strict=True))
-    least = [max(map(cell_len, (line for cell in texts for line in _wrapped(cell, 1)))) for texts in columns]
+    least = [
+        max(map(cell_len, (line for cell in texts for line in _wrap_cell(cell, 1)))) for texts in columns
+    ]
     groups: list[list[int]] = [[]]
     for index, needed in enumerate(least):
         room = width - (_INDENT if len(groups) > 1 else 0)
@@ -30,17 +32,17 @@ def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
         groups[-1].append(index)
     widths = [max(map(cell_len, texts)) for texts in columns]
     for number, group in enumerate(groups):
-        _narrow(widths, least, group, width - (_INDENT if number else 0))
+        _shrink_columns(widths, least, group, width - (_INDENT if number else 0))
     for row in rows:
         for number, group in enumerate(groups):
-            cells = [_wrapped(row[index], widths[index]) for index in group]
+            cells = [_wrap_cell(row[index], widths[index]) for index in group]
             for line in zip_longest(*cells, fillvalue=""):
                 parts = zip(line, (widths[index] for index in group), strict=True)
                 text = (" " * _GAP).join(part + " " * (wide - cell_len(part)) for part, wide in parts)
                 yield (" " * _INDENT if number else "") + text.rstrip()
 
 
-def _narrow(widths: list[int], least: list[int], group: list[int], room: int) -> None:
+def _shrink_columns(widths: list[int], least: list[int], group: list[int], room: int) -> None:
     """Make the widest columns of a group narrower until the group fits."""
     excess = sum(widths[column] + _GAP for column in group) - _GAP - room
     for index in sorted(group, key=lambda column: -widths[column]):
@@ -49,7 +51,7 @@ def _narrow(widths: list[int], least: list[int], group: list[int], room: int) ->
         excess -= taken
 
 
-def _wrapped(cell: str, width: int) -> list[str]:
+def _wrap_cell(cell: str, width: int) -> list[str]:
     """The lines of a cell. Blanks at a break are left out."""
     if cell_len(cell) <= width:
         return [cell]

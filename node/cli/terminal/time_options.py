@@ -5,19 +5,19 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Annotated
 
-from comity.node.cli.terminal.options import option
+from comity.node.cli.terminal.options import declare_option
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
 SinceOption = Annotated[
-    str, option("TIME", "Start of the period (UTC), such as 2026-11-01 or 2026-11-01T18:00:00.")
+    str, declare_option("TIME", "Start of the period (UTC), such as 2026-11-01 or 2026-11-01T18:00:00.")
 ]
 UntilOption = Annotated[
-    str, option("TIME", "End of the period (inclusive), as a date or timestamp. Defaults to now.")
+    str, declare_option("TIME", "End of the period (inclusive), as a date or timestamp. Defaults to now.")
 ]
 
 
-def seconds_of(name: str, text: str) -> int:
+def parse_time_option(name: str, text: str) -> int:
     """Return the time that an option names, in seconds since 1970; 0 if the text is empty.
 
     Raises:
@@ -35,11 +35,11 @@ def seconds_of(name: str, text: str) -> int:
     return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
 
 
-def period_of(since: str, until: str, now: int) -> tuple[int, int]:
+def parse_period(since: str, until: str, now: int) -> tuple[int, int]:
     """Return the first second of a period, and the one after its last."""
     is_day = len(until) <= len("2026-11-30")
-    begin = seconds_of("--since", since)
-    end = seconds_of("--until", until) + (DAY_S if is_day else 1) if until else now + 1
+    begin = parse_time_option("--since", since)
+    end = parse_time_option("--until", until) + (DAY_S if is_day else 1) if until else now + 1
     if end <= begin:
         raise ConfigError(
             f"--since {since} is {f'later than --until {until}' if until else 'in the future'}."

@@ -39,73 +39,76 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
-from comity.attestation.evaluation.claims import permitted_classes
+from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.requester import PermitNarrowed
 from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_by, together
+from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.derived_state import step_responses
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.automation_credentials import is_apart
-from comity.node.derived_state.exports import closed_among
-from comity.node.derived_state.salting import PermittedIntent, salted_outputs
-from comity.node.derived_state.sealing import inputs_permitted, is_sealed, sealed_outputs
-from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.automation_credentials import is_isolated_environment
+from comity.node.derived_state.exports import list_closed_input_assets
+from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
+from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
+from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.intents.deciding import intent_submission, joint_decision
-from comity.node.intents.deciding.follow_up_intents import continued, note_second
+from comity.node.intents.deciding.follow_up_intents import register_second_intent, resume_second_intent_drafts
 from comity.node.intents.deciding.joint_decision import (
     CoalitionDecision,
     OutputKey,
 )
 from comity.node.intents.drafting.coalition_drafts import (
     CoalitionDraft,
-    drafted,
-    drafts_of,
+    draft_coalition_intents,
+    draft_step_intents,
     is_step_in_audit_mode,
-    shares_in_one_way,
+    split_request_with_common_mode,
 )
-from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, predict_environment
 from comity.node.intents.drafting.drafts import (
-    case_of,
+    build_draft_evaluation_context,
 )
-from comity.node.intents.drafting.filter_lists import require_lists_of_step, with_lists
+from comity.node.intents.drafting.filter_lists import (
+    add_filter_list_inputs,
+    require_step_filter_lists_current,
+)
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.execution_modes import way_in
+from comity.protocol.decision_inputs.execution_modes import get_execution_mode
 from comity.protocol.serialization.verified import VerifiedRecord
 
 LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
-def submit(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> StepResponse:
+def submit_step(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> StepResponse:
     """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
 
     Raises:
         Refused: as `drafted`; `member_left`, `restore_unconfirmed`, `store_set_back`.
     """
-    form = with_lists(core, form)
+    form = add_filter_list_inputs(core, form)
     if not is_step_in_audit_mode(core, form):
-        require_lists_of_step(core, form, _obligations_foreseen(core, form, defaults))
-    forms = shares_in_one_way(core, form, defaults)
+        require_step_filter_lists_current(core, form, _predict_obligations(core, form, defaults))
+    forms = split_request_with_common_mode(core, form, defaults)
     if not forms:
-        return _nothing_to_decide(core, form)
-    core.require_signing()
+        return _build_ungoverned_response(core, form)
+    core.require_can_sign()
     for coalition in forms:
         _require_member(coalition)
-    parts = drafts_of(forms, defaults)
+    parts = draft_coalition_intents(forms, defaults)
     if form.follows:
-        note_second(core, form, parts)
-    filed = _file_linked(continued(core, form, defaults, parts))
+        register_second_intent(core, form, parts)
+    filed = _submit_linked_intents(resume_second_intent_drafts(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(step_responses.tracked_intent(*linked).is_waiting() for linked in filed):
+    if not any(step_responses.get_tracked_intent(*linked).is_waiting() for linked in filed):
         for coalition, intent in filed:
-            intent_submission.ask_if_lapsed(coalition, intent, form.context)
-    return answer(*filed[0])
+            intent_submission.renew_permit_if_lapsed(coalition, intent, form.context)
+    return resolve_step_decision(*filed[0])
 
 
 def _require_member(core: CoalitionCore) -> None:
@@ -117,73 +120,83 @@ def _require_member(core: CoalitionCore) -> None:
         )
 
 
-def _nothing_to_decide(core: CoalitionCore, form: StepRequest) -> StepResponse:
+def _build_ungoverned_response(core: CoalitionCore, form: StepRequest) -> StepResponse:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
     if form.outputs:
         return step_responses.UNGOVERNED
-    read = {other: _governed_names(other, form) for other in core.coalitions.present()}
+    read = {other: _list_governed_inputs(other, form) for other in core.coalitions.list_active_cores()}
     first = next((other for other, names in read.items() if names), None)
     if first is None:
         return step_responses.UNGOVERNED
-    realm = realm_foreseen(first, form.credential, form.ticket)
+    realm = predict_environment(first, form.credential, form.ticket)
     return replace(
         step_responses.UNGOVERNED,
         governed_inputs=sorted({name for names in read.values() for name in names}),
-        way=way_in(realm),
-        apart=realm if is_apart(first, realm) else "",
+        way=get_execution_mode(realm),
+        apart=realm if is_isolated_environment(first, realm) else "",
     )
 
 
-def _obligations_foreseen(
+def _predict_obligations(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults
 ) -> Iterator[Obligation]:
     """The obligations that this organization's own votes on a step would have now."""
-    for part in drafted(core, form, defaults):
-        judged = judge(case_of(part.core, part.chosen.draft))
+    for part in draft_step_intents(core, form, defaults):
+        judged = evaluate_vote_request(build_draft_evaluation_context(part.core, part.chosen.draft))
         if not isinstance(judged, EvaluationFault):
             for judged_class in judged.classes:
                 yield from judged_class.outcome.obligations
 
 
-def _file_linked(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
+def _submit_linked_intents(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
-    known = [(part, intent_submission.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
+    known = [
+        (part, intent_submission.find_resumable_intent(part.core, part.chosen.draft, part.form))
+        for part in parts
+    ]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
     # New intents come first, so that a crash leaves no resumed intent with a link to nothing.
     for part, resumed in sorted(known, key=lambda pair: pair[1] is not None):
-        intent_submission.file_step(part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ())
+        intent_submission.submit_or_resume_intent(
+            part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ()
+        )
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
 def withdraw_undecided(linked: LinkedIntents) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
     for coalition, intent in linked:
-        tracked = coalition.requester.tracked(intent)
+        tracked = coalition.requester.get_tracked_intent(intent)
         if tracked is not None and tracked.standing in UNDECIDED:
-            intent_submission.withdraw(coalition, intent)
+            intent_submission.withdraw_intent(coalition, intent)
 
 
-def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepResponse:
+def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepResponse:
     """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
 
     Raises:
         Refused: this node has no such intent.
     """
-    linked = [(holder, step_responses.tracked_intent(holder, own)) for holder, own in together(core, intent)]
+    linked = [
+        (holder, step_responses.get_tracked_intent(holder, own))
+        for holder, own in list_linked_intents(core, intent)
+    ]
     with_assets = by_asset or len(linked) > 1
     decided = [
         CoalitionDecision(
-            holder, tracked, step_responses.answer(holder, tracked.intent.id, by_asset=with_assets)
+            holder,
+            tracked,
+            step_responses.build_step_response(holder, tracked.intent.id, by_asset=with_assets),
         )
         for holder, tracked in linked
     ]
     # One answer is its own meet.
-    met = decided[0].answer if len(decided) == 1 else _apply_meet(decided, by_asset=by_asset)
-    met = replace(met, governed_inputs=_inputs_verified(decided))
-    return _with_sealed(met, decided) if met.outcome in step_responses.PERMITTED else met
+    met = decided[0].answer if len(decided) == 1 else _apply_joint_decision(decided, by_asset=by_asset)
+    met = replace(met, governed_inputs=_list_inputs_to_verify(decided))
+    return _add_sealing_details(met, decided) if met.outcome in step_responses.PERMITTED else met
 
 
-def _with_sealed(met: StepResponse, decided: Sequence[CoalitionDecision]) -> StepResponse:
+def _add_sealing_details(met: StepResponse, decided: Sequence[CoalitionDecision]) -> StepResponse:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys.
 
     For a closed export, it also names the inputs that are closed exports in any coalition.
@@ -191,58 +204,64 @@ def _with_sealed(met: StepResponse, decided: Sequence[CoalitionDecision]) -> Ste
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     read_by_all: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
     for decision in decided:
-        intent, permit = decision.tracked.intent, decision.tracked.standing_permit
+        intent, permit = decision.tracked.intent, decision.tracked.current_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
-            outputs.update(out.group.asset for out in sealed_outputs(decision.core, intent.body, permit.body))
-            read = inputs_permitted(decision.core, intent, permitted_classes(intent.body, permit.body.claims))
+            outputs.update(
+                out.group.asset for out in list_outputs_to_seal(decision.core, intent.body, permit.body)
+            )
+            read = iter_permitted_inputs(
+                decision.core, intent, list_permitted_groups(intent.body, permit.body.claims)
+            )
             read_by_all += read
     inputs.update(version.body.asset for holder, version in read_by_all if is_sealed(holder, version))
-    has_list = any(output.has_list for output in met.outputs)
+    has_list = any(output.has_allowlist for output in met.outputs)
     return replace(
         met,
         sealed=sorted(outputs),
         sealed_inputs=sorted(inputs),
-        salted=sorted(salted_outputs(step)),
-        shared=_shared_outputs(met, decided[0].core),
-        closed_inputs=closed_among(read_by_all) if has_list else [],
+        salted=sorted(find_outputs_to_salt(step)),
+        shared=_list_shared_outputs(met, decided[0].core),
+        closed_inputs=list_closed_input_assets(read_by_all) if has_list else [],
     )
 
 
-def _shared_outputs(met: StepResponse, core: CoalitionCore) -> list[str]:
+def _list_shared_outputs(met: StepResponse, core: CoalitionCore) -> list[str]:
     """The outputs that are shared. Partners get no version of a preview, a sample or a dry run."""
     if met.apart or met.way != "staged":
         return []
     return sorted(
-        asset for asset in {output.asset for output in met.outputs} if sharing_coalitions(core, asset)
+        asset for asset in {output.asset for output in met.outputs} if list_sharing_coalitions(core, asset)
     )
 
 
-def _apply_meet(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
+def _apply_joint_decision(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
-    met = joint_decision.answer_of(decided, by_asset=by_asset)
+    met = joint_decision.combine_coalition_decisions(decided, by_asset=by_asset)
     if met.outcome == "refuse":
         withdraw_undecided([(part.core, part.tracked.intent.id) for part in decided])
     if met.outcome not in step_responses.PERMITTED:
         return met
-    for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
-        decision.core.request(PermitNarrowed(decision.tracked.intent.id, claims))
+    for decision, claims in joint_decision.iter_narrowed_claims(decided, met.outputs):
+        decision.core.dispatch_requester_event(PermitNarrowed(decision.tracked.intent.id, claims))
     permits = [part.tracked.permit for part in decided if part.tracked.permit is not None]
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
-def _inputs_verified(decided: Sequence[CoalitionDecision]) -> list[str]:
+def _list_inputs_to_verify(decided: Sequence[CoalitionDecision]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in decided:
         intent = decision.tracked.intent
         named.update(decision.answer.governed_inputs or ())
-        crossed.update(slot[1] for slots in crossed_by(decision.core, intent.id).values() for slot in slots)
+        crossed.update(
+            slot[1] for slots in get_crossing_slots(decision.core, intent.id).values() for slot in slots
+        )
         outputs.update(group.asset for group in intent.body.classes)
     return sorted(named | (crossed - outputs))
 
 
-def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
+def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
     """The intents of a step that have an asset among their outputs; the first intent if none has.
 
     Raises:
@@ -267,16 +286,18 @@ def require_permitted(linked: LinkedIntents, place: OutputKey) -> None:
     Raises:
         Refused: `not_permitted`, `not_found`.
     """
-    if len(linked) > 1 and place not in joint_decision.places_of(answer(*linked[0]).outputs):
+    if len(linked) > 1 and place not in joint_decision.collect_output_keys(
+        resolve_step_decision(*linked[0]).outputs
+    ):
         raise RequestRefusedError(
             "not_permitted", f"{place[0]} has not been permitted by every coalition that governs it."
         )
 
 
-def _governed_names(core: CoalitionCore, form: StepRequest) -> list[str]:
+def _list_governed_inputs(core: CoalitionCore, form: StepRequest) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
-    governance, observed = core.holdings.governance(), core.read_audit_mode()
-    names = {asset_id(core, entry.asset) for entry in form.inputs}
+    governance, observed = core.holdings.get_governance(), core.read_audit_mode()
+    names = {resolve_asset_id(core, entry.asset) for entry in form.inputs}
     if governance is None:
         return []
-    return sorted(name for name in names if governance.governs(name) and not observed.covers(name))
+    return sorted(name for name in names if governance.is_governed(name) and not observed.covers(name))

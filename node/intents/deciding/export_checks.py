@@ -5,34 +5,48 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, named_here
-from comity.node.derived_state.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
-from comity.node.intents.deciding.returned_column_tracking import is_of_interest, note_returned
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.exports import (
+    build_review_command,
+    explain_export_indicator,
+    get_export_kind,
+    has_closed_policy,
+    is_likely_export_without_entry,
+)
+from comity.node.intents.deciding.returned_column_tracking import is_possible_export, record_returned_columns
 from comity.node.intents.drafting.drafts import is_governed
 
 
-def exports_among(core: CoalitionCore, form: StepRequest) -> list[str]:
+def list_possible_exports(core: CoalitionCore, form: StepRequest) -> list[str]:
     """The whole ids of the outputs that are exports or seem to be."""
-    signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
-    return sorted(asset for asset, sign in signs.items() if is_of_interest(core, asset, sign))
+    signs = {resolve_asset_id(core, output.asset): output.sign for output in form.outputs}
+    return sorted(asset for asset, sign in signs.items() if is_possible_export(core, asset, sign))
 
 
-def open_exports(core: CoalitionCore, form: StepRequest) -> Iterator[str]:
+def iter_open_export_warnings(core: CoalitionCore, form: StepRequest) -> Iterator[str]:
     """Warn of the outputs that are `outgoing`, and for which no coalition has `keep`."""
     governing = [
-        (other, held) for other in core.coalitions.present() if (held := other.holdings.governance())
+        (other, held)
+        for other in core.coalitions.list_active_cores()
+        if (held := other.holdings.get_governance())
     ]
     by_command: dict[str, list[str]] = {}
-    for asset in sorted({asset_id(core, name) for name in {output.asset for output in form.outputs}}):
-        kinds = {other: kind for other, governance in governing if (kind := kind_in(governance, asset))}
+    for asset in sorted({resolve_asset_id(core, name) for name in {output.asset for output in form.outputs}}):
+        kinds = {
+            other: kind for other, governance in governing if (kind := get_export_kind(governance, asset))
+        }
         if set(kinds.values()) == {"open"}:
-            by_command.setdefault(review_command(next(iter(kinds))), []).append(named_here(core, asset))
+            by_command.setdefault(build_review_command(next(iter(kinds))), []).append(
+                format_local_asset_name(core, asset)
+            )
     for command, assets in by_command.items():
         subject = (
-            f"{assets[0]} is an open export" if len(assets) == 1 else f"{first_of(assets)} are open exports"
+            f"{assets[0]} is an open export"
+            if len(assets) == 1
+            else f"{format_truncated_list(assets)} are open exports"
         )
         yield (
             f"{subject}, so every column is exported unless a rule matches it. To create an allowlist, run"
@@ -40,20 +54,27 @@ def open_exports(core: CoalitionCore, form: StepRequest) -> Iterator[str]:
         )
 
 
-def stop_unmatched(core: CoalitionCore, form: StepRequest) -> list[CodedReason]:
+def block_ungoverned_exports(core: CoalitionCore, form: StepRequest) -> list[CodedReason]:
     """The causes for which a step must not run although no policy covers it, and a note of each for the review.
 
     A governed step is stopped by its permit instead. Only the organization's own coalition, or its only one, stops.
     """
-    present = core.coalitions.present()
+    present = core.coalitions.list_active_cores()
     closing = next(
-        (other for other in present if is_closed(other) and (other.is_alone or len(present) == 1)), None
+        (
+            other
+            for other in present
+            if has_closed_policy(other) and (other.is_sole_member or len(present) == 1)
+        ),
+        None,
     )
     if closing is None:
         return []
-    signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
+    signs = {resolve_asset_id(core, output.asset): output.sign for output in form.outputs}
     unmatched = {
-        asset: sign_for(core, asset, sign) for asset, sign in signs.items() if lacks_entry(core, asset, sign)
+        asset: explain_export_indicator(core, asset, sign)
+        for asset, sign in signs.items()
+        if is_likely_export_without_entry(core, asset, sign)
     }
     if not unmatched:
         return []
@@ -61,10 +82,11 @@ def stop_unmatched(core: CoalitionCore, form: StepRequest) -> list[CodedReason]:
         return []
     causes: list[CodedReason] = []
     for asset, sign in sorted(unmatched.items()):
-        note_returned(core, ReturnedColumns(asset, [], sign=sign))
+        record_returned_columns(core, ReturnedColumns(asset, [], sign=sign))
         message = (
-            f"{named_here(core, asset)} looks like an export ({sign}), but no policy entry specifies whether"
-            f" it is one. Run `{review_command(closing)}`"
+            f"{format_local_asset_name(core, asset)} looks like an export ({sign}),"
+            " but no policy entry specifies whether"
+            f" it is one. Run `{build_review_command(closing)}`"
         )
         causes.append(CodedReason("export_unplaced", {"asset": asset}, message=message))
     return causes

@@ -12,44 +12,44 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from comity.node.client.column_schemas import ColumnCopy
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_by, together
-from comity.node.core.intent_state import decode_state
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.step_responses import tracked_intent
-from comity.node.intents.deciding.intent_submission import may_begin, resumable
-from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted
+from comity.node.core.crossings import get_crossing_slots, list_linked_intents
+from comity.node.core.intent_state import decode_intent_state
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.step_responses import get_tracked_intent
+from comity.node.intents.deciding.intent_submission import can_run_start_intent, find_resumable_intent
+from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, draft_step_intents
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import CoalitionStepRequest
 
 
-def note_second(core: CoalitionCore, form: StepRequest, parts: Sequence[CoalitionDraft]) -> None:
+def register_second_intent(core: CoalitionCore, form: StepRequest, parts: Sequence[CoalitionDraft]) -> None:
     """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
 
     Raises:
         Refused: `not_found`, `permit_of_another_run`, `form_invalid`, `input_without_lineage`.
     """
-    first = together(core, id_in_form(form.follows, "follows"))
-    groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
+    first = list_linked_intents(core, parse_hex_id(form.follows, "follows"))
+    groups = [group for linked in first for group in get_tracked_intent(*linked).intent.body.classes]
     outputs = {group.asset for group in groups}
-    if not all(may_begin(*linked, form.run) for linked in first):
+    if not all(can_run_start_intent(*linked, form.run) for linked in first):
         raise RequestRefusedError(
             "permit_of_another_run",
             "The earlier intent that this request refers to in `follows` was not requested by this run.",
         )
-    if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
+    if not outputs.issuperset(resolve_asset_id(core, output.asset) for output in form.outputs):
         raise RequestRefusedError(
             "form_invalid",
             "The earlier intent that this request refers to in `follows` has different outputs.",
             422,
         )
     if not dict(first).keys() >= {part.core for part in parts}:
-        raise _rerun_refusal(
+        raise _build_rerun_error(
             "The step is now governed by an additional coalition, which did not vote on its original intent."
         )
-    read = {slot for linked in first for slots in crossed_by(*linked).values() for slot in slots}
+    read = {slot for linked in first for slots in get_crossing_slots(*linked).values() for slot in slots}
     read |= {
         (core.identity.member, group.asset, item.partition, item.generation)
         for group in groups
@@ -58,42 +58,42 @@ def note_second(core: CoalitionCore, form: StepRequest, parts: Sequence[Coalitio
     for share in (part.form for part in parts if isinstance(part.form, CoalitionStepRequest)):
         if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
             _, asset, _, _ = min(newer)
-            raise _rerun_refusal(f"A new version of {asset} was materialized after the step read it.")
+            raise _build_rerun_error(f"A new version of {asset} was materialized after the step read it.")
     coalition, intent = first[0]
-    if (row := coalition.store.intent(intent)) is not None:
-        state = replace(decode_state(row.state), later_copies=form.column_copies)
-        coalition.store.save_intent(replace(row, state=state.encoded()))
+    if (row := coalition.store.get_intent(intent)) is not None:
+        state = replace(decode_intent_state(row.state), later_copies=form.column_copies)
+        coalition.store.save_intent(replace(row, state=state.encode()))
 
 
-def _rerun_refusal(why: str) -> RequestRefusedError:
+def _build_rerun_error(why: str) -> RequestRefusedError:
     return RequestRefusedError("input_without_lineage", why, 409, "Run the step again.")
 
 
-def continued(
+def resume_second_intent_drafts(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults, parts: Sequence[CoalitionDraft]
 ) -> Sequence[CoalitionDraft]:
     """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
     latest = parts
-    while len(copies := _later_copies(latest[0])) > len(latest[0].form.column_copies):
-        latest = drafted(core, replace(form, column_copies=copies), defaults)
+    while len(copies := _find_discovered_column_copies(latest[0])) > len(latest[0].form.column_copies):
+        latest = draft_step_intents(core, replace(form, column_copies=copies), defaults)
     if latest is parts:
         return parts
-    is_open = all(resumable(part.core, part.chosen.draft, part.form) for part in latest)
+    is_open = all(find_resumable_intent(part.core, part.chosen.draft, part.form) for part in latest)
     return latest if is_open else parts
 
 
-def _later_copies(part: CoalitionDraft) -> list[ColumnCopy]:
+def _find_discovered_column_copies(part: CoalitionDraft) -> list[ColumnCopy]:
     """The copies that an equal step has found under today's policies. Another policy may call such a column plain."""
     core = part.core
-    for row in core.store.intents(dedup=part.chosen.draft.dedup):
-        copies = decode_state(row.state).later_copies if row.status == "permitted" else []
-        if copies and all(_has_same_policies(*linked) for linked in together(core, row.intent)):
+    for row in core.store.list_intents(dedup=part.chosen.draft.dedup):
+        copies = decode_intent_state(row.state).later_copies if row.status == "permitted" else []
+        if copies and all(_has_same_policies(*linked) for linked in list_linked_intents(core, row.intent)):
             return copies
     return []
 
 
 def _has_same_policies(core: CoalitionCore, intent: bytes) -> bool:
-    tracked = core.requester.tracked(intent)
+    tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or tracked.permit is None:
         return False
     return core.holdings.epochs[tracked.permit.body.epoch].body.policies == core.holdings.epoch.body.policies

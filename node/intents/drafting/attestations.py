@@ -12,17 +12,17 @@ from comity.attestation.state_machines.requester import EvidenceArrived
 from comity.node.client.evidence_schemas import StepMeasurement
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.evidence import is_challenged, measurement_in
-from comity.node.messages.validation_errors import misfit
+from comity.node.derived_state.evidence import build_context_measurement, uses_challenges
+from comity.node.messages.validation_errors import describe_validation_error
 from comity.protocol.bodies.execution import Attestation
-from comity.protocol.decision_inputs.evidence import binding_of
+from comity.protocol.decision_inputs.evidence import compute_evidence_binding
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def attestation(
+def sign_attestation(
     core: CoalitionCore,
     intent: bytes,
     context: StepMeasurement,
@@ -39,12 +39,16 @@ def attestation(
     Raises:
         Refused: `form_invalid`, `evidence_unwritable`.
     """
-    now, author, measured = core.clock.now(), core.identity.author, measurement_in(core, context, sources)
+    now, author, measured = (
+        core.clock.now(),
+        core.identity.author,
+        build_context_measurement(core, context, sources),
+    )
     if challenges is None:
-        is_recent = is_challenged(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
+        is_recent = uses_challenges(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
         challenges = core.challenges.ids if is_recent else ()
     tracked = core.requester.peek(intent)
-    before = tracked.evidence() if tracked is not None else None
+    before = tracked.get_attestation() if tracked is not None else None
     # A later time says which evidence is the newer one.
     at = max(now, before.header.at + 1) if before is not None else now
     try:
@@ -53,15 +57,15 @@ def attestation(
             type=context.device if quoted and context.device else "software",
             intent=intent,
             context=measured,
-            binding=binding_of(intent, author.signer.key_id, key, measured, challenges),
+            binding=compute_evidence_binding(intent, author.signer.key_id, key, measured, challenges),
             context_key=key,
             challenges=tuple(challenges),
             blob=quoted,
         )
-        record = author.write("attestation", body, at, subject=(intent,))
+        record = author.create_record("attestation", body, at, subject=(intent,))
         decode_body(record)
     except (LocalProtocolError, DecodeError) as exc:
-        raise RequestRefusedError("evidence_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("evidence_unwritable", describe_validation_error(exc), 422) from exc
     return record
 
 
@@ -72,7 +76,7 @@ def replace_evidence(
 
     A permit is also replaced if it has lapsed, or if it names the key of another process.
     """
-    tracked = core.requester.tracked(intent)
+    tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:
         return
     relied = tracked.ask.body.relied if tracked.ask is not None else ()
@@ -82,4 +86,4 @@ def replace_evidence(
         asks = True
     else:
         asks = not tracked.is_waiting() and (lapsed or before.context_key != new.context_key)
-    core.request(EvidenceArrived(intent, written, asks))
+    core.dispatch_requester_event(EvidenceArrived(intent, written, asks))

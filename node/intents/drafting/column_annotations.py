@@ -11,31 +11,36 @@ import msgspec
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
     EVERY,
-    classes_given,
-    labels_of,
-    listing,
-    naming,
-    unpacked,
+    get_column_labels,
+    get_listed_column_classes,
+    get_pattern_column_classes,
+    get_policy_column_classes,
+    unpack_column_classes,
 )
 from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.node.client.column_schemas import REPLACED, ColumnCopy
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing_heads
-from comity.node.derived_state.undeclared_columns import with_undeclared
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.undeclared_columns import add_undeclared_columns
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.execution import ColumnAnnotation, MaterializationRecord, PartitionGroup
-from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, column_key, keys_of
+from comity.protocol.decision_inputs.column_classes import (
+    PLAIN,
+    WILDCARD,
+    compute_column_key,
+    compute_matching_keys,
+)
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 SOURCES_IN_DOUBT_MAX: Final = 256
 """Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds
 a class that is lost by this, and refuses the model."""
 
 
-def with_notes(
+def add_column_annotations(
     core: CoalitionCore,
     classes: tuple[PartitionGroup, ...],
     outputs: Mapping[str, OutputSpec],
@@ -54,7 +59,7 @@ def with_notes(
     Raises:
         Refused: `form_invalid`, if a note names something that is not a class.
     """
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
         return classes
     has_notes = any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
@@ -69,39 +74,49 @@ def with_notes(
         (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
     }
     for asset, entries in states:
-        classed.update(*unpacked(governance, entries).values(), *classes_given(governance, asset).values())
+        classed.update(
+            *unpack_column_classes(governance, entries).values(),
+            *get_policy_column_classes(governance, asset).values(),
+        )
     noted: list[PartitionGroup] = []
     # Parents come before the outputs that are made from them.
     for group in classes:
         output = outputs[group.asset]
         own_copies = [copy for copy in copies if copy.asset == group.asset]
-        forms = with_copied_sources(governance, output.column_notes, own_copies)
-        classed.update(*naming(governance, group.asset).values())
+        forms = add_copy_sources_to_annotations(governance, output.column_notes, own_copies)
+        classed.update(*get_pattern_column_classes(governance, group.asset).values())
         if any(ALL_COLUMNS in form.sources for form in forms):
             names = sorted(
-                {name for name in _names_read(core, governance, group, noted) if keys_of(name) & classed}
+                {
+                    name
+                    for name in _iter_input_column_names(core, governance, group, noted)
+                    if compute_matching_keys(name) & classed
+                }
             )
-            in_doubt = [column_as_written(name) for name in names[:SOURCES_IN_DOUBT_MAX]]
+            in_doubt = [unescape_column_name(name) for name in names[:SOURCES_IN_DOUBT_MAX]]
             forms = [
                 replace(form, sources=[*form.sources, *in_doubt]) if ALL_COLUMNS in form.sources else form
                 for form in forms
             ]
         if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
-            forms = _with_older_rows(core, governance, group, forms)
-        notes = _notes(group.asset, forms, classed, own_copies)
-        classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())
+            forms = _add_classes_from_retained_rows(core, governance, group, forms)
+        notes = _build_column_annotations(group.asset, forms, classed, own_copies)
+        classed.update(
+            (compute_column_key(note.name) for note in notes),
+            *get_listed_column_classes(governance, group.asset).values(),
+        )
         for crossing in group.crossings:
-            classed.update(*unpacked(governance, crossing.state.column_classes).values())
+            classed.update(*unpack_column_classes(governance, crossing.state.column_classes).values())
         noted.append(msgspec.structs.replace(group, column_notes=notes))
-    return with_undeclared(core, noted, outputs, supposed)
+    return add_undeclared_columns(core, noted, outputs, supposed)
 
 
-def copies_counted(core: CoalitionCore, form: StepRequest) -> Sequence[ColumnCopy]:
+def get_applicable_column_copies(core: CoalitionCore, form: StepRequest) -> Sequence[ColumnCopy]:
     """The copies of columns that a coalition takes into account: none before the fifth edition."""
     return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
 
 
-def with_copied_sources(
+def add_copy_sources_to_annotations(
     governance: Governance, forms: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
 ) -> list[ColumnAnnotationSpec]:
     """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
@@ -109,8 +124,8 @@ def with_copied_sources(
     for copy in copies:
         note = next((note for note in notes if note.name == copy.column), ColumnAnnotationSpec(copy.column))
         # No class follows into a column that a policy lists with another class, so the note states the classes.
-        key = column_key(column_spelled(copy.column))
-        is_listed = any(key in keys for keys in listing(governance, copy.asset).values())
+        key = compute_column_key(escape_column_name(copy.column))
+        is_listed = any(key in keys for keys in get_listed_column_classes(governance, copy.asset).values())
         classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
         notes = [other for other in notes if other is not note]
         notes.append(
@@ -119,7 +134,7 @@ def with_copied_sources(
     return notes
 
 
-def _names_read(
+def _iter_input_column_names(
     core: CoalitionCore, governance: Governance, group: PartitionGroup, earlier: Sequence[PartitionGroup]
 ) -> Iterator[str]:
     """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
@@ -132,22 +147,24 @@ def _names_read(
         ):
             yield from version.body.content.columns
             assets.append(version.body.asset)
-        for rule in (rule for asset in assets for rule in governance.rules_for(asset)):
-            yield from (column.name for column in rule.classed() if not column.name.startswith(WILDCARD))
+        for rule in (rule for asset in assets for rule in governance.list_asset_rules(asset)):
+            yield from (
+                column.name for column in rule.list_column_classes() if not column.name.startswith(WILDCARD)
+            )
         for index in set(output.parents) - reached:
             yield from (note.name for note in earlier[index].column_notes)
             reached.add(index)
             waiting.append(earlier[index])
 
 
-def _with_older_rows(
+def _add_classes_from_retained_rows(
     core: CoalitionCore, governance: Governance, group: PartitionGroup, forms: Iterable[ColumnAnnotationSpec]
 ) -> list[ColumnAnnotationSpec]:
     """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
     versions = {item.previous for item in group.items if item.previous is not None}
     if group.items[0].partition:
         # One table has all partitions.
-        versions.update(head.actuation for head in standing_heads(core, group.asset))
+        versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     older = {
         (state.column_classes, version.body.content.columns)
         for version in core.holdings.get_all(versions, MaterializationRecord)
@@ -155,27 +172,33 @@ def _with_older_rows(
     }
     by_name = {form.name: form for form in forms}
     for entries, columns in older:
-        for name, labels in labels_of(governance, entries, columns, of=group.asset).items():
-            form = by_name.get(column_as_written(name)) or ColumnAnnotationSpec(column_as_written(name))
+        for name, labels in get_column_labels(governance, entries, columns, of=group.asset).items():
+            form = by_name.get(unescape_column_name(name)) or ColumnAnnotationSpec(unescape_column_name(name))
             by_name[form.name] = replace(form, classes=[*form.classes, *(label for label, _ in labels)])
     return list(by_name.values())
 
 
-def _notes(
+def _build_column_annotations(
     asset: str, forms: Iterable[ColumnAnnotationSpec], classed: set[bytes], copies: Sequence[ColumnCopy]
 ) -> tuple[ColumnAnnotation, ...]:
     notes: list[ColumnAnnotation] = []
     for form in sorted(forms, key=lambda form: form.name):
-        name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
+        name, classes = escape_column_name(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
         sources = {
-            source for source in map(column_spelled, form.sources) if column_key(source) != column_key(name)
+            source
+            for source in map(escape_column_name, form.sources)
+            if compute_column_key(source) != compute_column_key(name)
         }
-        kept = sorted(source for source in sources if EVERY in classed or keys_of(source) & classed)
+        kept = sorted(
+            source for source in sources if EVERY in classed or compute_matching_keys(source) & classed
+        )
         whole = [copy for copy in copies if copy.is_whole and copy.column == form.name]
         # Names of another coalition do not cross, unless an obligation has named them already.
-        known = (copy for copy in whole if REPLACED in copy.classes or column_spelled(copy.source) in kept)
-        copy_of = sorted({column_spelled(copy.source) for copy in known})
+        known = (
+            copy for copy in whole if REPLACED in copy.classes or escape_column_name(copy.source) in kept
+        )
+        copy_of = sorted({escape_column_name(copy.source) for copy in known})
         if classes or kept or copy_of:
             fields = {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}
             try:

@@ -11,28 +11,28 @@ import contextlib
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import (
-    automation_in,
-    automation_of,
-    last_automation,
-    realm_under,
-    renewed,
-    usual_realm,
+    find_last_automation_credential,
+    find_preview_credential,
+    get_credential_environment,
+    get_default_credential_id,
+    get_default_environment,
+    resolve_renewed_credential,
 )
-from comity.node.derived_state.revocations import state_of
-from comity.node.derived_state.unconfirmed_restore import require_confirmed
-from comity.node.messages.escaping import word
+from comity.node.derived_state.revocations import get_revocation_status
+from comity.node.derived_state.unconfirmed_restore import require_confirmed_credential
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import LaunchTicket, RunReference
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.launch_tickets import tickets_in
+from comity.protocol.decision_inputs.launch_tickets import decode_ticket_records
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PREVIEW: Final = "preview/"
@@ -47,12 +47,16 @@ class StepDefaults:
     credential: bytes | None
 
 
-def defaults_in(core: CoalitionCore, defaults: StepDefaults) -> StepDefaults:
+def get_coalition_defaults(core: CoalitionCore, defaults: StepDefaults) -> StepDefaults:
     """The defaults for one of several coalitions, each of which has its own credential for automation."""
-    return replace(defaults, credential=automation_of(core)) if core.coalitions.are_several else defaults
+    return (
+        replace(defaults, credential=get_default_credential_id(core))
+        if core.coalitions.has_multiple
+        else defaults
+    )
 
 
-def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
+def predict_environment(core: CoalitionCore, credential: str, ticket: str) -> str:
     """The realm in which a step with this credential or ticket will work, unless it does so in a less harmful way.
 
     A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
@@ -61,11 +65,13 @@ def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
         return credential
     named = None
     with contextlib.suppress(RequestRefusedError):
-        named = id_in_form(credential, "credential") if credential else _credential_of_ticket(core, ticket)
+        named = (
+            parse_hex_id(credential, "credential") if credential else _get_ticket_credential_id(core, ticket)
+        )
     if named is None:
-        return usual_realm(core)
-    record = core.coalitions.holder(named, core).holdings.get(named, Credential)
-    return usual_realm(core) if record is None else realm_under(record.body)
+        return get_default_environment(core)
+    record = core.coalitions.find_core_with_record(named, core).holdings.get(named, Credential)
+    return get_default_environment(core) if record is None else get_credential_environment(record.body)
 
 
 def _decode_tickets(text: str) -> list[SignedRecord]:
@@ -73,33 +79,33 @@ def _decode_tickets(text: str) -> list[SignedRecord]:
         data = base64.b64decode(text, validate=True)
         if len(data) > RECORD_BYTES_MAX:
             raise DecodeError("the ticket is too large")
-        return tickets_in(data)
+        return decode_ticket_records(data)
     except (ValueError, DecodeError) as exc:
         raise RequestRefusedError(
             "ticket_unreadable", f"The launch ticket is not a valid record: {exc}", 422
         ) from exc
 
 
-def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
+def _select_ticket(core: CoalitionCore, text: str) -> SignedRecord | None:
     """The ticket for a coalition among those of a run, or else the first."""
     tickets = _decode_tickets(text) if text else []
     return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
 
 
-def _credential_of_ticket(core: CoalitionCore, text: str) -> bytes | None:
-    ticket = _ticket_for(core, text)
+def _get_ticket_credential_id(core: CoalitionCore, text: str) -> bytes | None:
+    ticket = _select_ticket(core, text)
     return ticket.header.authority if ticket is not None else None
 
 
-def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord | None:
+def verify_launch_ticket(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord | None:
     """The launch ticket of a run in one coalition, verified. None if it has only tickets for others of this node.
 
     Raises:
         Refused: `ticket_unreadable`, `ticket_unverified`, `ticket_used`.
     """
-    record = _ticket_for(core, text)
+    record = _select_ticket(core, text)
     if record is None or any(
-        record.header.coalition == other.coalition for other in core.coalitions.beside(core)
+        record.header.coalition == other.coalition for other in core.coalitions.list_other_cores(core)
     ):
         return None
     if record.header.kind != "launch_ticket":
@@ -108,7 +114,7 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
             f"Expected a launch ticket, but got a record of kind {record.header.kind}.",
             422,
         )
-    admission = core.admit([record])
+    admission = core.admit_records([record])
     if admission.rejected or admission.parked:
         reason = (
             str(admission.rejected[0][1])
@@ -118,7 +124,7 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
         raise RequestRefusedError("ticket_unverified", reason, 422)
     verified = core.holdings.get(record.id, LaunchTicket)
     if verified is not None and not verified.body.run:
-        first = core.holdings.launches.first_run(core.identity.member, record.id)
+        first = core.holdings.launches.find_first_run(core.identity.member, record.id)
         if first is not None and first != run.run:
             raise RequestRefusedError(
                 "ticket_used",
@@ -131,7 +137,7 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
     return record
 
 
-def credential_of(
+def resolve_step_credential(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults
 ) -> VerifiedRecord[Credential]:
     """The credential that a step names, that of its ticket, or else the default.
@@ -139,16 +145,16 @@ def credential_of(
     Raises:
         Refused: `credential_missing`, `credential_unknown`, `restore_unconfirmed`.
     """
-    wanted = _credential_of_ticket(core, form.ticket)
+    wanted = _get_ticket_credential_id(core, form.ticket)
     if form.credential:
-        wanted = _credential_named(core, form.credential)
-    wanted = defaults.credential if wanted is None else _counterpart(core, wanted)
-    if wanted is None and (last := last_automation(core)) is not None:
-        home = f" --home {word(core.home.absolute())}" if core.home is not None else ""
+        wanted = _resolve_credential_reference(core, form.credential)
+    wanted = defaults.credential if wanted is None else _find_counterpart_credential(core, wanted)
+    if wanted is None and (last := find_last_automation_credential(core)) is not None:
+        home = f" --home {quote_for_shell(core.home.absolute())}" if core.home is not None else ""
         raise RequestRefusedError(
             "credential_missing",
-            f"The node's automation credential{_in_coalition(core)} expired on"
-            f" {date_of(last.body.not_after)}.",
+            f"The node's automation credential{_format_coalition_suffix(core)} expired on"
+            f" {format_utc_timestamp(last.body.not_after)}.",
             422,
             f"To renew it, run this on the node's machine: comity renew{home}",
         )
@@ -156,9 +162,9 @@ def credential_of(
         raise RequestRefusedError(
             "credential_missing",
             "The step does not specify a credential, and this node has no automation credential"
-            f" for production{_in_coalition(core)}.",
+            f" for production{_format_coalition_suffix(core)}.",
             422,
-            f"Issue one with `comity credential issue{_coalition_option(core)} --kind automation --node-key"
+            f"Issue one with `comity credential issue{_format_coalition_option(core)} --kind automation --node-key"
             " --subject NAME --class CLASS`. A preview run must specify the preview's credential.",
         )
     record = core.holdings.get(wanted, Credential)
@@ -169,78 +175,81 @@ def credential_of(
             422,
             "To see the available credentials, run `comity credential list`.",
         )
-    require_confirmed(core, record.id)
+    require_confirmed_credential(core, record.id)
     return record
 
 
-def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
+def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> bytes:
     """A credential of this coalition for the holder of one of another coalition: the same subject, key and realm.
 
     The credential for automation never takes its place, because it may allow what the holder may not.
     """
-    holder = core.coalitions.holder(credential, core)
+    holder = core.coalitions.find_core_with_record(credential, core)
     named = holder.holdings.get(credential, Credential) if holder is not core else None
     if named is None:
         return credential
     wanted, now = named.body, core.clock.now()
     same = [
         other
-        for other in core.holdings.every(Credential)
+        for other in core.holdings.list_by_type(Credential)
         if (other.member, other.body.subject, other.body.key) == (named.member, wanted.subject, wanted.key)
-        and realm_under(other.body) == realm_under(wanted)
+        and get_credential_environment(other.body) == get_credential_environment(wanted)
         and other.body.not_before <= now < other.body.not_after
-        and not state_of(core, other)
+        and not get_revocation_status(core, other)
     ]
-    if not same or state_of(holder, named):
+    if not same or get_revocation_status(holder, named):
         where = holder if same else core
         raise RequestRefusedError(
             "credential_missing",
-            f"{wanted.subject} has no active credential{_in_coalition(where)}.",
+            f"{wanted.subject} has no active credential{_format_coalition_suffix(where)}.",
             422,
-            f"Issue one for the same subject and key: {_issue_command(where, named)}",
+            f"Issue one for the same subject and key: {_format_issue_command(where, named)}",
         )
     return max(
         same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
     ).id
 
 
-def _issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
+def _format_issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
     """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
-    body, realm = like.body, realm_under(like.body)
+    body, realm = like.body, get_credential_environment(like.body)
     words = [
-        f"comity credential issue{_coalition_option(core)} --subject {word(body.subject)} --kind {body.subject_kind}",
+        (
+            f"comity credential issue{_format_coalition_option(core)} --subject {quote_for_shell(body.subject)}"
+            f" --kind {body.subject_kind}"
+        ),
         "--class CLASS",
-        "--node-key" if body.key == core.identity.author.signer.public else "--public FILE",
+        "--node-key" if body.key == core.identity.author.signer.public_key else "--public FILE",
         "--read PATTERN" if body.subject_kind == "agent" else "--asset PATTERN",
     ]
     if realm != PRODUCTION:
-        words.append(f"--environment {word(realm)}")
+        words.append(f"--environment {quote_for_shell(realm)}")
     if like.header.authority is not None:
         words.append("--under CREDENTIAL --key KEY")
     return " ".join(words)
 
 
-def _in_coalition(core: CoalitionCore) -> str:
-    return f" in {core.name}" if core.coalitions.are_several else ""
+def _format_coalition_suffix(core: CoalitionCore) -> str:
+    return f" in {core.name}" if core.coalitions.has_multiple else ""
 
 
-def _coalition_option(core: CoalitionCore) -> str:
-    return f" --coalition {word(core.name)}" if core.coalitions.are_several else ""
+def _format_coalition_option(core: CoalitionCore) -> str:
+    return f" --coalition {quote_for_shell(core.name)}" if core.coalitions.has_multiple else ""
 
 
-def _credential_named(core: CoalitionCore, text: str) -> bytes:
+def _resolve_credential_reference(core: CoalitionCore, text: str) -> bytes:
     """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
     if not text.startswith(PREVIEW):
-        named = id_in_form(text, "credential")
-        return renewed(core.coalitions.holder(named, core), named)
-    credential = automation_in(core, text)
+        named = parse_hex_id(text, "credential")
+        return resolve_renewed_credential(core.coalitions.find_core_with_record(named, core), named)
+    credential = find_preview_credential(core, text)
     if credential is None:
-        name = word(text.removeprefix(PREVIEW))
+        name = quote_for_shell(text.removeprefix(PREVIEW))
         raise RequestRefusedError(
             "credential_missing",
-            f"This node has no active credential for {text!r:.80}{_in_coalition(core)}.",
+            f"This node has no active credential for {text!r:.80}{_format_coalition_suffix(core)}.",
             422,
             "The preview has ended or was never started. To start it, run: comity preview start"
-            f" {name}{_coalition_option(core)} --class CLASS",
+            f" {name}{_format_coalition_option(core)} --class CLASS",
         )
     return credential

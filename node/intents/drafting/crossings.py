@@ -17,44 +17,67 @@ from typing import Final
 import msgspec
 
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
-from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput, with_obligations
-from comity.attestation.evaluation.recognition import translated
-from comity.attestation.evaluation.unblocking_needs import supposing
-from comity.attestation.state_machines.invalidation import version_findings
-from comity.attestation.state_machines.voucher_signing import VoucherChecker, vouched_state
-from comity.node.access_checks.authorization import unmet_by
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.inherited_classes import (
+    EVERY,
+    ColumnsByLabel,
+    collect_input_column_classes,
+    pack_column_classes,
+    unpack_column_classes,
+)
+from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput, add_obligations_to_state
+from comity.attestation.evaluation.recognition import translate_state
+from comity.attestation.evaluation.unblocking_needs import assume_needs_met
+from comity.attestation.state_machines.invalidation import get_version_findings
+from comity.attestation.state_machines.voucher_signing import VoucherChecker, build_vouched_state
+from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.request import AccessRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, InputSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.voucher_state import carried_from, lets_enter, recognitions_in
-from comity.node.derived_state.assets import governance_in
+from comity.node.core.voucher_state import (
+    allows_transfer_into,
+    get_active_recognitions,
+    list_recognized_source_cores,
+)
+from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.record_limits import suggest_upgrade
-from comity.node.derived_state.sealing import seals
-from comity.node.derived_state.stricter_rules import require_up_to_date
-from comity.node.intents.drafting.column_annotations import copies_counted, with_copied_sources
-from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in
+from comity.node.derived_state.sealing import should_seal_asset
+from comity.node.derived_state.stricter_rules import require_input_meets_current_policy
+from comity.node.intents.drafting.column_annotations import (
+    add_copy_sources_to_annotations,
+    get_applicable_column_copies,
+)
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, get_coalition_defaults
 from comity.node.intents.drafting.deciding_coalitions import InputVersion, StepCoalitionPlan
-from comity.node.intents.drafting.drafts import CoalitionStepRequest, case_of, columns_made, draft
-from comity.node.intents.drafting.filter_lists import require_periods_known
-from comity.node.intents.drafting.purposes import common_purpose
-from comity.node.messages.coded_reasons import cause_form
-from comity.node.messages.escaping import word
+from comity.node.intents.drafting.drafts import (
+    CoalitionStepRequest,
+    build_draft_evaluation_context,
+    collect_output_columns,
+    draft_intent,
+)
+from comity.node.intents.drafting.filter_lists import require_withdrawal_period_support
+from comity.node.intents.drafting.purposes import resolve_common_purpose
+from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.node.messages.escaping import quote_for_shell
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Crossing, MaterializationRecord, VouchedState
-from comity.protocol.bodies.outcome import union
-from comity.protocol.decision_inputs.column_classes import column_key, keys_of
+from comity.protocol.bodies.outcome import merge_reasons
+from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.decision_inputs.value_obligations import PERIOD
-from comity.protocol.decision_inputs.vouchers import Destination, VoucherCandidate, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import (
+    Destination,
+    VoucherCandidate,
+    compute_origin_digest,
+    is_placeholder_owner,
+)
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 ROUNDS_MAX: Final = 16
@@ -76,19 +99,21 @@ class _VersionBatch:
     versions: tuple[bytes, ...] = ()
 
 
-def shares_of(step: StepCoalitionPlan, defaults: StepDefaults) -> dict[CoalitionCore, CoalitionStepRequest]:
+def build_coalition_requests(
+    step: StepCoalitionPlan, defaults: StepDefaults
+) -> dict[CoalitionCore, CoalitionStepRequest]:
     """The share of each coalition that decides on a step.
 
     Raises:
         Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
     """
-    purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
+    purpose, is_known = resolve_common_purpose(step.deciders, step.form.purpose, defaults.purpose)
     values = {field.name: getattr(step.form, field.name) for field in fields(StepRequest)}
     whole = replace(CoalitionStepRequest(**values), purpose=purpose, purpose_known=is_known)
     border = _CrossingPlanner(step, purpose)
     for _ in range(ROUNDS_MAX):
-        shares = {core: border.share(core, whole) for core in step.deciders}
-        if not border.foresee(shares, defaults):
+        shares = {core: border.build_coalition_request(core, whole) for core in step.deciders}
+        if not border.update_predicted_outputs(shares, defaults):
             return shares
     message = f"Data in this step is transferred between coalitions more than {ROUNDS_MAX} times in a row."
     raise RequestRefusedError(
@@ -104,10 +129,12 @@ class _CrossingPlanner:
         self._parents: dict[str, _VersionBatch] = {}
         """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
 
-    def share(self, core: CoalitionCore, whole: CoalitionStepRequest) -> CoalitionStepRequest:
+    def build_coalition_request(
+        self, core: CoalitionCore, whole: CoalitionStepRequest
+    ) -> CoalitionStepRequest:
         outputs = {asset: output for asset, output in self._step.outputs.items() if core in output.deciders}
         read = sorted({name for output in outputs.values() for name in output.inputs})
-        inputs = [entry for name in read for entry in self._recorded_slots(core, name)]
+        inputs = [entry for name in read for entry in self._list_same_coalition_inputs(core, name)]
         forms = [form for output in outputs.values() for form in output.forms]
         crossings: dict[str, tuple[Crossing, ...]] = {}
         crossed: dict[bytes, tuple[VersionSlot, ...]] = {}
@@ -116,21 +143,23 @@ class _CrossingPlanner:
             data = [
                 batch
                 for name in sorted(output.inputs)
-                for batch in self._batches_that_cross(core, name, asset)
+                for batch in self._list_cross_coalition_batches(core, name, asset)
             ]
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
-                _require_agreed(core, asset, self._purpose, data)
-                _require_sealed(core, asset, data)
-                by_origin = {_origin(core, batch): batch for batch in data}
-                copies = (copy for copy in copies_counted(core, whole) if copy.asset == asset)
-                notes = with_copied_sources(governance_in(core), output.forms[0].column_notes, copies)
+                _require_owner_consent(core, asset, self._purpose, data)
+                _require_output_sealed(core, asset, data)
+                by_origin = {_compute_origin_id(core, batch): batch for batch in data}
+                copies = (copy for copy in get_applicable_column_copies(core, whole) if copy.asset == asset)
+                notes = add_copy_sources_to_annotations(
+                    require_governance(core), output.forms[0].column_notes, copies
+                )
                 crossings[asset] = tuple(
                     _build_crossing(core, origin, by_origin[origin], output.forms, notes)
                     for origin in sorted(by_origin)
                 )
                 crossed |= {origin: batch.slots for origin, batch in by_origin.items()}
-                vouchable.update(_vouchable(core, asset, self._purpose, data))
+                vouchable.update(_iter_vouchable_entries(core, asset, self._purpose, data))
         is_whole = len(outputs) == len(self._step.outputs)
         return replace(
             whole,
@@ -142,50 +171,58 @@ class _CrossingPlanner:
             is_whole=is_whole,
         )
 
-    def _recorded_slots(self, core: CoalitionCore, asset: str) -> list[InputSpec]:
+    def _list_same_coalition_inputs(self, core: CoalitionCore, asset: str) -> list[InputSpec]:
         """The slots of an input for which a coalition has to rely on its own records."""
         slots = self._step.inputs[asset]
-        if _is_of_partner(core, asset):
+        if _is_governed_partner_asset(core, asset):
             return [entry for entry, _ in slots]
         # Partitions that were never made are not missing, if others were.
-        is_made = bool(self._step.versions(asset))
+        is_made = bool(self._step.list_input_versions(asset))
         return [
             entry
             for entry, version in slots
             if (core in version.records if version is not None else not (is_made and entry.partition))
         ]
 
-    def _batches_that_cross(self, core: CoalitionCore, asset: str, output: str) -> list[_VersionBatch]:
+    def _list_cross_coalition_batches(
+        self, core: CoalitionCore, asset: str, output: str
+    ) -> list[_VersionBatch]:
         """The versions of an input that cross into a coalition."""
-        if _is_of_partner(core, asset):
+        if _is_governed_partner_asset(core, asset):
             return []
-        versions = [version for version in self._step.versions(asset) if core not in version.records]
+        versions = [
+            version for version in self._step.list_input_versions(asset) if core not in version.records
+        ]
         for version in versions:
-            self._require_sound(version, output)
+            self._require_valid_input(version, output)
         if (core, asset) not in self._inputs:
             alike: dict[bytes, list[_VersionBatch]] = {}
-            recognised = carried_from(core)
-            for data in (_batch_of(version, core, recognised) for version in versions):
+            recognised = list_recognized_source_cores(core)
+            for data in (_build_version_batch(version, core, recognised) for version in versions):
                 classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
                 alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
                     data
                 )
             self._inputs[core, asset] = [
-                batch for group in alike.values() for batch in _join_alike_versions(group)
+                batch for group in alike.values() for batch in _merge_equivalent_batches(group)
             ]
         return self._inputs[core, asset]
 
-    def _require_sound(self, version: InputVersion, output: str) -> None:
+    def _require_valid_input(self, version: InputVersion, output: str) -> None:
         """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
         _, asset, partition, _ = version.slot
         target = self._step.outputs[output]
         for core in version.records.keys() - target.deciders:
-            require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, target.forms))
+            require_input_meets_current_policy(
+                core, asset, partition, self._step.realm, collect_output_columns(core, target.forms)
+            )
             if (core, f"{asset}@{partition}") not in self._checked:
                 self._checked.add((core, f"{asset}@{partition}"))
                 _require_lineage(core, version.records[core])
 
-    def foresee(self, shares: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults) -> bool:
+    def update_predicted_outputs(
+        self, shares: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults
+    ) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
         edges = ((child, parent) for child in outputs.values() for parent in child.parents)
@@ -193,7 +230,9 @@ class _CrossingPlanner:
         by_asset: dict[str, list[_VersionBatch]] = {}
         for core, share in shares.items():
             if any(core in outputs[name].deciders for name in crossing):
-                for asset, data in _foreseen_outputs(core, share, defaults_in(core, defaults)):
+                for asset, data in _predict_output_states(
+                    core, share, get_coalition_defaults(core, defaults)
+                ):
                     by_asset.setdefault(asset, []).append(data)
         before, self._parents = (
             self._parents,
@@ -203,18 +242,20 @@ class _CrossingPlanner:
 
 
 def _require_lineage(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    if (unmet := next(unmet_by(AccessRequest("read", core, [(core, version)])), None)) is not None:
-        hint = unmet.hint or f"For details, run: comity why {word(version.body.asset)}"
-        raise RequestRefusedError(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
+    if (
+        unmet := next(iter_unmet_conditions(AccessRequest("read", core, [(core, version)])), None)
+    ) is not None:
+        hint = unmet.hint or f"For details, run: comity why {quote_for_shell(version.body.asset)}"
+        raise RequestRefusedError(unmet.cause.code, unmet.cause.describe(), unmet.status, hint)
 
 
-def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
+def _is_governed_partner_asset(core: CoalitionCore, asset: str) -> bool:
     """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
-    is_others = core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
-    return is_others and governance_in(core).governs(asset)
+    is_others = core.holdings.epoch.find_asset_writer(asset) not in (None, core.identity.member)
+    return is_others and require_governance(core).is_governed(asset)
 
 
-def _join_alike_versions(alike: list[_VersionBatch]) -> Iterator[_VersionBatch]:
+def _merge_equivalent_batches(alike: list[_VersionBatch]) -> Iterator[_VersionBatch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
     most = VOUCHED_MAX if alike[0].vouched else len(alike)
     alike = sorted(alike, key=lambda batch: batch.slots)
@@ -223,24 +264,26 @@ def _join_alike_versions(alike: list[_VersionBatch]) -> Iterator[_VersionBatch]:
         yield replace(portion[0], slots=tuple(batch.slots[0] for batch in portion), versions=versions)
 
 
-def _batch_of(
+def _build_version_batch(
     version: InputVersion, into: CoalitionCore, recognised: Sequence[CoalitionCore]
 ) -> _VersionBatch:
     """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
     batches: list[_VersionBatch] = []
     lower, vouched = next((core for core in recognised if core in version.records), None), None
-    for core, state in version.states().items():
+    for core, state in version.get_governance_states().items():
         record = version.records[core]
-        relied, _ = lineage_of((record.id,), core.holdings.get)
-        is_contested = bool(core.holdings.adverse_about({record.id}))
-        spoken = version_findings(core.holdings, record, core.clock.now()) if is_contested else None
-        governance, source = governance_in(core), VerifiedInput(record, state)
-        classed = inherited(governance, [source], relied)
-        data = _VersionBatch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
+        relied, _ = collect_lineage((record.id,), core.holdings.get)
+        is_contested = bool(core.holdings.list_adverse_records({record.id}))
+        spoken = get_version_findings(core.holdings, record, core.clock.now()) if is_contested else None
+        governance, source = require_governance(core), VerifiedInput(record, state)
+        classed = collect_input_column_classes(governance, [source], relied)
+        data = _VersionBatch(
+            (version.slot,), state, _group_column_keys_by_class(classed), spoken is not None and spoken.marked
+        )
         if core is lower:
-            vouched = VouchedState(core.coalition, vouched_state(core.holdings, governance, source))
+            vouched = VouchedState(core.coalition, build_vouched_state(core.holdings, governance, source))
             # Its columns cross as they are stated, in `_build_crossing`. Its owners have to agree by their own names.
-            named = _translated(into, vouched).data_classes
+            named = _translate_vouched_state(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
         batches.append(data)
     data = replace(
@@ -248,43 +291,52 @@ def _batch_of(
         vouched=vouched,
         versions=(version.records[lower].id,) if lower else (),
     )
-    owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
+    owners = {
+        *version.map_owners_to_coalitions(),
+        *({next(iter(version.records)).identity.member} & set(data.state.owners)),
+    }
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
 
 
-def _translated(core: CoalitionCore, vouched: VouchedState) -> GovernanceState:
-    return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
+def _translate_vouched_state(core: CoalitionCore, vouched: VouchedState) -> GovernanceState:
+    return translate_state(
+        vouched.state, get_active_recognitions(core)[vouched.coalition], core.holdings.epoch.members
+    )
 
 
-def _voucher_checker(core: CoalitionCore) -> VoucherChecker:
-    return VoucherChecker(core.holdings, governance_in(core), core.identity.member, core.clock.now())
+def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
+    return VoucherChecker(core.holdings, require_governance(core), core.identity.member, core.clock.now())
 
 
-def _vouchable(
+def _iter_vouchable_entries(
     core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
 ) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
-        for lower in core.coalitions.beside(core):
+        for lower in core.coalitions.list_other_cores(core):
             if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
                 crossing = VoucherCandidate(batch.versions, batch.vouched.state, asset, purpose)
-                if (objection := _voucher_checker(lower).objection(crossing, core.coalition)) is None:
-                    yield crossing.entry(core.coalition)
+                if (
+                    objection := _create_voucher_checker(lower).find_objection(crossing, core.coalition)
+                ) is None:
+                    yield crossing.compute_entry_digest(core.coalition)
                 else:
-                    core.carried.lacks(crossing.entry(core.coalition), objection.cause)
+                    core.carried.set_missing_reason(
+                        crossing.compute_entry_digest(core.coalition), objection.cause
+                    )
 
 
-def _foreseen_outputs(
+def _predict_output_states(
     core: CoalitionCore, share: CoalitionStepRequest, defaults: StepDefaults
 ) -> Iterable[tuple[str, _VersionBatch]]:
     """The outputs of a share as they will be if they get the approvals that they need."""
-    case = case_of(core, draft(core, share, defaults))
-    judgement = judge(case)
+    case = build_draft_evaluation_context(core, draft_intent(core, share, defaults))
+    judgement = evaluate_vote_request(case)
     if not isinstance(judgement, EvaluationFault) and any(
         judged.outcome.needs for judged in judgement.classes
     ):
-        needs = union(*(judged.outcome.needs for judged in judgement.classes))
-        judgement = judge(replace(case, granted=supposing(needs)))
+        needs = merge_reasons(*(judged.outcome.needs for judged in judgement.classes))
+        judgement = evaluate_vote_request(replace(case, granted=assume_needs_met(needs)))
     if isinstance(judgement, EvaluationFault):
         raise RequestRefusedError(
             "crossing_not_possible",
@@ -293,17 +345,19 @@ def _foreseen_outputs(
         )
     for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
         # The weight changes with time, and an equal step has to find its intent again.
-        state = msgspec.structs.replace(with_obligations(judged.state, judged.outcome.obligations), weight=0)
-        classed = inherited(
+        state = msgspec.structs.replace(
+            add_obligations_to_state(judged.state, judged.outcome.obligations), weight=0
+        )
+        classed = collect_input_column_classes(
             case.governance, [ParentOutput(group.asset, judged.outcome, state, marked=False)], {}
         )
         slots = tuple(
             (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
         )
-        yield group.asset, _VersionBatch(slots, state, _by_class(classed))
+        yield group.asset, _VersionBatch(slots, state, _group_column_keys_by_class(classed))
 
 
-def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
+def _group_column_keys_by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     """The keys of the columns of each class, without the assets in which the classes were given."""
     by_class: dict[str, frozenset[bytes]] = {}
     for (name, _), keys in classed.items():
@@ -321,7 +375,7 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
         purpose=states[0].purpose,
         weight=min(state.weight for state in states),
         data_classes=tuple(sorted({name for state in states for name in state.data_classes})),
-        restrictions=union(*(state.restrictions for state in states)),
+        restrictions=merge_reasons(*(state.restrictions for state in states)),
     )
     if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
         message = (
@@ -335,10 +389,10 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
     return _VersionBatch(slots, state, columns, any(part.marked for part in parts))
 
 
-def _origin(core: CoalitionCore, data: _VersionBatch) -> bytes:
+def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
     """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
     if data.vouched is not None:
-        return origin_of(core.coalition, data.versions)
+        return compute_origin_digest(core.coalition, data.versions)
     return hmac.digest(
         core.identity.author.salt_key, encode(["crossing", core.coalition, data.slots]), "sha256"
     )
@@ -352,31 +406,39 @@ def _build_crossing(
     notes: Sequence[ColumnAnnotationSpec],
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
-    governance, declared = governance_in(core), columns_made(core, forms)
+    governance, declared = require_governance(core), collect_output_columns(core, forms)
     classed: ColumnsByLabel = defaultdict(set)
     state, vouched_keys = data.state, dict[str, frozenset[bytes]]()
     if data.vouched is not None:
-        here = _translated(core, data.vouched)
+        here = _translate_vouched_state(core, data.vouched)
         owners = set(state.owners).difference(data.vouched.state.owners).union(here.owners)
         state = msgspec.structs.replace(state, owners=tuple(sorted(owners)))
-        vouched_keys = _by_class(unpacked(governance, here.column_classes))
+        vouched_keys = _group_column_keys_by_class(unpack_column_classes(governance, here.column_classes))
     for name in data.columns.keys() | vouched_keys.keys():
         keys = data.columns.get(name, frozenset[bytes]()).union(vouched_keys.get(name, ()))
-        classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
+        classed[name, ""] = (
+            set(keys) if declared is None else {EVERY, *map(compute_column_key, declared)} & keys
+        )
         classed[name, ""].update(vouched_keys.get(name, ()))
         for note in notes:
-            read = {key for source in note.sources for key in keys_of(column_spelled(source))}
+            read = {
+                key for source in note.sources for key in compute_matching_keys(escape_column_name(source))
+            }
             if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
-                classed[name, ""].add(column_key(column_spelled(note.name)))
-    state = msgspec.structs.replace(state, column_classes=packed(governance, classed))
-    if not core.is_alone:
+                classed[name, ""].add(compute_column_key(escape_column_name(note.name)))
+    state = msgspec.structs.replace(state, column_classes=pack_column_classes(governance, classed))
+    if not core.is_sole_member:
         state = msgspec.structs.replace(state, weight=0)
     asset = data.slots[0][1]
-    is_named = governance.governs(asset) and core.holdings.epoch.writer_of(asset) == core.identity.member
+    is_named = (
+        governance.is_governed(asset) and core.holdings.epoch.find_asset_writer(asset) == core.identity.member
+    )
     return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
 
 
-def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]) -> None:
+def _require_owner_consent(
+    core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
+) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
     if core.holdings.edition < Edition.THIRD:
         raise RequestRefusedError(
@@ -387,14 +449,14 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
             suggest_upgrade(core.name),
         )
     if any(PERIOD in term.parameters for batch in data for term in batch.state.restrictions):
-        require_periods_known(core)
+        require_withdrawal_period_support(core)
     outside = {owner for batch in data for owner in batch.state.owners} - core.holdings.epoch.members.keys()
     lacking: list[str] = []
-    if not core.is_alone:
+    if not core.is_sole_member:
         for owner in sorted(outside):
-            if stands_for(owner):
-                _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
-            elif not lets_enter(core, owner, asset, purpose):
+            if is_placeholder_owner(owner):
+                _require_vouched_consent(core, owner, Destination(core.coalition, asset, purpose), data)
+            elif not allows_transfer_into(core, owner, asset, purpose):
                 lacking.append(owner)
     if lacking:
         owner, *others = lacking
@@ -408,17 +470,19 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
             + (f" Consent is also missing from {', '.join(others)}." if others else ""),
             409,
             f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
-            f" {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+            f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(seats, 'NAME'))}",
         )
 
 
-def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
+def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
-    below = {lower.coalition: lower for lower in carried_from(core)}
+    below = {lower.coalition: lower for lower in list_recognized_source_cores(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         lower = below[vouched.coalition]
-        inherited_from = None if governance_in(core).governs(asset) else batch.state
-        if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
+        inherited_from = None if require_governance(core).is_governed(asset) else batch.state
+        if should_seal_asset(lower, batch.slots[0][1], vouched.state) and not should_seal_asset(
+            core, asset, inherited_from
+        ):
             raise RequestRefusedError(
                 "crossing_not_possible",
                 f"{asset} is derived from data that is sealed in {lower.name}, but the policy of {core.name}"
@@ -428,26 +492,29 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatc
             )
 
 
-def _require_agreed_below(
+def _require_vouched_consent(
     core: CoalitionCore, owner: str, to: Destination, data: Sequence[_VersionBatch]
 ) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
     for batch in data:
-        if owner not in batch.state.owners or stands_for(owner, core.coalition):
+        if owner not in batch.state.owners or is_placeholder_owner(owner, core.coalition):
             continue
         held: dict[CoalitionCore, list[bytes]] = {}
-        versions = [version for slot in batch.slots for version in core.coalitions.versions_in(slot)]
+        versions = [
+            version for slot in batch.slots for version in core.coalitions.find_versions_in_slot(slot)
+        ]
         for holder, record in versions:
             held.setdefault(holder, []).append(record.id)
-        asked = [(_voucher_checker(holder), tuple(ids)) for holder, ids in held.items()]
-        if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
+        asked = [(_create_voucher_checker(holder), tuple(ids)) for holder, ids in held.items()]
+        if all(examiner.list_nonconsenting_owners(ids, [owner], to) for examiner, ids in asked):
             # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
             for version in versions:
                 _require_lineage(*version)
-            lacks = (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)
+            lacks = (examiner.find_missing_voucher(ids, owner) for examiner, ids in asked)
             if lack := next(filter(None, lacks), None):
                 text = (
-                    f"{to.asset} requires valid vouchers for its inputs: {cause_form(lack.cause).in_words()}"
+                    f"{to.asset} requires valid vouchers for its inputs:"
+                    f" {convert_cause_to_reason(lack.cause).describe()}"
                 )
                 raise RequestRefusedError(
                     "crossing_not_agreed", text, 409, f"For details, run: comity cause {lack.cause.code}"
@@ -461,10 +528,10 @@ def _require_agreed_below(
                 f"{to.asset} is derived from data from the recognized coalition {owner}, but no active"
                 f" voucher confirms that the data's owners consent to transferring it to {core.name}.",
                 409,
-                (copy_first if any(core in carried_from(holder) for holder in held) else "")
+                (copy_first if any(core in list_recognized_source_cores(holder) for holder in held) else "")
                 + (
                     "The owners must run this command in their coalition, and you must run it in the"
                     " coalition that recognizes theirs: comity transition publish --type cross --to"
-                    f" {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME"
+                    f" {core.coalition.hex()} --asset {quote_for_shell(to.asset)} --coalition NAME"
                 ),
             )

@@ -13,20 +13,20 @@ from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
 from comity.attestation.evaluation.owners import was_member
-from comity.attestation.state_machines.releases import has_left_for, release_needs
+from comity.attestation.state_machines.releases import find_release_needs, was_exported_to
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
-from comity.node.core.coalitions import certificate_end
+from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
-from comity.node.core.heads import newest_heads
-from comity.node.derived_state.assets import ADOPTION, asset_id, governance_in
-from comity.node.intents.drafting.drafts import assets_made, require_open
+from comity.node.core.heads import find_latest_heads
+from comity.node.derived_state.assets import ADOPTION, require_governance, resolve_asset_id
+from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.decision_inputs.vouchers import stands_for
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
@@ -41,56 +41,60 @@ class InputVersion:
         record = next(iter(self.records.values()))
         return record.member, record.body.asset, record.body.partition, record.body.generation
 
-    def states(self) -> dict[CoalitionCore, GovernanceState]:
+    def get_governance_states(self) -> dict[CoalitionCore, GovernanceState]:
         return {core: twin.header.governance for core, twin in self.records.items() if twin.header.governance}
 
-    def seats(self) -> dict[str, list[CoalitionCore]]:
+    def map_owners_to_coalitions(self) -> dict[str, list[CoalitionCore]]:
         """The other owners, each with the coalitions in which it is heard.
 
         An owner is heard where it is a member, and only the records there say whether it has released its say. If it
         is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
         """
-        states, heard_in = self.states(), dict[str, list[CoalitionCore]]()
+        states, heard_in = self.get_governance_states(), dict[str, list[CoalitionCore]]()
         for owner in sorted(
-            {owner for core, state in states.items() for owner in _other_owners(core, state)}
+            {owner for core, state in states.items() for owner in _iter_other_owners(core, state)}
         ):
             member_in = [core for core in states if was_member(core.holdings.chain, owner)]
-            if not member_in and any(stands_for(owner, core.coalition) for core in states):
+            if not member_in and any(is_placeholder_owner(owner, core.coalition) for core in states):
                 # The record in that coalition names the owners themselves.
                 continue
-            if not member_in and _is_behind_stand_in(owner, states):
+            if not member_in and _is_represented_by_placeholder(owner, states):
                 continue
             if not member_in:
-                heard_in[owner] = [core for core in states if not core.is_alone]
+                heard_in[owner] = [core for core in states if not core.is_sole_member]
             elif owning := [core for core in member_in if owner in states[core].owners]:
-                heard_in[owner] = [_successor(core, owner) for core in owning]
+                heard_in[owner] = [_follow_successors(core, owner) for core in owning]
         return heard_in
 
 
-def _is_behind_stand_in(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
+def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
     """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
-    shared = {name for core, state in states.items() if not core.is_alone for name in state.owners}
+    shared = {name for core, state in states.items() if not core.is_sole_member for name in state.owners}
     regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
     return owner not in shared and any(
-        stands_for(name, core.coalition) for core in regions for name in shared
+        is_placeholder_owner(name, core.coalition) for core in regions for name in shared
     )
 
 
-def _other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
+def _iter_other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
     return (owner for owner in state.owners if owner != core.identity.member)
 
 
-def _successor(core: CoalitionCore, owner: str) -> CoalitionCore:
+def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
     """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
-    later = core.coalitions.successor_of(core)
-    return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
+    later = core.coalitions.find_successor(core)
+    return (
+        _follow_successors(later, owner)
+        if later is not None and owner in later.holdings.epoch.members
+        else core
+    )
 
 
-def newest_version(
+def find_latest_input_version(
     cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str
 ) -> InputVersion | None:
     """The records that `newest_heads` names; None if no coalition has one."""
-    heads = newest_heads(cores, asset, partition, realm).items()
+    heads = find_latest_heads(cores, asset, partition, realm).items()
     records = {
         core: twin for core, i in heads if (twin := core.holdings.get(i, MaterializationRecord)) is not None
     }
@@ -128,11 +132,13 @@ class StepCoalitionPlan:
     outputs: dict[str, RequestedOutput]
     deciders: list[CoalitionCore]
 
-    def versions(self, asset: str) -> list[InputVersion]:
+    def list_input_versions(self, asset: str) -> list[InputVersion]:
         return [version for _, version in self.inputs[asset] if version is not None]
 
 
-def divided(cores: Sequence[CoalitionCore], form: StepRequest, realm: str) -> StepCoalitionPlan:
+def split_step_by_coalition(
+    cores: Sequence[CoalitionCore], form: StepRequest, realm: str
+) -> StepCoalitionPlan:
     """Divide a step among coalitions.
 
     Raises:
@@ -140,45 +146,59 @@ def divided(cores: Sequence[CoalitionCore], form: StepRequest, realm: str) -> St
             `owner_departed`; `intent_unwritable`: assets are made from each other.
     """
     first = cores[0]
-    require_open(first, form)
+    require_coalitions_available(first, form)
     if (form.orchestrator, form.step) == ADOPTION:
-        form = _with_earlier_versions(cores, form, realm)
+        form = _add_replaced_versions_as_inputs(cores, form, realm)
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
     for entry in form.inputs:
-        asset = asset_id(first, entry.asset)
-        inputs.setdefault(asset, []).append((entry, newest_version(cores, asset, entry.partition, realm)))
-    step = StepCoalitionPlan(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
-    present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
-    covering = {asset: _covering_coalitions(cores, asset, output) for asset, output in step.outputs.items()}
+        asset = resolve_asset_id(first, entry.asset)
+        inputs.setdefault(asset, []).append(
+            (entry, find_latest_input_version(cores, asset, entry.partition, realm))
+        )
+    step = StepCoalitionPlan(form, realm, inputs, _plan_outputs(first, form, frozenset(inputs)), [])
+    present = [core for core in cores if first.coalitions.get_membership_status(core) == "member"] or list(
+        cores
+    )
+    covering = {
+        asset: _find_governing_coalitions(cores, asset, output) for asset, output in step.outputs.items()
+    }
     covered = set[CoalitionCore]().union(*covering.values())
     if covered.isdisjoint(present):
-        _require_present(covered, present, "governs this step")
+        _require_still_member(covered, present, "governs this step")
         return step
-    _require_not_dismissed(covered)
-    above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
-    heard_for = {asset: _owners_coalitions(step.versions(asset), above) for asset in inputs}
+    _require_not_removed(covered)
+    above = [core for core in present if all(map(require_governance(core).is_governed, step.outputs))]
+    heard_for = {asset: _find_owner_coalitions(step.list_input_versions(asset), above) for asset in inputs}
     heard: dict[str, set[CoalitionCore]] = {}
     deciders: dict[str, set[CoalitionCore]] = {}
     for asset, output in step.outputs.items():
         before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
         heard[asset] = set[CoalitionCore]().union(*before)
-        _require_present(heard[asset], present, f"has members that own data upstream of {asset}")
+        _require_still_member(heard[asset], present, f"has members that own data upstream of {asset}")
         deciders[asset] = heard[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
-    otherwise = [core for core in present if core.is_alone] + [core for core in present if core in covered]
+    otherwise = [core for core in present if core.is_sole_member] + [
+        core for core in present if core in covered
+    ]
     outputs = {
         asset: replace(output, deciders=frozenset(deciders[asset] or otherwise[:1]))
         for asset, output in step.outputs.items()
     }
     deciding = [core for core in present if any(core in output.deciders for output in outputs.values())]
-    _require_certified(deciding)
-    return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_alone))
+    _require_unexpired_certificates(deciding)
+    return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_sole_member))
 
 
-def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepRequest, realm: str) -> StepRequest:
+def _add_replaced_versions_as_inputs(
+    cores: Sequence[CoalitionCore], form: StepRequest, realm: str
+) -> StepRequest:
     """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
-    slots = ((output, asset_id(cores[0], output.asset)) for output in form.outputs)
-    known = [out for out, asset in slots if newest_version(cores, asset, out.partition, realm) is not None]
+    slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in form.outputs)
+    known = [
+        out
+        for out, asset in slots
+        if find_latest_input_version(cores, asset, out.partition, realm) is not None
+    ]
     return replace(
         form,
         inputs=[InputSpec(output.asset, output.partition) for output in known],
@@ -186,15 +206,17 @@ def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepRequest, re
     )
 
 
-def _outputs(core: CoalitionCore, form: StepRequest, inputs: frozenset[str]) -> dict[str, RequestedOutput]:
+def _plan_outputs(
+    core: CoalitionCore, form: StepRequest, inputs: frozenset[str]
+) -> dict[str, RequestedOutput]:
     forms: dict[str, list[OutputSpec]] = {}
-    ids = assets_made(core, form)
+    ids = resolve_output_asset_ids(core, form)
     for output in form.outputs:
         forms.setdefault(ids[output.asset], []).append(output)
     outputs: dict[str, RequestedOutput] = {}
     for asset, listed in forms.items():
         names = next((output.reads for output in listed if output.reads is not None), None)
-        read = frozenset(asset_id(core, name) for name in names or ())
+        read = frozenset(resolve_asset_id(core, name) for name in names or ())
         outputs[asset] = RequestedOutput(
             listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
         )
@@ -207,19 +229,19 @@ def _outputs(core: CoalitionCore, form: StepRequest, inputs: frozenset[str]) -> 
         ) from exc
 
 
-def _covering_coalitions(
+def _find_governing_coalitions(
     cores: Iterable[CoalitionCore], asset: str, output: RequestedOutput
 ) -> set[CoalitionCore]:
     """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
     return {
         core
         for core in cores
-        if any(map(governance_in(core).governs, (asset, *output.inputs, *output.parents)))
-        or core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
+        if any(map(require_governance(core).is_governed, (asset, *output.inputs, *output.parents)))
+        or core.holdings.epoch.find_asset_writer(asset) not in (None, core.identity.member)
     }
 
 
-def _owners_coalitions(
+def _find_owner_coalitions(
     versions: Iterable[InputVersion], above: Sequence[CoalitionCore]
 ) -> set[CoalitionCore]:
     """The coalitions in which the other owners of some versions are heard.
@@ -232,12 +254,12 @@ def _owners_coalitions(
     for version in versions:
         left = {
             region
-            for core, state in version.states().items()
+            for core, state in version.get_governance_states().items()
             for region in (version.records if state.vouched and core in above else ())
-            if any(stands_for(owner, region.coalition) for owner in state.owners)
-            and _is_released(version, region, core)
+            if any(is_placeholder_owner(owner, region.coalition) for owner in state.owners)
+            and _is_released_to_alliance(version, region, core)
         }
-        for owner, seats in version.seats().items():
+        for owner, seats in version.map_owners_to_coalitions().items():
             if not seats:
                 text = (
                     f"{owner} owns data in {version.slot[1]}, but this node no longer shares a coalition"
@@ -250,34 +272,37 @@ def _owners_coalitions(
     return heard
 
 
-def _is_released(version: InputVersion, region: CoalitionCore, above: CoalitionCore) -> bool:
+def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, above: CoalitionCore) -> bool:
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
-    record, governance, now = version.records[region], governance_in(region), region.clock.now()
+    record, governance, now = version.records[region], require_governance(region), region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.bundles) or all(
-        has_left_for(above.holdings, version.records[above], member)
+        was_exported_to(above.holdings, version.records[above], member)
         # A version that was approved by itself can still be declined or outdated.
         or not (
-            (lacks := release_needs(region.holdings, governance, record, member, now)) or lacks.each_version
+            (lacks := find_release_needs(region.holdings, governance, record, member, now))
+            or lacks.each_version
         )
         for member in above.holdings.epoch.members.keys() - {above.identity.member}
     )
 
 
-def _require_certified(cores: Iterable[CoalitionCore]) -> None:
+def _require_unexpired_certificates(cores: Iterable[CoalitionCore]) -> None:
     """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
     for core in cores:
-        if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
+        if (ends := get_certificate_expiry(core)) is not None and ends <= core.clock.now():
             message = (
                 f"The coalition {core.name} governs this step but is unavailable, because this node's"
                 " certificate for it expired"
             )
-            raise RequestRefusedError(OUT, f"{message} on {date_of(ends)}.", 503, "Run `comity renew`.")
+            raise RequestRefusedError(
+                OUT, f"{message} on {format_utc_timestamp(ends)}.", 503, "Run `comity renew`."
+            )
 
 
-def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
+def _require_not_removed(covering: Iterable[CoalitionCore]) -> None:
     """Other members must not be able to take their rules off a step without anybody here noticing it."""
     for core in covering:
-        if core.coalitions.has_dismissed(core):
+        if core.coalitions.has_unconfirmed_dismissal(core):
             message = (
                 f"This step is governed by the coalition {core.name}, which has removed your organization."
             )
@@ -287,7 +312,9 @@ def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
             )
 
 
-def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:
+def _require_still_member(
+    needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str
+) -> None:
     gone = sorted(core.name for core in needed if core not in present)
     if gone:
         raise RequestRefusedError(

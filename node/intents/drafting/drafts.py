@@ -16,29 +16,36 @@ from typing import Final, TypeAlias
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.verification import verify
+from comity.attestation.authority.verification import verify_record
 from comity.attestation.evaluation.evaluation_context import EvaluationContext
-from comity.attestation.state_machines.evaluation_context import build_case
-from comity.attestation.state_machines.stricter_policies import columns_listed
-from comity.attestation.state_machines.vote_request_records import gather
-from comity.node.client.launch_schemas import continues
-from comity.node.client.problems import RequestRefusedError, first_of, id_in_form
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
+from comity.attestation.state_machines.stricter_policies import get_policy_columns
+from comity.attestation.state_machines.vote_request_records import gather_supporting_records
+from comity.node.client.launch_schemas import is_continuation
+from comity.node.client.problems import RequestRefusedError, format_truncated_list, parse_hex_id
 from comity.node.client.step_schemas import OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.core.heads import generations_made, replaced, standing_heads
-from comity.node.derived_state.assets import asset_id, governance_in
-from comity.node.derived_state.automation_credentials import realm_under
-from comity.node.derived_state.evidence import sources_named
-from comity.node.derived_state.exports import list_of
-from comity.node.derived_state.record_limits import require_bounds
-from comity.node.derived_state.stricter_rules import columns_outdated, require_up_to_date
-from comity.node.intents.drafting.attestations import attestation
-from comity.node.intents.drafting.column_annotations import copies_counted, with_notes
-from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, credential_of, ticket_of
-from comity.node.intents.drafting.input_hints import input_hint
-from comity.node.intents.drafting.purposes import purpose_of, require_purpose
-from comity.node.messages.validation_errors import misfit
+from comity.node.core.crossings import list_linked_intents
+from comity.node.core.heads import get_highest_generations, get_previous_versions, list_effective_heads
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.automation_credentials import get_credential_environment
+from comity.node.derived_state.evidence import collect_source_digests
+from comity.node.derived_state.exports import get_column_allowlist
+from comity.node.derived_state.record_limits import require_within_limits
+from comity.node.derived_state.stricter_rules import find_outdated_columns, require_input_meets_current_policy
+from comity.node.intents.drafting.attestations import sign_attestation
+from comity.node.intents.drafting.column_annotations import (
+    add_column_annotations,
+    get_applicable_column_copies,
+)
+from comity.node.intents.drafting.credentials_and_tickets import (
+    StepDefaults,
+    resolve_step_credential,
+    verify_launch_ticket,
+)
+from comity.node.intents.drafting.input_hints import format_missing_input_hint
+from comity.node.intents.drafting.purposes import resolve_purpose, validate_purpose
+from comity.node.messages.validation_errors import describe_validation_error
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import (
     CodeReference,
@@ -51,13 +58,13 @@ from comity.protocol.bodies.execution import (
     RunReference,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.execution_modes import ExecutionMode, realm_of
+from comity.protocol.decision_inputs.execution_modes import ExecutionMode, get_mode_environment
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 ATTEMPTS_MAX: Final = 100
 """Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt
@@ -106,9 +113,11 @@ class IntentDraft:
     vouchable: frozenset[bytes] = frozenset()
 
 
-def assets_made(core: CoalitionCore, form: StepRequest) -> dict[str, str]:
+def resolve_output_asset_ids(core: CoalitionCore, form: StepRequest) -> dict[str, str]:
     """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
-    return {name: asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)}
+    return {
+        name: resolve_asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)
+    }
 
 
 def is_governed(core: CoalitionCore, form: StepRequest) -> bool:
@@ -119,29 +128,38 @@ def is_governed(core: CoalitionCore, form: StepRequest) -> bool:
     Raises:
         Refused: `governance_missing`, also if a coalition that is out has a say on the step.
     """
-    governance = governance_in(core)
+    governance = require_governance(core)
     if isinstance(form, CoalitionStepRequest):
         return True
-    require_open(core, form)
-    outputs = assets_made(core, form).values()
-    if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in outputs):
+    require_coalitions_available(core, form)
+    outputs = resolve_output_asset_ids(core, form).values()
+    if any(
+        core.holdings.epoch.find_asset_writer(name) not in (None, core.identity.member) for name in outputs
+    ):
         return True
-    return any(map(governance.governs, [*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)]))
+    return any(
+        map(
+            governance.is_governed,
+            [*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)],
+        )
+    )
 
 
-def require_open(core: CoalitionCore, form: StepRequest) -> None:
+def require_coalitions_available(core: CoalitionCore, form: StepRequest) -> None:
     """Check that no coalition which is out has a say on a step, unless all that it makes is in audit mode.
 
     Raises:
         Refused: `governance_missing`.
     """
     if core.coalitions.out:
-        outputs = assets_made(core, form).values()
+        outputs = resolve_output_asset_ids(core, form).values()
         if not outputs or not all(map(core.read_audit_mode().covers, outputs)):
-            core.coalitions.require_open([*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)])
+            core.coalitions.require_coalitions_available(
+                [*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)]
+            )
 
 
-def is_observed(core: CoalitionCore, form: StepRequest) -> bool:
+def is_covered_by_audit_mode(core: CoalitionCore, form: StepRequest) -> bool:
     """Whether a step runs as before, and the node only records how it would have decided on the step.
 
     Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
@@ -149,16 +167,16 @@ def is_observed(core: CoalitionCore, form: StepRequest) -> bool:
     observed = core.read_audit_mode()
     if not observed.patterns or isinstance(form, CoalitionStepRequest):
         return False
-    outputs = assets_made(core, form).values()
+    outputs = resolve_output_asset_ids(core, form).values()
     if outputs and all(map(observed.covers, outputs)):
         return True
-    governance = core.holdings.governance()
-    concerned = {*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)}
-    named = [name for name in concerned if governance is None or governance.governs(name)]
+    governance = core.holdings.get_governance()
+    concerned = {*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)}
+    named = [name for name in concerned if governance is None or governance.is_governed(name)]
     return bool(named) and all(map(observed.covers, named))
 
 
-def versions_read(
+def resolve_input_versions(
     core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
     """The newest promoted actuations of `slots` (asset, partition) that a realm can see, and the missing slots.
@@ -171,51 +189,51 @@ def versions_read(
     Args:
         kept: the columns that the step makes, as in `columns_made`.
     """
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     by_asset: dict[str, set[bytes]] = {}
     missing: list[tuple[str, str]] = []
     outdated: list[tuple[str, str]] = []
     for name, partition in slots:
-        asset = asset_id(core, name)
-        heads = standing_heads(core, asset, partition, realm)
-        if heads and columns_outdated(core, heads[0].actuation, kept):
+        asset = resolve_asset_id(core, name)
+        heads = list_effective_heads(core, asset, partition, realm)
+        if heads and find_outdated_columns(core, heads[0].actuation, kept):
             outdated.append((asset, partition))
         elif heads:
             by_asset.setdefault(asset, set()).add(heads[0].actuation)
-        elif governance is None or governance.governs(asset):
+        elif governance is None or governance.is_governed(asset):
             missing.append((asset, partition))
     missing = [(asset, partition) for asset, partition in missing if not partition or asset not in by_asset]
     return set[bytes]().union(*by_asset.values()), outdated + missing
 
 
-def missing_inputs(
+def find_missing_inputs(
     core: CoalitionCore,
     slots: Iterable[tuple[str, str]],
     realm: str = PRODUCTION,
     kept: frozenset[str] | None = None,
 ) -> list[tuple[str, str]]:
     """The missing slots, as in `versions_read`."""
-    return versions_read(core, slots, realm, kept)[1]
+    return resolve_input_versions(core, slots, realm, kept)[1]
 
 
-def columns_made(core: CoalitionCore, outputs: Iterable[OutputSpec]) -> frozenset[str] | None:
+def collect_output_columns(core: CoalitionCore, outputs: Iterable[OutputSpec]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
-    listed = [_declared_columns(core, alike[0]) for alike in _group_alike_outputs(outputs)]
+    listed = [_get_declared_columns(core, alike[0]) for alike in _group_equivalent_outputs(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
 
 
-def _group_alike_outputs(outputs: Iterable[OutputSpec]) -> Iterator[list[OutputSpec]]:
+def _group_equivalent_outputs(outputs: Iterable[OutputSpec]) -> Iterator[list[OutputSpec]]:
     """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
     declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
     return (list(alike) for _, alike in groupby(outputs, declarations))
 
 
-def run_of(form: StepRequest) -> str:
+def get_original_run_id(form: StepRequest) -> str:
     """The run that a step belongs to: the run that its own one continues, or else its own."""
     return form.continues or form.run
 
 
-def draft(
+def draft_intent(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults, way: ExecutionMode = "staged"
 ) -> IntentDraft:
     """Write the intent of a step, in one way.
@@ -223,21 +241,26 @@ def draft(
     Raises:
         Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
     """
-    run = _run_reference(core, form)
-    ticket = ticket_of(core, form.ticket, run)
-    credential = credential_of(core, form, defaults)
-    purpose = purpose_of(core, form.purpose or defaults.purpose)
-    require_purpose(
+    run = _build_run_reference(core, form)
+    ticket = verify_launch_ticket(core, form.ticket, run)
+    credential = resolve_step_credential(core, form, defaults)
+    purpose = resolve_purpose(core, form.purpose or defaults.purpose)
+    validate_purpose(
         core, purpose, credential.body, is_known=isinstance(form, CoalitionStepRequest) and form.purpose_known
     )
-    realm = realm_of(way) or realm_under(credential.body)
-    ids = assets_made(core, form)
+    realm = get_mode_environment(way) or get_credential_environment(credential.body)
+    ids = resolve_output_asset_ids(core, form)
     outputs = {ids[output.asset]: output for output in form.outputs}
-    classes = with_notes(core, _classes(core, form, realm), outputs, copies=copies_counted(core, form))
-    code = id_in_form(form.code, "code")
+    classes = add_column_annotations(
+        core,
+        _build_partition_groups(core, form, realm),
+        outputs,
+        copies=get_applicable_column_copies(core, form),
+    )
+    code = parse_hex_id(form.code, "code")
     digests = [sha256(encode(group)) for group in classes]
 
-    def equal(digest: bytes) -> bytes:
+    def compute_dedup_key(digest: bytes) -> bytes:
         """Equal for intents that ask for the same work with this code."""
         asked = {
             "classes": digests,
@@ -252,16 +275,20 @@ def draft(
         if way != "staged":
             asked["way"] = way
         if form.configuration:
-            asked["configuration"] = id_in_form(form.configuration, "configuration")
+            asked["configuration"] = parse_hex_id(form.configuration, "configuration")
         return sha256(encode(asked))
 
-    dedup = equal(code)
+    dedup = compute_dedup_key(code)
     # In version 0.1.0 the bridge named the code of the evidence, with files that nothing uses.
-    before = equal(id_in_form(form.context.code, "context.code")) if form.context is not None else dedup
+    before = (
+        compute_dedup_key(parse_hex_id(form.context.code, "context.code"))
+        if form.context is not None
+        else dedup
+    )
     now = core.clock.now()
     # A withdrawn intent stays withdrawn. An equal one within the same second differs from it by its `expires`.
     # So does a second intent in a coalition that learns nothing of its copies.
-    withdrawn = sum(row.status == "withdrawn" for row in core.store.intents(dedup=dedup))
+    withdrawn = sum(row.status == "withdrawn" for row in core.store.list_intents(dedup=dedup))
     body = Intent(
         salt=NO_SALT,
         requester=credential.body.subject,
@@ -269,7 +296,7 @@ def draft(
         purpose=purpose,
         code=CodeReference(
             digest=code,
-            location="" if _has_outside_readers(core) else form.location[:255],
+            location="" if _must_hide_other_coalitions(core) else form.location[:255],
             revision=form.revision[:255],
         ),
         run=run,
@@ -277,15 +304,15 @@ def draft(
         expires=now + ASK_AGE_S_MAX - withdrawn - len(form.column_copies),
         attempts_max=ATTEMPTS_MAX,
     )
-    require_bounds(body, core.holdings.edition)
+    require_within_limits(body, core.holdings.edition)
     try:
         under = (ticket.id,) if ticket is not None else ()
-        intent = core.identity.author.write("intent", body, now, realm=realm, subject=under)
+        intent = core.identity.author.create_record("intent", body, now, realm=realm, subject=under)
     except (LocalProtocolError, DecodeError) as exc:
-        raise RequestRefusedError("intent_unwritable", misfit(exc, body), 422) from exc
+        raise RequestRefusedError("intent_unwritable", describe_validation_error(exc, body), 422) from exc
     offered = [ticket] if ticket is not None else []
     if form.context is not None:
-        offered.append(attestation(core, intent.id, form.context, sources_named(classes)))
+        offered.append(sign_attestation(core, intent.id, form.context, collect_source_digests(classes)))
     return IntentDraft(
         intent,
         tuple(offered),
@@ -295,14 +322,14 @@ def draft(
     )
 
 
-def _has_outside_readers(core: CoalitionCore) -> bool:
+def _must_hide_other_coalitions(core: CoalitionCore) -> bool:
     """Whether this coalition has partners, and the node has further coalitions that they must not learn of."""
-    return core.coalitions.are_several and not core.is_alone
+    return core.coalitions.has_multiple and not core.is_sole_member
 
 
-def _run_reference(core: CoalitionCore, form: StepRequest) -> RunReference:
+def _build_run_reference(core: CoalitionCore, form: StepRequest) -> RunReference:
     """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
-    if form.continues and not continues(form.run, form.continues):
+    if form.continues and not is_continuation(form.run, form.continues):
         raise RequestRefusedError(
             "form_invalid",
             f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}. The request says that"
@@ -310,45 +337,50 @@ def _run_reference(core: CoalitionCore, form: StepRequest) -> RunReference:
             422,
         )
     step, job = form.step, form.job
-    if _has_outside_readers(core):
+    if _must_hide_other_coalitions(core):
         # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
         step = "" if isinstance(form, CoalitionStepRequest) and not form.is_whole else step
         job = job if form.ticket or form.credential else ""
-    return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
+    return RunReference(form.orchestrator[:255], get_original_run_id(form)[:RUN_CHARS], step[:255], job[:255])
 
 
-def sources_of(core: CoalitionCore, form: StepRequest) -> dict[str, bytes]:
+def compute_source_digests(core: CoalitionCore, form: StepRequest) -> dict[str, bytes]:
     """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
     if form.sources is None or core.holdings.edition < Edition.FOURTH:
         return {}
-    digests = form.sources.digests(output.asset for output in form.outputs)
-    return {asset_id(core, name): digest for name, digest in digests.items()}
+    digests = form.sources.compute_digests(output.asset for output in form.outputs)
+    return {resolve_asset_id(core, name): digest for name, digest in digests.items()}
 
 
-def _classes(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[PartitionGroup, ...]:
+def _build_partition_groups(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[PartitionGroup, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
-    inputs = _inputs(core, form, realm)
-    origins, all_inputs = _origins(core, form, inputs), _OutputDependencies(inputs, frozenset())
+    inputs = _require_input_versions(core, form, realm)
+    origins, all_inputs = (
+        _resolve_output_dependencies(core, form, inputs),
+        _OutputDependencies(inputs, frozenset()),
+    )
     crossings: Mapping[str, tuple[Crossing, ...]] = (
         form.crossings if isinstance(form, CoalitionStepRequest) else {}
     )
-    sources = sources_of(core, form)
+    sources = compute_source_digests(core, form)
     groups: dict[_PartitionGroupKey, list[str]] = {}
-    for alike in _group_alike_outputs(form.outputs):
+    for alike in _group_equivalent_outputs(form.outputs):
         output = alike[0]
-        asset = asset_id(core, output.asset)
+        asset = resolve_asset_id(core, output.asset)
         slot = (
             asset,
-            _declared_columns(core, output),
+            _get_declared_columns(core, output),
             output.media_type,
             output.reversible,
             output.external_effect,
-            list_of(core, asset, output.sign) is not None,
+            get_column_allowlist(core, asset, output.sign) is not None,
         )
         groups.setdefault(slot, []).extend(output.partition for output in alike)
-    items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
+    items = {
+        slot: _build_partition_items(core, slot[0], partitions, realm) for slot, partitions in groups.items()
+    }
     try:
-        slots = _parents_first(sorted(groups), origins)
+        slots = _sort_groups_topologically(sorted(groups), origins)
         classes: list[PartitionGroup] = []
         for slot in slots:
             asset, columns, media_type, reversible, external_effect, listed = slot
@@ -369,7 +401,7 @@ def _classes(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[Partit
             classes.append(group)
         return tuple(classes)
     except ValueError as exc:
-        raise RequestRefusedError("intent_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("intent_unwritable", describe_validation_error(exc), 422) from exc
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,32 +412,32 @@ class _OutputDependencies:
     parents: frozenset[str]
 
 
-def _origins(
+def _resolve_output_dependencies(
     core: CoalitionCore, form: StepRequest, inputs: Iterable[bytes]
 ) -> dict[str, _OutputDependencies]:
     """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
 
     Records of the first edition cannot name them.
     """
-    naming = [output for output, *_ in _group_alike_outputs(form.outputs) if output.reads is not None]
+    naming = [output for output, *_ in _group_equivalent_outputs(form.outputs) if output.reads is not None]
     if not naming or core.holdings.edition is Edition.FIRST:
         return {}
-    outputs = set(assets_made(core, form).values())
+    outputs = set(resolve_output_asset_ids(core, form).values())
     versions: dict[str, list[bytes]] = {}
     for version in inputs:
         record = core.holdings.get(version, MaterializationRecord)
         versions.setdefault(record.body.asset if record is not None else "", []).append(version)
     origins: dict[str, _OutputDependencies] = {}
     for output in naming:
-        asset = asset_id(core, output.asset)
-        read = {asset_id(core, name) for name in output.reads or ()}
+        asset = resolve_asset_id(core, output.asset)
+        read = {resolve_asset_id(core, name) for name in output.reads or ()}
         if asset not in origins:
             sources = sorted(version for name in read for version in versions.get(name, ()))
             origins[asset] = _OutputDependencies(tuple(sources), frozenset(read & outputs - {asset}))
     return origins
 
 
-def _parents_first(
+def _sort_groups_topologically(
     slots: list[_PartitionGroupKey], origins: Mapping[str, _OutputDependencies]
 ) -> list[_PartitionGroupKey]:
     """Order the classes of an intent. Raises `ValueError` if assets are made from each other."""
@@ -419,27 +451,29 @@ def _parents_first(
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
-def _declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str, ...]:
+def _get_declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str, ...]:
     """The columns that an output declares. If its definition declares none, signed policy may list them.
 
     An export has those of its list, whichever it declares.
     """
-    listed = list_of(core, asset_id(core, output.asset), output.sign)
+    listed = get_column_allowlist(core, resolve_asset_id(core, output.asset), output.sign)
     if listed is not None:
         return listed
     if output.columns is not None:
-        return tuple(map(column_spelled, output.columns))
-    governance = core.holdings.governance()
-    return columns_listed(governance, asset_id(core, output.asset)) if governance is not None else ()
+        return tuple(map(escape_column_name, output.columns))
+    governance = core.holdings.get_governance()
+    return (
+        get_policy_columns(governance, resolve_asset_id(core, output.asset)) if governance is not None else ()
+    )
 
 
-def _require_partitions(asset: str, partitions: list[str]) -> None:
+def _validate_partition_keys(asset: str, partitions: list[str]) -> None:
     try:
         msgspec.convert(partitions, list[Partition])
     except msgspec.ValidationError as exc:
         if len(partitions) > 1:
             for partition in partitions:
-                _require_partitions(asset, [partition])
+                _validate_partition_keys(asset, [partition])
         bound = (
             "A partition key must be at most 255 characters, with no line breaks or other invisible"
             " characters."
@@ -449,42 +483,48 @@ def _require_partitions(asset: str, partitions: list[str]) -> None:
         ) from exc
 
 
-def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -> tuple[OutputPartition, ...]:
-    _require_partitions(asset, partitions)
+def _build_partition_items(
+    core: CoalitionCore, asset: str, partitions: list[str], realm: str
+) -> tuple[OutputPartition, ...]:
+    _validate_partition_keys(asset, partitions)
     # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
-    copied = max(other.store.copied for other in core.coalitions)
-    latest = generations_made(core.coalitions, asset, partitions)
-    before = replaced(core, asset, partitions, realm)
+    copied = max(other.store.copied_at for other in core.coalitions)
+    latest = get_highest_generations(core.coalitions, asset, partitions)
+    before = get_previous_versions(core, asset, partitions, realm)
     return tuple(
         OutputPartition(generation=max(latest[name], copied) + 1, partition=name, previous=before.get(name))
         for name in sorted(partitions)
     )
 
 
-def _inputs(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[bytes, ...]:
+def _require_input_versions(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[bytes, ...]:
     """The newest promoted actuation of every governed input that a realm can see."""
-    kept = columns_made(core, form.outputs)
-    newest, missing = versions_read(core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept)
+    kept = collect_output_columns(core, form.outputs)
+    newest, missing = resolve_input_versions(
+        core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept
+    )
     if missing:
         asset, partition = missing[0]
-        require_up_to_date(core, asset, partition, realm, kept)
+        require_input_meets_current_policy(core, asset, partition, realm, kept)
         slot = f"partition {partition!r} of {asset}" if partition else asset
         others = sorted({name for name, _ in missing} - {asset})
-        also = f" or for {first_of(others)}" if others else ""
+        also = f" or for {format_truncated_list(others)}" if others else ""
         raise RequestRefusedError(
             "input_without_lineage",
             f"This node has no materialization record for {slot}{also}.",
             409,
-            input_hint(core, asset, realm, partition, others),
+            format_missing_input_hint(core, asset, realm, partition, others),
         )
-    return tuple(sorted(_read_before(core, form.follows, newest) if form.follows else newest))
+    return tuple(sorted(_get_second_intent_inputs(core, form.follows, newest) if form.follows else newest))
 
 
-def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
+def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
     """The versions that a step has read under an earlier intent, and those of the newest that it has made under it."""
-    first = core.holdings.get(dict(together(core, id_in_form(follows, "follows"))).get(core), Intent)
+    first = core.holdings.get(
+        dict(list_linked_intents(core, parse_hex_id(follows, "follows"))).get(core), Intent
+    )
     if first is None:
         return newest
     written = (
@@ -492,21 +532,24 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
         for version in core.holdings.get_all(newest, MaterializationRecord)
         if version.body.intent == first.id
     )
-    return {*first.body.inputs(), *written}
+    return {*first.body.collect_input_ids(), *written}
 
 
-def case_of(core: CoalitionCore, drafted: IntentDraft) -> EvaluationContext:
+def build_draft_evaluation_context(core: CoalitionCore, drafted: IntentDraft) -> EvaluationContext:
     """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
-    holdings, governance = core.holdings, governance_in(core)
+    holdings, governance = core.holdings, require_governance(core)
     try:
-        intent = verify(drafted.intent, holdings.directory).as_a(Intent)
-        offered = [holdings.get(r.id) or verify(r, holdings.directory) for r in drafted.offered]
+        intent = verify_record(drafted.intent, holdings.directory).as_type(Intent)
+        offered = [holdings.get(r.id) or verify_record(r, holdings.directory) for r in drafted.offered]
     except (VerificationError, DecodeError) as exc:
-        raise RequestRefusedError("intent_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("intent_unwritable", describe_validation_error(exc), 422) from exc
     t = core.clock.now()
-    relied = gather(intent, holdings, t, offered)
-    body = relied.ask(intent.id, governance.epoch, t)
-    ask = core.identity.author.write_verified(
+    relied = gather_supporting_records(intent, holdings, t, offered)
+    body = relied.build_vote_request(intent.id, governance.epoch, t)
+    ask = core.identity.author.create_verified_record(
         holdings.directory, body, at=t, subject=(intent.id,), realm=intent.header.realm
     )
-    return replace(build_case(governance, holdings, intent, ask, relied.all()), foreseen=drafted.vouchable)
+    return replace(
+        build_evaluation_context(governance, holdings, intent, ask, relied.to_dict()),
+        foreseen=drafted.vouchable,
+    )

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Evaluation, EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import (
     CodedReason,
@@ -23,17 +23,27 @@ from comity.node.client.step_schemas import (
     StepRequest,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.intent_state import decode_state
-from comity.node.derived_state.cause_display import causes_shown
-from comity.node.derived_state.evidence import foreseen
+from comity.node.core.intent_state import decode_intent_state
+from comity.node.derived_state.cause_display import select_causes_to_display
+from comity.node.derived_state.evidence import build_dry_run_assumptions
 from comity.node.derived_state.step_responses import PERMITTED
-from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, defaults_in
-from comity.node.intents.drafting.drafts import CoalitionStepRequest, IntentDraft, case_of, draft, run_of
-from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.messages.coded_reasons import need_form
+from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, get_coalition_defaults
+from comity.node.intents.drafting.drafts import (
+    CoalitionStepRequest,
+    IntentDraft,
+    build_draft_evaluation_context,
+    draft_intent,
+    get_original_run_id,
+)
+from comity.node.intents.drafting.purposes import resolve_purpose
+from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.bodies.outcome import OutcomeKind, union
-from comity.protocol.decision_inputs.execution_modes import ExecutionMode, least_harmful_first, way_in
+from comity.protocol.bodies.outcome import OutcomeKind, merge_reasons
+from comity.protocol.decision_inputs.execution_modes import (
+    ExecutionMode,
+    get_execution_mode,
+    sort_modes_by_impact,
+)
 
 ExecutionModeTrials: TypeAlias = tuple[ExecutionModePrediction, ...]
 
@@ -53,7 +63,7 @@ class ChosenDraft:
     tried: ExecutionModeTrials = ()
 
 
-def draft_least_harmful(
+def draft_in_lowest_impact_mode(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults, tier: int = 0
 ) -> ChosenDraft:
     """Write the intent of a step in the least harmful way that serves it.
@@ -72,32 +82,37 @@ def draft_least_harmful(
         Refused: as `draft`.
     """
     if isinstance(form, CoalitionStepRequest) and form.way is not None:
-        return ChosenDraft(draft(core, form, defaults, form.way), form.way)
-    ways = ways_that_serve(core, form, defaults)
+        return ChosenDraft(draft_intent(core, form, defaults, form.way), form.way)
+    ways = list_allowed_execution_modes(core, form, defaults)
     if ways == _STAGED:
-        return ChosenDraft(draft(core, form, defaults), "staged")
-    drafts, lacking = _drafts(core, form, defaults, ways)
+        return ChosenDraft(draft_intent(core, form, defaults), "staged")
+    drafts, lacking = _draft_in_each_mode(core, form, defaults, ways)
     for way, drafted in drafts.items():
-        for row in core.store.intents(dedup=drafted.dedup):
-            if row.run == run_of(form) and row.step == form.step:
-                return ChosenDraft(drafted, way, tuple(decode_state(row.state).ways))
-    granted = foreseen(core, form.context, tier)
+        for row in core.store.list_intents(dedup=drafted.dedup):
+            if row.run == get_original_run_id(form) and row.step == form.step:
+                return ChosenDraft(drafted, way, tuple(decode_intent_state(row.state).ways))
+    granted = build_dry_run_assumptions(core, form.context, tier)
     outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
-        way: lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted) for way in ways
+        way: lacking[way] if way in lacking else _predict_mode_outcome(core, way, drafts[way], granted)
+        for way in ways
     }
-    chosen = _choice(tuple(drafts), outcomes)
+    chosen = _choose_execution_mode(tuple(drafts), outcomes)
     tried = tuple(replace(trial, chosen=way == chosen) for way, trial in outcomes.items())
     return ChosenDraft(drafts[chosen], chosen, tried)
 
 
-def way_for_all(shares: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults) -> ExecutionMode:
+def choose_common_execution_mode(
+    shares: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
+) -> ExecutionMode:
     """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
 
     Raises:
         Refused: `way_not_possible`, or as `draft`.
     """
     named = [
-        ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
+        list_allowed_execution_modes(c, form, defaults)
+        for c, form in shares.items()
+        if _list_modes_by_policy(c, form, defaults)
     ]
     ways = (
         tuple[ExecutionMode, ...](w for w in named[0] if all(w in served for served in named))
@@ -114,23 +129,25 @@ def way_for_all(shares: Mapping[CoalitionCore, StepRequest], defaults: StepDefau
     if len(ways) == 1:
         return ways[0]
     (first, form), *_ = shares.items()
-    for row in first.store.intents(run=run_of(form), step=form.step, limit=1):
+    for row in first.store.list_intents(run=get_original_run_id(form), step=form.step, limit=1):
         asked = first.holdings.get(row.intent, Intent)
-        if asked is not None and way_in(asked.header.realm) in ways:
-            return way_in(asked.header.realm)
+        if asked is not None and get_execution_mode(asked.header.realm) in ways:
+            return get_execution_mode(asked.header.realm)
     outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
         way: ExecutionModePrediction(way, "execute") for way in ways
     }
     for core, share in shares.items():
-        drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
-        granted = foreseen(core, share.context)
+        drafts, lacking = _draft_in_each_mode(core, share, get_coalition_defaults(core, defaults), ways)
+        granted = build_dry_run_assumptions(core, share.context)
         for way in ways:
-            foresight = lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted)
+            foresight = (
+                lacking[way] if way in lacking else _predict_mode_outcome(core, way, drafts[way], granted)
+            )
             outcomes[way] = min(outcomes[way], foresight, key=lambda trial: _RISING.index(trial.outcome))
-    return _choice(ways, outcomes)
+    return _choose_execution_mode(ways, outcomes)
 
 
-def _drafts(
+def _draft_in_each_mode(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults, ways: Sequence[ExecutionMode]
 ) -> tuple[dict[ExecutionMode, IntentDraft], dict[ExecutionMode, ExecutionModePrediction]]:
     """The draft of each way, and the ways that have no draft because an input is missing there.
@@ -144,7 +161,7 @@ def _drafts(
     lacking: dict[ExecutionMode, ExecutionModePrediction] = {}
     for way in ways:
         try:
-            drafts[way] = draft(core, form, defaults, way)
+            drafts[way] = draft_intent(core, form, defaults, way)
         except RequestRefusedError as exc:
             if exc.code != "input_without_lineage" or (way == ways[-1] and not drafts):
                 raise
@@ -154,9 +171,11 @@ def _drafts(
     return drafts, lacking
 
 
-def _ways_named(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> list[frozenset[str]]:
+def _list_modes_by_policy(
+    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+) -> list[frozenset[str]]:
     """The ways for the purpose of a step, by each policy that names some."""
-    purpose = purpose_of(core, form.purpose or defaults.purpose)
+    purpose = resolve_purpose(core, form.purpose or defaults.purpose)
     return [
         frozenset(entry.ways)
         for bundle in core.policies
@@ -165,21 +184,24 @@ def _ways_named(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) 
     ]
 
 
-def ways_that_serve(
+def list_allowed_execution_modes(
     core: CoalitionCore, form: StepRequest, defaults: StepDefaults
 ) -> tuple[ExecutionMode, ...]:
     """The ways that the purpose admits and that the step can do, the least harmful first.
 
     If several policies name ways for a purpose, only the ways that all of them name are admitted.
     """
-    purpose, named = purpose_of(core, form.purpose or defaults.purpose), _ways_named(core, form, defaults)
+    purpose, named = (
+        resolve_purpose(core, form.purpose or defaults.purpose),
+        _list_modes_by_policy(core, form, defaults),
+    )
     if not named:
         return _STAGED
     serving = {way for way in named[0] if all(way in allowed for allowed in named)}
     # A step with an external effect has it in every way: a dry run would send the message, too.
     able = all(output.isolates and not output.external_effect for output in form.outputs)
     unfit = () if all(output.samples for output in form.outputs) else ("sampled",)
-    ways = least_harmful_first(way for way in serving.difference(unfit) if able or way == "staged")
+    ways = sort_modes_by_impact(way for way in serving.difference(unfit) if able or way == "staged")
     if not ways:
         served = ", ".join(sorted(serving)) or "none, because the policies have no mode in common"
         raise RequestRefusedError(
@@ -194,7 +216,7 @@ def ways_that_serve(
     return ways
 
 
-def _choice(
+def _choose_execution_mode(
     ways: tuple[ExecutionMode, ...], outcomes: dict[ExecutionMode, ExecutionModePrediction]
 ) -> ExecutionMode:
     for way in ways:
@@ -206,25 +228,27 @@ def _choice(
     return ways[-1]
 
 
-def _try_way(
+def _predict_mode_outcome(
     core: CoalitionCore, way: ExecutionMode, drafted: IntentDraft, granted: AssumedNeeds
 ) -> ExecutionModePrediction:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
-    judgement = judge(replace(case_of(core, drafted), granted=granted))
+    judgement = evaluate_vote_request(replace(build_draft_evaluation_context(core, drafted), granted=granted))
     if isinstance(judgement, EvaluationFault):
         return ExecutionModePrediction(
             way, "defer", causes=[CodedReason(judgement.code, message=judgement.detail)]
         )
     outcomes = [judged.outcome for judged in judgement.classes]
-    needs = union(*(outcome.needs for outcome in outcomes))
-    verdict: PredictedOutcome = outcome_of(judgement)
-    causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), verdict)
+    needs = merge_reasons(*(outcome.needs for outcome in outcomes))
+    verdict: PredictedOutcome = compute_step_outcome(judgement)
+    causes = select_causes_to_display(core, merge_reasons(*(outcome.causes for outcome in outcomes)), verdict)
     if verdict == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
         verdict = "confirm"
-    return ExecutionModePrediction(way, verdict, causes=causes, needs=[need_form(need) for need in needs])
+    return ExecutionModePrediction(
+        way, verdict, causes=causes, needs=[convert_need_to_reason(need) for need in needs]
+    )
 
 
-def outcome_of(judgement: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
+def compute_step_outcome(judgement: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
     """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
     modes = [judged.outcome.mode for judged in judgement.classes]
     if all(mode is OutcomeKind.EXECUTE for mode in modes):

@@ -7,97 +7,114 @@ from dataclasses import replace
 from functools import lru_cache
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
-from comity.attestation.policy.count_lint import obligations_of
+from comity.attestation.policy.count_lint import list_rule_obligations
 from comity.attestation.policy.rules import ParsedRule
-from comity.attestation.policy.satisfiability import possible_for
+from comity.attestation.policy.satisfiability import is_satisfiable_for_assets
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason, InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.filter_lists import applied_to, lists_named, require_lists, unrecorded
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.filter_lists import (
+    collect_applied_restrictions,
+    find_lists_affected_by_audit_mode,
+    get_filter_list_ids,
+    require_current_filter_lists,
+)
 from comity.node.derived_state.record_limits import suggest_upgrade
-from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
-from comity.node.intents.drafting.deciding_coalitions import newest_version
-from comity.node.intents.drafting.drafts import assets_made
+from comity.node.intents.drafting.credentials_and_tickets import predict_environment
+from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
+from comity.node.intents.drafting.drafts import resolve_output_asset_ids
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.pooling.records import is_answer
+from comity.protocol.pooling.records import is_site_response_asset
 from comity.protocol.serialization.encoding import decode, encode
 
 
-def with_lists(core: CoalitionCore, form: StepRequest) -> StepRequest:
+def add_filter_list_inputs(core: CoalitionCore, form: StepRequest) -> StepRequest:
     """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
-    names = _lists_by_output(core, form)
+    names = _find_filter_lists_by_output(core, form)
     if not names:
         return form
     # An answer is made from the rows that the lists of its extract have left.
-    names |= {asset: sorted(set[str]().union(*names.values())) for asset in names if is_answer(asset)}
-    known = names.keys() | {asset_id(core, entry.asset) for entry in form.inputs}
-    new = sorted({name for lists in names.values() for name in lists if asset_id(core, name) not in known})
+    names |= {
+        asset: sorted(set[str]().union(*names.values())) for asset in names if is_site_response_asset(asset)
+    }
+    known = names.keys() | {resolve_asset_id(core, entry.asset) for entry in form.inputs}
+    new = sorted(
+        {name for lists in names.values() for name in lists if resolve_asset_id(core, name) not in known}
+    )
     outputs = [
         output
         if output.reads is None
-        else replace(output, reads=list(dict.fromkeys([*output.reads, *names[asset_id(core, output.asset)]])))
+        else replace(
+            output, reads=list(dict.fromkeys([*output.reads, *names[resolve_asset_id(core, output.asset)]]))
+        )
         for output in form.outputs
     ]
     return replace(form, inputs=[*form.inputs, *map(InputSpec, new)], outputs=outputs)
 
 
-def _lists_by_output(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
+def _find_filter_lists_by_output(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
-    policies = (policy for holder in core.coalitions.with_copy(core) for policy in holder.policies)
+    policies = (
+        policy for holder in core.coalitions.list_cores_with_replacement(core) for policy in holder.policies
+    )
     bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
-    assets = assets_made(core, form).values() if bundles else ()
-    return {asset: _lists_of(bundles, asset) for asset in assets}
+    assets = resolve_output_asset_ids(core, form).values() if bundles else ()
+    return {asset: _find_asset_filter_lists(bundles, asset) for asset in assets}
 
 
-def _lists_of(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
-    terms = (term for bundle in bundles for term in list_obligations(bundle, asset))
+def _find_asset_filter_lists(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
+    terms = (term for bundle in bundles for term in find_filter_list_obligations(bundle, asset))
     return sorted({str(term.parameters["list"]) for term in terms})
 
 
-def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
+def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
     """The obligations with a list that the rules of a policy can put on an asset."""
-    rule = bundle.rule_for(asset)
-    demands = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    rule = bundle.find_asset_rule(asset)
+    demands = (
+        _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    )
     return [
-        term for term, written in demands if possible_for((asset, source_of(asset) or asset), written.policy)
+        term
+        for term, written in demands
+        if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), written.policy)
     ]
 
 
 @lru_cache(maxsize=16)
-def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
+def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
     """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
     policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
-    for demand in obligations_of(policy.rules, PolicyNames.of(policy, None)):
+    for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
         name = demand.obligation.parameters.get("list")
         if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):
             lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
     return lists
 
 
-def list_read(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
+def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, by_partition = asset_id(core, name), dict[str, CoalitionVersion]()
-    for holder, intent_id in together(core, intent):
+    asset, by_partition = resolve_asset_id(core, name), dict[str, CoalitionVersion]()
+    for holder, intent_id in list_linked_intents(core, intent):
         asked = holder.holdings.get(intent_id, Intent)
         for version in holder.holdings.get_all(
-            asked.body.inputs() if asked is not None else (), MaterializationRecord
+            asked.body.collect_input_ids() if asked is not None else (), MaterializationRecord
         ):
             if version.body.asset == asset:
                 by_partition[version.body.partition] = holder, version
     return by_partition.get("") if len(by_partition) == 1 else None
 
 
-def require_periods_known(core: CoalitionCore) -> None:
+def require_withdrawal_period_support(core: CoalitionCore) -> None:
     """Refuse data under a list with a period in a coalition whose voters would admit what is made from them for ever.
 
     Raises:
@@ -111,7 +128,7 @@ def require_periods_known(core: CoalitionCore) -> None:
         raise RequestRefusedError("crossing_not_possible", text, 409, suggest_upgrade(core.name))
 
 
-def require_lists_of_step(
+def require_step_filter_lists_current(
     core: CoalitionCore, form: StepRequest, obligations: Iterable[Obligation | CodedReason]
 ) -> None:
     """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
@@ -122,17 +139,27 @@ def require_lists_of_step(
     Raises:
         Refused: as `require_lists`.
     """
-    names, is_restored = _lists_by_output(core, form), core.restored.unconfirmed() is not None
+    names, is_restored = (
+        _find_filter_lists_by_output(core, form),
+        core.restored.find_unconfirmed_restore() is not None,
+    )
     if not form.outputs or not (is_restored or any(names.values())):
         return
-    realm = realm_foreseen(core, form.credential, form.ticket)
+    realm = predict_environment(core, form.credential, form.ticket)
     if not is_restored:
-        if unrecorded(core, (name for lists in names.values() for name in lists), realm):
-            require_lists(core, lists_named(core, obligations) - names.keys(), realm)
+        if find_lists_affected_by_audit_mode(
+            core, (name for lists in names.values() for name in lists), realm
+        ):
+            require_current_filter_lists(core, get_filter_list_ids(core, obligations) - names.keys(), realm)
         return
-    slots = ((asset_id(core, version.asset), version.partition) for version in form.inputs)
-    versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
-    applied = applied_to(core, (twin for version in versions if version for twin in version.records.values()))
-    lists, outputs = lists_named(core, (*applied, *obligations)), set(assets_made(core, form).values())
+    slots = ((resolve_asset_id(core, version.asset), version.partition) for version in form.inputs)
+    versions = (find_latest_input_version(core.coalitions, *slot, realm) for slot in slots)
+    applied = collect_applied_restrictions(
+        core, (twin for version in versions if version for twin in version.records.values())
+    )
+    lists, outputs = (
+        get_filter_list_ids(core, (*applied, *obligations)),
+        set(resolve_output_asset_ids(core, form).values()),
+    )
     # The step that makes a list again may read a table to which the list was applied.
-    require_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)
+    require_current_filter_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

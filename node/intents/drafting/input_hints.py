@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.node.client.problems import first_of
+from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import is_previewed, standing_heads
-from comity.node.derived_state.assets import named_here
-from comity.node.messages.escaping import word
+from comity.node.core.heads import has_preview_version, list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.messages.escaping import quote_for_shell
 
 
-def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
+def format_audit_mode_hint(core: CoalitionCore, asset: str) -> str:
     """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
     if not core.read_audit_mode().covers(asset):
         return ""
-    name = word(named_here(core, asset))
+    name = quote_for_shell(format_local_asset_name(core, asset))
     return (
         "The asset is in audit mode, so its versions have no lineage. Start enforcing it with `comity"
         f" audit-mode end {name}`. Then materialize it again, or adopt its existing data with `comity adopt"
@@ -23,35 +23,39 @@ def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
     )
 
 
-def input_hint(
+def format_missing_input_hint(
     core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
 ) -> str:
     """Say what to do about inputs that are not known here. The message before this hint names them."""
-    observed = audit_mode_hint(core, asset)
+    observed = format_audit_mode_hint(core, asset)
     if observed:
         return observed
-    known = [head.partition for head in standing_heads(core, asset, realm=realm)]
+    known = [head.partition for head in list_effective_heads(core, asset, realm=realm)]
     if known:
-        listed = first_of([repr(key) for key in known])
+        listed = format_truncated_list([repr(key) for key in known])
         first = " Materialize the missing partition in a governed step first." if partition else ""
         return f"The known partitions are {listed}.{first}"
-    if is_previewed(core, asset):
+    if has_preview_version(core, asset):
         return (
             "The asset was materialized only in a preview, which other environments cannot read."
             " Materialize it in production."
         )
-    if core.holdings.epoch.writer_of(asset) is None:
+    if core.holdings.epoch.find_asset_writer(asset) is None:
         return (
             "The member that writes this asset has left the coalition. Readmit that member, or use"
             " different inputs."
         )
-    if core.holdings.epoch.writer_of(asset) != core.identity.member:
+    if core.holdings.epoch.find_asset_writer(asset) != core.identity.member:
         return (
             "Ask the member that writes this asset to start its node or to materialize the asset in a"
             " governed step."
         )
-    own = [name for name in (asset, *others) if core.holdings.epoch.writer_of(name) == core.identity.member]
-    name = word(",".join(named_here(core, name) for name in own))
+    own = [
+        name
+        for name in (asset, *others)
+        if core.holdings.epoch.find_asset_writer(name) == core.identity.member
+    ]
+    name = quote_for_shell(",".join(format_local_asset_name(core, name) for name in own))
     return (
         "Materialize the asset in a governed step first. In a Dagster project, you can instead adopt its"
         f" existing data with `comity adopt {name} --file FILE`."

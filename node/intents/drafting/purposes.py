@@ -7,36 +7,36 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.node.client.problems import RequestRefusedError, first_of
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import Code
 
 
-def purpose_of(core: CoalitionCore, named: str) -> str:
+def resolve_purpose(core: CoalitionCore, named: str) -> str:
     """The purpose that a step or its node names, or else the only one that policies name; empty if there is none."""
-    known = _purposes_named(core)
+    known = _list_policy_purposes(core)
     return named or (next(iter(known)) if len(known) == 1 else "")
 
 
-def common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> tuple[str, bool]:
+def resolve_common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> tuple[str, bool]:
     """The one purpose of a step in all coalitions that decide on it, and whether a policy of one of them names it.
 
     The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
     """
-    known = [_purposes_named(core) for core in cores]
+    known = [_list_policy_purposes(core) for core in cores]
     only = (next(iter(names)) for names in known if len(names) == 1)
     fits = default and all(default in names for names in known[:1] if names)
     purpose = named or (default if fits else next(only, default))
     return purpose, any(purpose in names for names in known)
 
 
-def _purposes_named(core: CoalitionCore) -> set[str]:
+def _list_policy_purposes(core: CoalitionCore) -> set[str]:
     return {purpose.name for bundle in core.policies for purpose in bundle.policy.purposes}
 
 
-def require_purpose(
+def validate_purpose(
     core: CoalitionCore, purpose: str, credential: Credential, *, is_known: bool = False
 ) -> None:
     """Check that a purpose is one that policies know, or the credential. A misspelt one would lift their restrictions.
@@ -66,17 +66,17 @@ def require_purpose(
             " letters, digits, and underscores."
         )
         raise RequestRefusedError("form_invalid", message, 422) from exc
-    known = sorted(_purposes_named(core))
+    known = sorted(_list_policy_purposes(core))
     if core.holdings.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
         return
-    if is_known and core.is_alone:
+    if is_known and core.is_sole_member:
         return
-    of = f" of {core.name}" if core.coalitions.are_several else ""
+    of = f" of {core.name}" if core.coalitions.has_multiple else ""
     near = difflib.get_close_matches(purpose, known, n=1)
     raise RequestRefusedError(
         "purpose_unknown",
         f"The purpose {purpose} is not defined in any policy{of}."
-        + (f" Did you mean {near[0]}?" if near else f" Available purposes: {first_of(known)}."),
+        + (f" Did you mean {near[0]}?" if near else f" Available purposes: {format_truncated_list(known)}."),
         422,
         "Fix the purpose where it is set: `comity/purpose` on the asset, job, or run; purpose=... in govern"
         " or comity.step; --purpose; or `purpose` in node.toml. To define a new purpose, add a [[purposes]]"

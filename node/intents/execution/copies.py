@@ -12,19 +12,23 @@ from typing import Literal
 
 import msgspec
 
-from comity.attestation.evaluation.claims import permitted_items
-from comity.attestation.policy.releases import checks_versions
+from comity.attestation.evaluation.claims import iter_permitted_partitions
+from comity.attestation.policy.releases import requires_per_version_approval
 from comity.attestation.state_machines.deletions import EXCHANGE
-from comity.attestation.state_machines.invalidation import out_of_date
+from comity.attestation.state_machines.invalidation import is_version_out_of_date
 from comity.attestation.state_machines.releases import (
     COPY_WAITS,
-    copy_record_id,
-    has_results,
-    recipients_waited_for,
-    release,
+    find_copy_record_id,
+    list_recipients_awaiting_approval,
+    sign_copy_record,
+    uses_per_version_approval,
 )
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
-from comity.node.access_checks.copy_status import copy_causes, copy_request, results_in
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
+from comity.node.access_checks.copy_status import (
+    build_copy_request,
+    iter_partition_copy_statuses,
+    list_copy_blockers,
+)
 from comity.node.access_checks.request import AccessRequest, UnmetCondition
 from comity.node.client.governance_schemas import (
     EVERYBODY,
@@ -33,29 +37,35 @@ from comity.node.client.governance_schemas import (
     ReleaseResponse,
     RetainedVersions,
 )
-from comity.node.client.problems import RequestRefusedError, not_found
+from comity.node.client.problems import RequestRefusedError, build_not_found_error
 from comity.node.client.step_schemas import GovernanceSummary, PublicationRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
-from comity.node.derived_state.assets import ADOPTION, named_here
-from comity.node.derived_state.results import approvals_of, lacking_for, merged, own_slots, sharing
-from comity.node.derived_state.versions import held_version
-from comity.node.intents.execution.out_of_date_versions import old_version
-from comity.node.intents.execution.reported_refusals import forget_copies, note_held_back
-from comity.node.intents.execution.sidecars import sidecar_for
-from comity.node.messages.coded_reasons import governance_form
+from comity.node.derived_state.assets import ADOPTION, format_local_asset_name
+from comity.node.derived_state.results import (
+    find_release_blockers,
+    iter_heads_needing_approval,
+    list_shareable_records,
+    list_version_approvals,
+    merge_release_blockers,
+)
+from comity.node.derived_state.versions import get_version_record
+from comity.node.intents.execution.out_of_date_versions import describe_out_of_date_version
+from comity.node.intents.execution.reported_refusals import clear_copy_refusals, remember_blocked_recipient
+from comity.node.intents.execution.sidecars import build_sidecar
+from comity.node.messages.coded_reasons import build_governance_summary
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import write_file
 from comity.node.node_dir.wildcard_copies import WildcardCopy
-from comity.node.store.head_names import filed_as
+from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 
-def releasable_to(
+def authorize_copy(
     core: CoalitionCore, actuation: bytes, form: ReleaseRequest, *, through_node: bool = False
 ) -> ReleaseResponse:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
@@ -67,29 +77,38 @@ def releasable_to(
     Raises:
         Refused: `not_found`: no own version; `form_invalid`: no member of the only coalition; `governance_missing`.
     """
-    core = core.coalitions.holder(actuation, core)
-    version, _ = _own_version(core, actuation)
+    core = core.coalitions.find_core_with_record(actuation, core)
+    version, _ = _get_own_version(core, actuation)
     is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
-    if not is_known and not core.coalitions.are_several:
+    if not is_known and not core.coalitions.has_multiple:
         raise RequestRefusedError(
             "form_invalid", f"{form.member!r:.80} is not a member of the coalition.", 422
         )
-    request = copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
+    request = build_copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
     try:
-        answer = _allow_copy(clear(request), copying=form.copying, through_node=through_node)
+        answer = _allow_copy(authorize_access(request), copying=form.copying, through_node=through_node)
     except AccessDeniedError as refusal:
         if refusal.code == OUT:
             raise
         answer = _refuse_copy(request, refusal.unmet, copying=form.copying)
-    lacking = merged(lack.lacking for lack in request.lacks)
+    lacking = merge_release_blockers(lack.lacking for lack in request.missing_releases)
     answer = replace(answer, approvals=sorted(lacking.needed), withheld=sorted(lacking.withheld))
-    if any(has_results(coalition.holdings) for coalition in core.coalitions):
-        kept = _results_to_keep(core, version.body.asset, version.body.partition, version.header.realm)
+    if any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions):
+        kept = _find_versions_to_retain(
+            core, version.body.asset, version.body.partition, version.header.realm
+        )
         answer = replace(answer, kept=kept.digests, each_version=bool(request.results))
-    previous = next((shared.body.previous for _, shared in sharing(core, version, form.member)), None)
+    previous = next(
+        (shared.body.previous for _, shared in list_shareable_records(core, version, form.member)), None
+    )
     if form.copying and previous is not None:
         # The store also learns whether the copy of the previous version is out of date.
-        return replace(answer, old=old_version(core.coalitions.holder(previous, core), previous, EXCHANGE))
+        return replace(
+            answer,
+            old=describe_out_of_date_version(
+                core.coalitions.find_core_with_record(previous, core), previous, EXCHANGE
+            ),
+        )
     return answer
 
 
@@ -99,23 +118,27 @@ def _allow_copy(
     """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
     request = cleared.request
     (requested,), receiver = request.versions, request.receiver
-    ((core, version),) = sharing(*requested, receiver)
-    record = copy_record_id(core.holdings, version, receiver, in_exchange=copying and not through_node)
+    ((core, version),) = list_shareable_records(*requested, receiver)
+    record = find_copy_record_id(core.holdings, version, receiver, in_exchange=copying and not through_node)
     if not copying:
         return ReleaseResponse(True, record=record.hex() if record else "")
-    _note_waiting(request)
-    forget_copies(core, version, receiver)
+    _record_awaiting_approval(request)
+    clear_copy_refusals(core, version, receiver)
     if record is None:
-        approvals = (approval.id for twin in request.records for approval in approvals_of(*twin, receiver))
+        approvals = (
+            approval.id for twin in request.records for approval in list_version_approvals(*twin, receiver)
+        )
         now = core.clock.now()
-        copy = release(core.identity.author, version, receiver, now, *approvals, through_node=through_node)
+        copy = sign_copy_record(
+            core.identity.author, version, receiver, now, *approvals, through_node=through_node
+        )
         to_notify = set(version.header.governance.owners if version.header.governance else ())
-        if any(has_results(coalition.holdings) for coalition in core.coalitions):
+        if any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions):
             # A recipient reads the version that it got last, so it has to know of the copy.
-            to_notify.update(lacking_for(core, version, receiver))
+            to_notify.update(find_release_blockers(core, version, receiver))
         core.publish([copy], to_notify & core.holdings.epoch.members.keys(), durable=bool(request.results))
         record = copy.id
-    return ReleaseResponse(True, record=record.hex(), sidecar=sidecar_for(core, version.id))
+    return ReleaseResponse(True, record=record.hex(), sidecar=build_sidecar(core, version.id))
 
 
 def _refuse_copy(
@@ -128,47 +151,53 @@ def _refuse_copy(
     """
     ((core, version),) = request.versions
     records = [
-        copy_record_id(coalition.holdings, twin, request.receiver)
-        for coalition, twin in sharing(core, version, request.receiver)
+        find_copy_record_id(coalition.holdings, twin, request.receiver)
+        for coalition, twin in list_shareable_records(core, version, request.receiver)
     ]
     if copying:
-        note_held_back(core, version, request.receiver)
-    if copying and len(records) == 1 and not core.is_set_back:
-        _note_waiting(request)
+        remember_blocked_recipient(core, version, request.receiver)
+    if copying and len(records) == 1 and not core.is_disk_reverted:
+        _record_awaiting_approval(request)
     record = next(filter(None, records), b"")
-    return ReleaseResponse(False, causes=copy_causes(request, unmet), record=record.hex())
+    return ReleaseResponse(False, causes=list_copy_blockers(request, unmet), record=record.hex())
 
 
-def _note_waiting(request: AccessRequest[Literal["copy"]]) -> None:
+def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
     """Record that a result waits in a store: in the coalitions that approve each version, and in the recipient's.
 
     The recipient's own coalition may have no `each_version`. By this record, its steps go on reading the last copy.
     """
     receiver = request.receiver
     for result in request.results:
-        checking = [(lack.core, lack.made) for lack in request.lacks if lack.lacking.each_version]
-        for coalition, version in (*checking, *sharing(*result, receiver)):
-            if receiver not in recipients_waited_for(coalition.holdings, version):
-                waits = release(
+        checking = [(lack.core, lack.made) for lack in request.missing_releases if lack.lacking.each_version]
+        for coalition, version in (*checking, *list_shareable_records(*result, receiver)):
+            if receiver not in list_recipients_awaiting_approval(coalition.holdings, version):
+                waits = sign_copy_record(
                     coalition.identity.author, version, receiver, coalition.clock.now(), claim=COPY_WAITS
                 )
                 coalition.publish([waits], (), durable=True)
 
 
-def all_results_to_keep(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
+def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
     """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
     partitions: list[RetainedVersions] = []
-    heads = ((coalition, head) for coalition in core.coalitions.present() for head in own_slots(coalition))
+    heads = (
+        (coalition, head)
+        for coalition in core.coalitions.list_active_cores()
+        for head in iter_heads_needing_approval(coalition)
+    )
     slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
     for coalition, version_id in slots.values():
-        version = held_version(coalition, version_id)
-        kept = _results_to_keep(core, version.body.asset, version.body.partition, version.header.realm)
+        version = get_version_record(coalition, version_id)
+        kept = _find_versions_to_retain(
+            core, version.body.asset, version.body.partition, version.header.realm
+        )
         partitions.append(replace(kept, version=version_id.hex()))
         yield None
     yield partitions
 
 
-def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str) -> RetainedVersions:
+def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, realm: str) -> RetainedVersions:
     """The digests of one partition's results that a store has to keep, and the copies that are approved.
 
     A result is a version that needs its own approval to leave. Each recipient's last copy is kept, and so are newer
@@ -176,10 +205,13 @@ def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str
     """
     results = [
         result
-        for coalition in core.coalitions.present()
-        for head in coalition.store.heads(filed_as(asset, realm), partition, coalition=coalition.coalition)
-        for result in results_in(coalition, head)
-        if not result.reason and not out_of_date(coalition.holdings, result.made.id, core.clock.now())
+        for coalition in core.coalitions.list_active_cores()
+        for head in coalition.store.list_heads(
+            build_head_name(asset, realm), partition, coalition=coalition.coalition
+        )
+        for result in iter_partition_copy_statuses(coalition, head)
+        if not result.reason
+        and not is_version_out_of_date(coalition.holdings, result.made.id, core.clock.now())
     ]
     results.sort(key=lambda result: -result.made.body.generation)
     digests = {result.made.id: result.made.body.content.digest.hex() for result in results}
@@ -193,7 +225,7 @@ def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str
     return RetainedVersions(asset, partition, "", sorted(set(digests.values())), approved)
 
 
-def require_store_with_copies(
+def refuse_if_version_approval_required(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
     """Refuse (`store_without_copies`) an output that a partner may get only after the approval of each version.
@@ -201,17 +233,20 @@ def require_store_with_copies(
     Call it only for a store in which Comity cannot hold a version back. Two outputs are exempt: an adoption, which
     only records existing data, and an extract for a query, which is no table of a store.
     """
-    if source_of(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
+    if get_extract_source(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return
     policies = [bundle.policy for bundle in core.policies]
     recipients = {name for policy in policies for entry in policy.releases for name in entry.recipients}
-    for output in permitted_items(intent, permit, asset, partition):
+    for output in iter_permitted_partitions(intent, permit, asset, partition):
         state = output.claim.state
-        if any(checks_versions(policies, state, member) for member in recipients - {core.identity.member}):
+        if any(
+            requires_per_version_approval(policies, state, member)
+            for member in recipients - {core.identity.member}
+        ):
             raise RequestRefusedError(
                 "store_without_copies",
                 f"Data of the class {' and '.join(state.data_classes)} requires approval of each version"
-                f" before it is exported (each_version), but Comity cannot hold {named_here(core, asset)}"
+                f" before it is exported (each_version), but Comity cannot hold {format_local_asset_name(core, asset)}"
                 " for approval in this store.",
                 hint=(
                     "Write it with GovernedFilesIOManager or comity.Files. If it is an internal table,"
@@ -220,11 +255,11 @@ def require_store_with_copies(
             )
 
 
-def published(
+def update_wildcard_copy(
     core: CoalitionCore, home: NodeDirectory, actuation: bytes, form: PublicationRequest
 ) -> GovernanceSummary:
     """Note an asset if a wildcard publishes it, or else drop its note. Raises: Refused: `not_found`: no own version."""
-    version, state = _own_version(core.coalitions.holder(actuation, core), actuation)
+    version, state = _get_own_version(core.coalitions.find_core_with_record(actuation, core), actuation)
     asset = version.body.asset
     path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
     if form.wildcard:
@@ -233,16 +268,16 @@ def published(
         write_file(path, msgspec.json.encode(note))
     else:
         path.unlink(missing_ok=True)
-    return governance_form(state)
+    return build_governance_summary(state)
 
 
-def _own_version(
+def _get_own_version(
     core: CoalitionCore, actuation: bytes
 ) -> tuple[VerifiedRecord[MaterializationRecord], GovernanceState]:
     record = core.holdings.get(actuation)
     state = record.header.governance if record is not None and record.member == core.identity.member else None
-    if not is_a(record, MaterializationRecord) or state is None:
+    if not has_body_type(record, MaterializationRecord) or state is None:
         kind = record.header.kind if record is not None else ""
         missing = f"This node has no version {actuation.hex()[:16]} written by your organization."
-        raise not_found(actuation, kind, "a version written by your organization", missing, "")
+        raise build_not_found_error(actuation, kind, "a version written by your organization", missing, "")
     return record, state

@@ -13,30 +13,34 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.claims import permitted_classes
-from comity.attestation.state_machines.releases import first_fetch, has_fetched
+from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.attestation.state_machines.releases import has_fetched, sign_first_fetch_record
 from comity.node.access_checks.authorization import AccessGrant
-from comity.node.access_checks.request import AccessRequest, CoalitionPermit, permits_of
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.access_checks.request import AccessRequest, CoalitionPermit, list_step_permits
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.share_schemas import FetchRangeRequest, PartnerFile
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.results import VersionRecord, is_result, last_copied
-from comity.node.derived_state.sealing import inputs_permitted
-from comity.node.derived_state.shares import file_type_of, newest_generation
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.results import (
+    VersionRecord,
+    find_last_copied_version,
+    is_subject_to_version_approval,
+)
+from comity.node.derived_state.sealing import iter_permitted_inputs
+from comity.node.derived_state.shares import get_latest_generation, get_transfer_media_type
 from comity.node.intents.execution import permitted_reads
-from comity.node.intents.execution.reported_refusals import forget_copies
-from comity.node.intents.execution.sealing_keys import given_before, record_release
-from comity.node.node_dir.shared_files import SharedFileStore, size_of
+from comity.node.intents.execution.reported_refusals import clear_copy_refusals
+from comity.node.intents.execution.sealing_keys import find_already_released_versions, record_release
+from comity.node.node_dir.shared_files import SharedFileStore, get_file_size
 from comity.protocol.bodies.execution import MaterializationRecord, ShareRelease
 from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeRequest
 from comity.protocol.limits import FILE_RANGE_BYTES, INT_MAX, KEYS_MAX
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 # At the writer
 
 
-def give(
+def authorize_file_download(
     core: CoalitionCore, files: SharedFileStore, member: str, request: FileRangeRequest
 ) -> tuple[FileRangeHeader, list[Path]]:
     """The files of which a member's node gets a range now. They are on record as given when this returns.
@@ -44,73 +48,75 @@ def give(
     Raises:
         Refused: as `clear_for_reader`; `version_replaced` or `shared_file_missing`: the first file is not here.
     """
-    held = permitted_reads.partners_permit(core, request.permit, "fetch")
+    held = permitted_reads.require_partner_permit(core, request.permit, "fetch")
     if held.intent.member != member:
         raise RequestRefusedError("fetch_refused", "The permit belongs to a different member.")
-    first, *others = permitted_reads.own_inputs(held, request.versions, "fetch")
-    first_size = size_of(files.path_of(first.body))
+    first, *others = permitted_reads.require_own_permitted_inputs(held, request.versions, "fetch")
+    first_size = get_file_size(files.get_version_path(first.body))
     versions, sizes = [first], [first_size or 0]
     for version in others:
-        size = size_of(files.path_of(version.body))
+        size = get_file_size(files.get_version_path(version.body))
         if size is None or sum(sizes) + size - request.offset > FILE_RANGE_BYTES:
             break
         versions.append(version)
         sizes.append(size)
     fetch = AccessRequest("fetch", core, [(core, version) for version in versions], [held], member)
-    cleared = permitted_reads.clear_for_reader(fetch)
+    cleared = permitted_reads.authorize_reader(fetch)
     if first_size is None:
-        raise _gone(core, first, member)
+        raise _build_missing_file_error(core, first, member)
     if request.offset > first_size:
         raise RequestRefusedError(
             "fetch_refused", "The offset is past the end of the file that the download request refers to."
         )
-    _record(cleared)
-    return FileRangeHeader(tuple(sizes)), [files.path_of(version.body) for version in versions]
+    _record_download(cleared)
+    return FileRangeHeader(tuple(sizes)), [files.get_version_path(version.body) for version in versions]
 
 
-def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> RequestRefusedError:
+def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member: str) -> RequestRefusedError:
     version = record.body
     words = f"version {version.generation} of {version.asset}" + (
         f"@{version.partition}" if version.partition else ""
     )
-    newest = newest_generation(core, version.asset, version.partition)
+    newest = get_latest_generation(core, version.asset, version.partition)
     text = (
         f"The writer's node has no file for {words}. A share covers only versions created after it starts,"
         " so the writer must materialize a new version"
     )
-    if is_result(core, record, member):
+    if is_subject_to_version_approval(core, record, member):
         # A retry does not get a version that waits.
-        newest = (last_copied(core, record, member) or record).body.generation
+        newest = (find_last_copied_version(core, record, member) or record).body.generation
         text += " and have it approved"
     if newest > version.generation:
         return RequestRefusedError("version_replaced", f"A newer version has replaced {words}.")
     return RequestRefusedError("shared_file_missing", f"{text}.")
 
 
-def _record(cleared: AccessGrant[Literal["fetch"]]) -> None:
+def _record_download(cleared: AccessGrant[Literal["fetch"]]) -> None:
     """Record each version once for the permit. Its first fetch also counts as the member's copy."""
     request = cleared.request
     ((core, intent, permit),), member = request.permits, request.receiver
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id, files=True)
-    recorded = given_before(core, giving)
+    recorded = find_already_released_versions(core, giving)
     versions = [version for _, version in request.versions if version.id not in recorded]
     if not versions:
         return
     uncopied = [version for version in versions if not has_fetched(core.holdings, version, member)]
     copies = [
-        first_fetch(core.holdings, core.identity.author, version, member, permit.id, core.clock.now())
+        sign_first_fetch_record(
+            core.holdings, core.identity.author, version, member, permit.id, core.clock.now()
+        )
         for version in uncopied
     ]
-    if core.publish(copies, {member, *_owners_of(core, uncopied)}).rejected:
+    if core.publish(copies, {member, *_collect_member_owners(core, uncopied)}).rejected:
         raise RequestRefusedError("fetch_refused", "The writer's node could not record the transfer.")
     by_asset: defaultdict[str, list[bytes]] = defaultdict(list)
     for version in versions:
         by_asset[version.body.asset].append(version.id)
-        forget_copies(core, version, member)
+        clear_copy_refusals(core, version, member)
     record_release(core, giving, by_asset)
 
 
-def _owners_of(core: CoalitionCore, versions: Sequence[VersionRecord]) -> set[str]:
+def _collect_member_owners(core: CoalitionCore, versions: Sequence[VersionRecord]) -> set[str]:
     states = (version.header.governance for version in versions)
     owners = {owner for state in states if state is not None for owner in state.owners}
     return owners & core.holdings.epoch.members.keys()
@@ -125,31 +131,36 @@ class OutgoingFileRequest(NamedTuple):
     ask: FileRangeRequest
 
 
-def _permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
-    permits = permits_of(core, intent)
+def _require_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
+    permits = list_step_permits(core, intent)
     if not permits:
         raise RequestRefusedError("permit_expired", "The intent does not currently have a permit.")
     return permits
 
 
-def partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[PartnerFile]:
+def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[PartnerFile]:
     """The versions of a partner's asset that the permitted outputs of an own step read."""
-    asset, by_partition = asset_id(core, name), dict[str, PartnerFile]()
-    for coalition, asked, permit in _permits(core, intent):
-        for origin, version in inputs_permitted(
-            coalition, asked, permitted_classes(asked.body, permit.body.claims)
+    asset, by_partition = resolve_asset_id(core, name), dict[str, PartnerFile]()
+    for coalition, asked, permit in _require_permits(core, intent):
+        for origin, version in iter_permitted_inputs(
+            coalition, asked, list_permitted_groups(asked.body, permit.body.claims)
         ):
             # A partner's version that has crossed is an input in its own coalition, too.
             if (origin, version.body.asset) == (coalition, asset):
                 body = version.body
                 size, salted = (body.shared or body.content).size, body.content.salted and body.shared is None
                 by_partition[body.partition] = PartnerFile(
-                    version.id.hex(), body.partition, size, file_type_of(body), salted, bool(body.seal)
+                    version.id.hex(),
+                    body.partition,
+                    size,
+                    get_transfer_media_type(body),
+                    salted,
+                    bool(body.seal),
                 )
     return [by_partition[partition] for partition in sorted(by_partition)]
 
 
-def file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRequest:
+def build_file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRequest:
     """The request to the writer of some inputs of an own step. The writer checks that the permit names them.
 
     Raises:
@@ -161,11 +172,11 @@ def file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRe
         )
     if not 0 <= form.offset <= INT_MAX:
         raise RequestRefusedError("form_invalid", "The request field `offset` is out of range.", 422)
-    ids = tuple(id_in_form(version, "versions") for version in form.versions)
-    permits = _permits(core, id_in_form(form.intent, "intent"))
+    ids = tuple(parse_hex_id(version, "versions") for version in form.versions)
+    permits = _require_permits(core, parse_hex_id(form.intent, "intent"))
     if not form.offset:
         # The writer clears each range. This node also knows the step's permits in other coalitions.
-        permitted_reads.clear_or_renew(AccessRequest("own_key", core, permits=permits))
+        permitted_reads.authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
     for held in permits:
         version = held.core.holdings.get(ids[0], MaterializationRecord)
         if version is None:
@@ -173,16 +184,16 @@ def file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRe
         if version.member == core.identity.member:
             text = (
                 "This asset belongs to your organization. Refer to it with your own domain:"
-                f" {assets_as_written(version.body.asset)}"
+                f" {unescape_asset_names(version.body.asset)}"
             )
             raise RequestRefusedError("form_invalid", text, 422)
         return OutgoingFileRequest(held, version.member, FileRangeRequest(held.permit.id, ids, form.offset))
     raise RequestRefusedError("not_found", "This version was not found in any of the step's coalitions.", 404)
 
 
-def ask_again(lapsed: CoalitionPermit) -> None:
+def renew_rejected_permit(lapsed: CoalitionPermit) -> None:
     """Ask the members again, because a writer has refused a permit as lapsed. Its clock may be ahead of this node's."""
-    tracked = lapsed.core.requester.tracked(lapsed.intent.id)
-    standing = tracked.standing_permit if tracked is not None else None
+    tracked = lapsed.core.requester.get_tracked_intent(lapsed.intent.id)
+    standing = tracked.current_permit if tracked is not None else None
     if standing is not None and standing.id == lapsed.permit.id:
-        lapsed.core.ask_again(lapsed.intent.id)
+        lapsed.core.retry_vote_request(lapsed.intent.id)

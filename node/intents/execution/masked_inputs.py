@@ -10,38 +10,43 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from comity.attestation.evaluation.inherited_classes import listing
+from comity.attestation.evaluation.inherited_classes import get_listed_column_classes
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import ADOPTION, asset_id, governance_in, named_here
-from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.assets import (
+    ADOPTION,
+    format_local_asset_name,
+    require_governance,
+    resolve_asset_id,
+)
+from comity.node.derived_state.automation_credentials import get_credential_environment
 from comity.node.intents.execution.masking_lineage import (
     MaskingTracer,
     TracedInput,
-    by_input,
-    by_name,
-    columns_in,
-    lists_applied,
-    made_from,
-    obligations_of,
-    outputs_of,
-    read_for,
-    real_columns,
-    replacements,
+    collect_input_maskings,
+    collect_step_outputs,
+    collect_version_obligations,
+    compute_strictest_maskings,
+    derive_masking_trace,
+    expand_class_obligations,
+    find_applied_filter_lists,
+    find_input_versions,
+    find_unmasked_columns,
+    normalize_column_names,
 )
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import (
     MaskedColumn,
     UpstreamMasking,
-    keys_compared,
-    list_term,
+    find_pseudonym_key_mismatch,
+    format_list_filter,
 )
 from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
@@ -51,19 +56,19 @@ from comity.protocol.decision_inputs.value_obligations import (
     SHARED,
     VALUE_OBLIGATIONS,
     WITHOUT_FLAGGED,
-    columns_of,
+    resolve_obligation_columns,
 )
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def realm_of_keys(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
+def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The realm whose keys a step gets. Work that is kept `APART`, such as a dry run, uses its credential's realm."""
     credential = (
         core.holdings.get(intent.body.credential, Credential) if intent.header.realm in APART else None
     )
-    return realm_under(credential.body) if credential is not None else intent.header.realm
+    return get_credential_environment(credential.body) if credential is not None else intent.header.realm
 
 
 class InputMaskingAnalyzer:
@@ -86,44 +91,44 @@ class InputMaskingAnalyzer:
             output.asset: [Obligation(term.code, term.parameters) for term in output.obligations]
             for output in answer.outputs
         }
-        self._outputs, self._tracer = outputs_of(core, intent.id), MaskingTracer(core)
+        self._outputs, self._tracer = collect_step_outputs(core, intent.id), MaskingTracer(core)
         self._step = MaskedColumn(
-            FIXED, "", "", core.identity.member, intent.body.purpose, realm_of_keys(core, intent)
+            FIXED, "", "", core.identity.member, intent.body.purpose, get_key_environment(core, intent)
         )
         self._inputs: dict[str, list[TracedInput]] = {}
         self._is_agent_step = intent.body.run.orchestrator == ORCHESTRATOR
 
-    def earlier(self) -> tuple[dict[str, UpstreamMasking], list[str]]:
+    def find_upstream_masking(self) -> tuple[dict[str, UpstreamMasking], list[str]]:
         """For each output, the input columns that were masked before; and warnings of pseudonyms that may not join.
 
         Raises:
             Refused: `pseudonyms_differ`: inputs that should join have different keys. `table_unusable`: a queried
                 table could show who is behind a pseudonym or in a list, or the newest list cannot be applied to it.
         """
-        if not self._may_matter():
+        if not self._needs_lineage_trace():
             return {}, []
         by_output: dict[str, UpstreamMasking] = {}
         warnings: dict[str, None] = {}
         run = self._intent.body.run
         is_adoption = (run.orchestrator, run.step) == ADOPTION
         for asset in self._terms:
-            if source_of(asset):
-                by_output[asset] = self._of_extract(asset)
+            if get_extract_source(asset):
+                by_output[asset] = self._analyze_extract_source(asset)
             # The runner sees the values of an agent's tables. An adoption reads the versions that it replaces.
             elif not self._is_agent_step and not is_adoption:
-                by_output[asset], warning = self._of_table(asset)
+                by_output[asset], warning = self._analyze_table_inputs(asset)
                 warnings[warning] = None
         not_empty = {asset: earlier for asset, earlier in by_output.items() if earlier != UpstreamMasking()}
         return not_empty, list(filter(None, warnings))
 
-    def _of_table(self, asset: str) -> tuple[UpstreamMasking, str]:
+    def _analyze_table_inputs(self, asset: str) -> tuple[UpstreamMasking, str]:
         """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others.
 
         Pseudonyms for different purposes, or under an own and a shared key, get at most a warning.
         """
-        inputs = self._inputs_of(asset)
-        in_inputs, real = self._replacements_in(asset, inputs), real_columns(inputs)
-        refusal, warning = keys_compared(in_inputs, is_step=True)
+        inputs = self._trace_inputs(asset)
+        in_inputs, real = self._collect_input_replacements(asset, inputs), find_unmasked_columns(inputs)
+        refusal, warning = find_pseudonym_key_mismatch(in_inputs, is_step=True)
         if refusal:
             raise RequestRefusedError("pseudonyms_differ", refusal, 409)
         # A column may have real values in one input, and pseudonyms of another key in a second. It loses its name,
@@ -134,13 +139,13 @@ class InputMaskingAnalyzer:
         ]
         return UpstreamMasking(followed), warning
 
-    def of_list(
+    def find_filter_list_pseudonyms(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
     ) -> list[MaskedColumn]:
         """The pseudonyms that a list may have."""
-        return self._replacements_in("", self._tracer.inputs([(core, version)], ()))
+        return self._collect_input_replacements("", self._tracer.trace_inputs([(core, version)], ()))
 
-    def _may_matter(self) -> bool:
+    def _needs_lineage_trace(self) -> bool:
         """Whether the lineage has to be read. Most projects replace no values."""
         terms = (term for obligations in self._terms.values() for term in obligations)
         read = (version for output in self._outputs.values() for _, version in output.read.values())
@@ -152,27 +157,29 @@ class InputMaskingAnalyzer:
             or any(PSEUDONYM in bundle.policy.rules for bundle in bundles)
         )
 
-    def _inputs_of(self, asset: str) -> list[TracedInput]:
+    def _trace_inputs(self, asset: str) -> list[TracedInput]:
         if asset not in self._inputs:
             output, terms = self._outputs[asset], self._terms.get(asset, ())
-            self._inputs[asset] = self._tracer.inputs(output.read.values(), terms)
-            self._inputs[asset] += [self._planned_input(parent) for parent in sorted(output.parents)]
+            self._inputs[asset] = self._tracer.trace_inputs(output.read.values(), terms)
+            self._inputs[asset] += [self._build_planned_input(parent) for parent in sorted(output.parents)]
         return self._inputs[asset]
 
-    def _planned_input(self, asset: str) -> TracedInput:
+    def _build_planned_input(self, asset: str) -> TracedInput:
         """Another output of the same step, as the input that it will be once its permit is applied."""
-        name, columns = named_here(self._core, asset), self._outputs[asset].columns
-        names = columns or {column for table in self._inputs_of(asset) for column in table.columns}
-        terms = list(by_name(self._terms.get(asset, ()), sorted(names)))
-        new = replacements(
+        name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
+        names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
+        terms = list(expand_class_obligations(self._terms.get(asset, ()), sorted(names)))
+        new = compute_strictest_maskings(
             terms,
             replace(self._step, asset=name),
             lambda kind: (self._key_of(kind),),
-            lists_applied(self._core, terms, list(self._outputs[asset].read.values())),
+            find_applied_filter_lists(self._core, terms, list(self._outputs[asset].read.values())),
         )
-        return TracedInput(name, columns, made_from(self._inputs_of(asset), columns or None, new))
+        return TracedInput(
+            name, columns, derive_masking_trace(self._trace_inputs(asset), columns or None, new)
+        )
 
-    def _lists_read(self, asset: str) -> dict[str, str]:
+    def _map_filter_lists_read(self, asset: str) -> dict[str, str]:
         """The lists that an output reads. Maps each `list_term` with its generation to the term without it."""
         if asset not in self._terms:
             return {}
@@ -180,21 +187,24 @@ class InputMaskingAnalyzer:
             Obligation(term.code, {"list": term.parameters.get("list", ""), "column": ""})
             for term in self._terms[asset]
         )
-        read = lists_applied(self._core, terms, list(self._outputs[asset].read.values()))
+        read = find_applied_filter_lists(self._core, terms, list(self._outputs[asset].read.values()))
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
-    def _replacements_in(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
+    def _collect_input_replacements(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
         """The replacements in some inputs, compared with the step. Each keeps only the lists that `asset` reads too."""
-        lists = self._lists_read(asset)
+        lists = self._map_filter_lists_read(asset)
         narrowed = (
             replace(replaced, lists=tuple(lists[name] for name in replaced.lists if name in lists))
-            for replaced in by_input(inputs)
+            for replaced in collect_input_maskings(inputs)
         )
         return sorted(
-            {self._compare_with_step(replaced, is_extract=bool(source_of(asset))) for replaced in narrowed}
+            {
+                self._check_pseudonyms_against_step(replaced, is_extract=bool(get_extract_source(asset)))
+                for replaced in narrowed
+            }
         )
 
-    def _compare_with_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
+    def _check_pseudonyms_against_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
         """Note on an input's pseudonyms whether they meet the step's obligation (`stays`), and how to remake them.
 
         They stay if they have the step's key. An extract also accepts a partner's for the same purpose and realm,
@@ -209,7 +219,7 @@ class InputMaskingAnalyzer:
         realm = f" in {step.realm}" if step.realm not in (replaced.realm, PRODUCTION) else ""
         key = " with the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
         writer = "" if is_own else f"have {replaced.writer} "
-        cure = f"{writer}materialize {replaced.remade()} again{purpose}{realm}{key}"
+        cure = f"{writer}materialize {replaced.format_assets_to_rematerialize()} again{purpose}{realm}{key}"
         is_partners = is_extract and is_alike and not is_own
         return replace(
             replaced,
@@ -219,17 +229,17 @@ class InputMaskingAnalyzer:
             is_stale=is_own and is_alike and not has_key,
         )
 
-    def _of_extract(self, asset: str) -> UpstreamMasking:
+    def _analyze_extract_source(self, asset: str) -> UpstreamMasking:
         """The replacements and the row filters already met in the table from which a query's extract is taken.
 
         Refuses with `table_unusable` if an agent's values got pseudonyms or were looked up in a list, or if an agent's
         list filters pseudonyms. Also refuses if the table has met an older list, and the newest cannot be applied.
         """
-        source = source_of(asset)
+        source = get_extract_source(asset)
         versions = [version for (name, _), version in self._outputs[asset].read.items() if name == source]
-        inputs, name = self._tracer.inputs(versions, ()), named_here(self._core, source)
-        table, read = made_from(inputs, None, ()), self._outputs[asset].read.values()
-        probed = table.probed or self._tracer.chosen_list(read, self._terms[asset], table)
+        inputs, name = self._tracer.trace_inputs(versions, ()), format_local_asset_name(self._core, source)
+        table, read = derive_masking_trace(inputs, None, ()), self._outputs[asset].read.values()
+        probed = table.probed or self._tracer.find_agent_chosen_list(read, self._terms[asset], table)
         if probed:
             raise RequestRefusedError(
                 "table_unusable",
@@ -240,27 +250,32 @@ class InputMaskingAnalyzer:
                 "Query its upstream tables instead.",
             )
         met: dict[str, list[str]] = {}
-        for condition, column in sorted(self._conditions_met(asset, versions)):
+        for condition, column in sorted(self._iter_applied_row_filters(asset, versions)):
             met.setdefault(condition, []).append(column)
-        return UpstreamMasking(self._replacements_in(asset, inputs), met, table.by_agent)
+        return UpstreamMasking(self._collect_input_replacements(asset, inputs), met, table.by_agent)
 
-    def _conditions_met(self, asset: str, versions: Sequence[CoalitionVersion]) -> Iterator[tuple[str, str]]:
+    def _iter_applied_row_filters(
+        self, asset: str, versions: Sequence[CoalitionVersion]
+    ) -> Iterator[tuple[str, str]]:
         """The row filters (lists, flags) that all versions have met, and whose column has no real values left to test.
 
         Raises:
             Refused: `table_unusable`: a list cannot be applied again, and a version has met an earlier one.
         """
         newest = {
-            condition: with_generation for with_generation, condition in self._lists_read(asset).items()
+            condition: with_generation
+            for with_generation, condition in self._map_filter_lists_read(asset).items()
         }
         for term in self._terms[asset]:
             if term.code not in CONDITIONS:
                 continue
             is_list = term.code in LISTS
-            condition = list_term(term.code, term.parameters.get("list")) if is_list else term.code
+            condition = format_list_filter(term.code, term.parameters.get("list")) if is_list else term.code
             by_class = [f"class={term.parameters['class']}"] if "class" in term.parameters else []
-            for column in by_class or [name.casefold() for name in columns_of(term.parameters)]:
-                states = [self._condition_state(*version, condition, column) for version in versions]
+            for column in by_class or [
+                name.casefold() for name in resolve_obligation_columns(term.parameters)
+            ]:
+                states = [self._get_row_filter_state(*version, condition, column) for version in versions]
                 required = newest.get(condition, condition)
                 if all(required in applied and not is_testable for applied, is_testable in states):
                     yield condition, column
@@ -270,8 +285,10 @@ class InputMaskingAnalyzer:
                     newest.get(condition) not in applied for applied in untestable
                 )
                 if has_older_list:
-                    name = named_here(self._core, source_of(asset))
-                    listed = named_here(self._core, asset_id(self._core, str(term.parameters.get("list"))))
+                    name = format_local_asset_name(self._core, get_extract_source(asset))
+                    listed = format_local_asset_name(
+                        self._core, resolve_asset_id(self._core, str(term.parameters.get("list")))
+                    )
                     message = (
                         f"{name} cannot be queried because it was filtered with an earlier version of the"
                         f" list {listed}, and the latest version can no longer be applied to it. Materialize"
@@ -279,7 +296,7 @@ class InputMaskingAnalyzer:
                     )
                     raise RequestRefusedError("table_unusable", message, 409)
 
-    def _condition_state(
+    def _get_row_filter_state(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], condition: str, column: str
     ) -> tuple[set[str], bool]:
         """How a version has met a condition, and whether the column still has real values to test it again.
@@ -287,21 +304,26 @@ class InputMaskingAnalyzer:
         The set has a list's term with each generation that was applied, or the code of a flag. It is empty if the
         version has not met the condition.
         """
-        trace, terms = self._tracer.trace(core, version), obligations_of(core, version)
+        trace, terms = self._tracer.trace(core, version), collect_version_obligations(core, version)
         if applied := {list_name for list_name in trace.lists if list_name.rpartition(" ")[0] == condition}:
             return applied, False
-        conditions = lists_applied(core, terms, read_for(core, version)[0])
+        conditions = find_applied_filter_lists(core, terms, find_input_versions(core, version)[0])
         flags = (
-            name for term in terms if term.code == WITHOUT_FLAGGED for name in columns_of(term.parameters)
+            name
+            for term in terms
+            if term.code == WITHOUT_FLAGGED
+            for name in resolve_obligation_columns(term.parameters)
         )
         conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
-        classed = listing(governance_in(core), version.body.asset)
+        classed = get_listed_column_classes(require_governance(core), version.body.asset)
         keys = {key for label in classed if f"class={label[0]}" == column for key in classed[label]}
         applied = {
             with_generation.strip()
             for with_generation, name in conditions
             if with_generation.rpartition(" ")[0] == condition
-            and (name == column or column_key(column_spelled(name)) in keys)
+            and (name == column or compute_column_key(escape_column_name(name)) in keys)
         }
-        real = columns_in(version.body.content.columns) - {replaced.column for replaced in trace.replaced}
+        real = normalize_column_names(version.body.content.columns) - {
+            replaced.column for replaced in trace.replaced
+        }
         return applied, column in real

@@ -12,23 +12,23 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from comity.attestation.evaluation.claims import permitted_classes, read_version
+from comity.attestation.evaluation.claims import find_permitted_partition, list_permitted_groups
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import crossed_by, crossed_into, together
-from comity.node.derived_state.assets import asset_id, named_here
-from comity.node.derived_state.class_obligations import keyed_obligations
+from comity.node.core.crossings import get_crossing_slots, iter_cross_coalition_inputs, list_linked_intents
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import (
     OLDER_ROWS,
     MaskedColumn,
-    after,
-    list_term,
-    lists_met,
-    without_lists,
+    add_masked_column,
+    clear_applied_lists,
+    find_common_list_filters,
+    format_list_filter,
 )
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
@@ -37,11 +37,11 @@ from comity.protocol.decision_inputs.value_obligations import (
     OWN,
     PSEUDONYM,
     REPLACEMENTS,
-    columns_of,
+    resolve_obligation_columns,
 )
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.name_escaping import column_as_written
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 TRACES_KEPT_MAX: Final = 100_000
 """Versions whose result stays in memory. Records never change, so each is read once."""
@@ -78,11 +78,11 @@ class TracedInput:
 _KEPT: Final = WeakKeyDictionary[object, dict[bytes, MaskingTrace]]()
 
 
-def columns_in(spelled: Iterable[str]) -> frozenset[str]:
-    return frozenset(column_as_written(name).casefold() for name in spelled)
+def normalize_column_names(spelled: Iterable[str]) -> frozenset[str]:
+    return frozenset(unescape_column_name(name).casefold() for name in spelled)
 
 
-def lists_applied(
+def find_applied_filter_lists(
     core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[CoalitionVersion]
 ) -> set[tuple[str, str]]:
     """The lists of some obligations with the generation that was read, each with its column."""
@@ -92,35 +92,41 @@ def lists_applied(
         if term.code not in LISTS:
             continue
         name = str(term.parameters.get("list"))
-        asset = asset_id(core, name)
+        asset = resolve_asset_id(core, name)
         if asset in generations:
-            with_generation = f"{list_term(term.code, name)} {generations[asset]}"
-            applied.update((with_generation, column.casefold()) for column in columns_of(term.parameters))
+            with_generation = f"{format_list_filter(term.code, name)} {generations[asset]}"
+            applied.update(
+                (with_generation, column.casefold()) for column in resolve_obligation_columns(term.parameters)
+            )
     return applied
 
 
-def obligations_of(
+def collect_version_obligations(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[Obligation, ...]:
     """The obligations of a version's permit, and those for classes in its other coalitions."""
-    permitted = read_version(version.body, core.holdings.get)
+    permitted = find_permitted_partition(version.body, core.holdings.get)
     if permitted is None:
         # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
         restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
         return tuple(term for term in restrictions if term.code in REPLACEMENTS)
     # An obligation for a class stays in the coalition that has asked for it.
     twins = (
-        read_version(twin.body, coalition.holdings.get)
-        for coalition, twin in core.coalitions.twins(core, version)
+        find_permitted_partition(twin.body, coalition.holdings.get)
+        for coalition, twin in core.coalitions.find_counterpart_records(core, version)
     )
     others = (
-        term for twin in twins if twin for term in keyed_obligations(twin) if CLASS_KEYS in term.parameters
+        term
+        for twin in twins
+        if twin
+        for term in add_column_keys_to_obligations(twin)
+        if CLASS_KEYS in term.parameters
     )
-    names = list(map(column_as_written, version.body.content.columns))
-    return tuple(by_name([*keyed_obligations(permitted), *others], names))
+    names = list(map(unescape_column_name, version.body.content.columns))
+    return tuple(expand_class_obligations([*add_column_keys_to_obligations(permitted), *others], names))
 
 
-def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obligation]:
+def expand_class_obligations(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obligation]:
     """Yield each obligation. After an obligation for a class, yield a copy for each column in `names` of that class."""
     for term in terms:
         yield term
@@ -129,16 +135,19 @@ def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obl
         options = {
             name: value for name, value in term.parameters.items() if name not in ("class", CLASS_KEYS)
         }
-        for column in columns_of(term.parameters, names):
+        for column in resolve_obligation_columns(term.parameters, names):
             yield Obligation(term.code, {**options, "column": column})
 
 
-def read_for(
+def find_input_versions(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[list[CoalitionVersion], bool]:
     """The versions that a version is made from, in any coalition, and whether all of them are held."""
     own = [(core, source) for source in core.holdings.get_all(version.body.inputs, MaterializationRecord)]
-    crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
+    crossed = (
+        core.coalitions.find_versions_in_slot(slot)[:1]
+        for _, slot in iter_cross_coalition_inputs(core, version)
+    )
     is_whole = len(own) == len(version.body.inputs)
     return [*own, *(source for sources in crossed for source in sources)], is_whole
 
@@ -152,31 +161,33 @@ class StepOutput:
     columns: frozenset[str] = frozenset()
 
 
-def outputs_of(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
+def collect_step_outputs(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
     """The assets that a step makes, each with the versions that it is made from."""
     outputs: dict[str, StepOutput] = {}
-    for coalition, linked_id in together(core, intent_id):
-        intent, crossed = coalition.holdings.get(linked_id, Intent), crossed_by(coalition, linked_id)
+    for coalition, linked_id in list_linked_intents(core, intent_id):
+        intent, crossed = coalition.holdings.get(linked_id, Intent), get_crossing_slots(coalition, linked_id)
         if intent is None:
             continue
         for group in intent.body.classes:
-            output = outputs.setdefault(group.asset, StepOutput(columns=columns_in(group.columns)))
-            versions = coalition.holdings.get_all(sorted(group.all_inputs()), MaterializationRecord)
+            output = outputs.setdefault(
+                group.asset, StepOutput(columns=normalize_column_names(group.columns))
+            )
+            versions = coalition.holdings.get_all(sorted(group.collect_input_ids()), MaterializationRecord)
             inputs = [(coalition, version) for version in versions]
             for crossing in group.crossings:
                 for slot in crossed.get(crossing.origin, ()):
-                    inputs += core.coalitions.versions_in(slot)[:1]
+                    inputs += core.coalitions.find_versions_in_slot(slot)[:1]
             for origin, version in inputs:
                 output.read[version.body.asset, version.body.partition] = (origin, version)
             output.parents.update(intent.body.classes[i].asset for i in group.parents)
     return outputs
 
 
-def by_input(inputs: Iterable[TracedInput]) -> set[MaskedColumn]:
+def collect_input_maskings(inputs: Iterable[TracedInput]) -> set[MaskedColumn]:
     return {replace(replaced, via=table.name) for table in inputs for replaced in table.trace.replaced}
 
 
-def real_columns(inputs: Iterable[TracedInput]) -> set[str]:
+def find_unmasked_columns(inputs: Iterable[TracedInput]) -> set[str]:
     """The columns that some input has with its real values. A column of that name may have those, or replaced ones."""
     real: set[str] = set()
     for table in inputs:
@@ -185,7 +196,7 @@ def real_columns(inputs: Iterable[TracedInput]) -> set[str]:
     return real
 
 
-def made_from(
+def derive_masking_trace(
     inputs: Sequence[TracedInput], columns: Collection[str] | None, new: Iterable[MaskedColumn]
 ) -> MaskingTrace:
     """The trace of a table that is made from `inputs` under the `new` replacements. `columns` is None for all columns.
@@ -193,15 +204,15 @@ def made_from(
     A replacement is inherited if the table has its column, and no input has real values under that name. Other
     pseudonyms are inherited without a column, because they may be in any.
     """
-    real, in_table = real_columns(inputs), set[MaskedColumn]()
-    for replaced in by_input(inputs):
+    real, in_table = find_unmasked_columns(inputs), set[MaskedColumn]()
+    for replaced in collect_input_maskings(inputs):
         if replaced.column not in real and (columns is None or replaced.column in columns):
             in_table.add(replaced)
         elif replaced.code == PSEUDONYM:
             in_table.add(replace(replaced, column=""))
     for replaced in new:
         if columns is None or replaced.column in columns:
-            in_table = after(in_table, replaced)
+            in_table = add_masked_column(in_table, replaced)
     traces = [table.trace for table in inputs]
     return MaskingTrace(
         frozenset(replace(replaced, via="") for replaced in in_table),
@@ -211,7 +222,7 @@ def made_from(
     )
 
 
-def replacements(
+def compute_strictest_maskings(
     terms: Sequence[Obligation],
     template: MaskedColumn,
     keys: Callable[[str], tuple[str, ...]],
@@ -221,7 +232,7 @@ def replacements(
     by_column: dict[str, MaskedColumn] = {}
     for term in (term for code in reversed(REPLACEMENTS) for term in terms if term.code == code):
         kind = str(term.parameters.get("key", OWN)) if term.code == PSEUDONYM else ""
-        for column in (name.casefold() for name in columns_of(term.parameters)):
+        for column in (name.casefold() for name in resolve_obligation_columns(term.parameters)):
             applied = tuple(sorted(name for name, tested in lists if tested == column))
             ids = keys(kind) if kind else ()
             if ids or not kind:
@@ -240,18 +251,20 @@ class MaskingTracer:
         if len(self._kept) > TRACES_KEPT_MAX:
             self._kept.clear()
 
-    def inputs(self, read: Iterable[CoalitionVersion], terms: Iterable[Obligation]) -> list[TracedInput]:
+    def trace_inputs(
+        self, read: Iterable[CoalitionVersion], terms: Iterable[Obligation]
+    ) -> list[TracedInput]:
         """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
         lists = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
         tables = (
             TracedInput(
-                named_here(coalition, version.body.asset),
-                columns_in(version.body.content.columns),
+                format_local_asset_name(coalition, version.body.asset),
+                normalize_column_names(version.body.content.columns),
                 self.trace(coalition, version),
                 version.body.subjects is not None,
             )
             for coalition, version in read
-            if all(asset_id(coalition, name) != version.body.asset for name in lists)
+            if all(resolve_asset_id(coalition, name) != version.body.asset for name in lists)
         )
         return list(dict.fromkeys(tables))
 
@@ -267,7 +280,7 @@ class MaskingTracer:
             elif ancestor.id not in self._kept and ancestor.id not in self._partial:
                 self._partial[ancestor.id] = MaskingTrace(is_whole=False)
                 pending.append(((coalition, ancestor), True))
-                pending += [(source, False) for source in read_for(coalition, ancestor)[0]]
+                pending += [(source, False) for source in find_input_versions(coalition, ancestor)[0]]
         return self._kept.get(version.id) or self._partial[version.id]
 
     def _compute_trace(
@@ -278,26 +291,29 @@ class MaskingTracer:
         The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
         that its extracts had not met. So is a version whose pseudonyms an agent's list filters, or with a probed input.
         """
-        read, is_whole = read_for(core, version)
-        terms, name = obligations_of(core, version), named_here(core, version.body.asset)
+        read, is_whole = find_input_versions(core, version)
+        terms, name = (
+            collect_version_obligations(core, version),
+            format_local_asset_name(core, version.body.asset),
+        )
         intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance
         realm = PRODUCTION if version.header.realm in APART else version.header.realm
         template = MaskedColumn(
             FIXED, name, "", version.member, state.purpose if state is not None else "", realm
         )
         is_own = version.member == core.identity.member
-        lists = lists_applied(core, terms, read) if is_own else set[tuple[str, str]]()
+        lists = find_applied_filter_lists(core, terms, read) if is_own else set[tuple[str, str]]()
         keys = tuple(key for key in version.body.pseudonym_keys if ":" not in key)
-        inputs, content = self.inputs(read, terms), version.body.content
+        inputs, content = self.trace_inputs(read, terms), version.body.content
         may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS)
         if may_have_older_rows:
-            inputs = [_forget_lists(table) for table in inputs]
-        new = replacements(terms, template, lambda _: keys, lists)
-        trace = made_from(inputs, columns_in(content.columns), new)
+            inputs = [_clear_applied_lists(table) for table in inputs]
+        new = compute_strictest_maskings(terms, template, lambda _: keys, lists)
+        trace = derive_masking_trace(inputs, normalize_column_names(content.columns), new)
         trace = replace(trace, is_whole=trace.is_whole and is_whole and intent is not None)
         if intent is not None and intent.body.run.orchestrator == ORCHESTRATOR:
-            met = _lists_of_extracts(core, version, {source.body.asset for _, source in read})
-            replaced = _with_extracts(
+            met = _find_extract_filter_lists(core, version, {source.body.asset for _, source in read})
+            replaced = _add_extract_pseudonyms(
                 trace.replaced, version, replace(template, lists=tuple(sorted(met or ())))
             )
             # The request is kept with its version only after the version is recorded.
@@ -307,11 +323,11 @@ class MaskingTracer:
         extracts_met_lists = bool(lists) and {term for term, _ in lists} <= trace.lists
         is_looked_up = has_lists and not extracts_met_lists
         probes_agent_values = trace.by_agent and (keys or is_looked_up)
-        if probes_agent_values or self.chosen_list(read, terms, trace):
+        if probes_agent_values or self.find_agent_chosen_list(read, terms, trace):
             return replace(trace, probed=name)
         return trace
 
-    def chosen_list(
+    def find_agent_chosen_list(
         self, read: Iterable[CoalitionVersion], terms: Sequence[Obligation], table: MaskingTrace
     ) -> str:
         """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
@@ -323,18 +339,20 @@ class MaskingTracer:
         if PSEUDONYM not in codes or not names:
             return ""
         for coalition, version in read:
-            is_list = any(asset_id(coalition, name) == version.body.asset for name in names)
+            is_list = any(resolve_asset_id(coalition, name) == version.body.asset for name in names)
             if is_list and self.trace(coalition, version).by_agent:
-                return named_here(coalition, version.body.asset)
+                return format_local_asset_name(coalition, version.body.asset)
         return ""
 
 
-def _forget_lists(table: TracedInput) -> TracedInput:
+def _clear_applied_lists(table: TracedInput) -> TracedInput:
     """An input as it counts for a version with older rows, which may not have met the input's lists."""
-    return replace(table, trace=replace(table.trace, replaced=frozenset(without_lists(table.trace.replaced))))
+    return replace(
+        table, trace=replace(table.trace, replaced=frozenset(clear_applied_lists(table.trace.replaced)))
+    )
 
 
-def _with_extracts(
+def _add_extract_pseudonyms(
     in_table: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
 ) -> frozenset[MaskedColumn]:
     """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
@@ -344,13 +362,15 @@ def _with_extracts(
         new = replace(template, code=PSEUDONYM, kind=kind, keys=(key,))
         same_kind = {old for old in in_table if old.code == PSEUDONYM and old.kind == kind and old.column}
         replaced_again = {
-            replaced for old in same_kind for replaced in after({old}, replace(new, column=old.column))
+            replaced
+            for old in same_kind
+            for replaced in add_masked_column({old}, replace(new, column=old.column))
         }
         in_table = in_table - same_kind | (replaced_again or {new})
     return in_table
 
 
-def _lists_of_extracts(
+def _find_extract_filter_lists(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], tables: Collection[str]
 ) -> set[str] | None:
     """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
@@ -360,28 +380,31 @@ def _lists_of_extracts(
     if request is None or not request.version or not request.intents:
         return None
     intent_id = bytes.fromhex(request.intents[0])
-    core = core.coalitions.holder(intent_id, core)
-    extracts = outputs_of(core, intent_id)
-    claimed = dict(_obligations_in_all_permits(core, intent_id, extracts))
-    return lists_met(
+    core = core.coalitions.find_core_with_record(intent_id, core)
+    extracts = collect_step_outputs(core, intent_id)
+    claimed = dict(_iter_obligations_common_to_permits(core, intent_id, extracts))
+    return find_common_list_filters(
         [
-            (output.columns, lists_applied(core, claimed.get(asset, ()), list(output.read.values())))
+            (
+                output.columns,
+                find_applied_filter_lists(core, claimed.get(asset, ()), list(output.read.values())),
+            )
             for asset, output in extracts.items()
-            if source_of(asset) in tables
+            if get_extract_source(asset) in tables
         ]
     )
 
 
-def _obligations_in_all_permits(
+def _iter_obligations_common_to_permits(
     core: CoalitionCore, intent_id: bytes, outputs: Mapping[str, StepOutput]
 ) -> Iterator[tuple[str, list[Obligation]]]:
     """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
-    for coalition, linked_id in together(core, intent_id):
+    for coalition, linked_id in list_linked_intents(core, intent_id):
         intent = coalition.holdings.get(linked_id, Intent)
-        permits = only(Permit, coalition.holdings.about(linked_id))
+        permits = filter_by_body_type(Permit, coalition.holdings.list_by_subject(linked_id))
         if intent is None or not permits:
             continue
-        classes = [permitted_classes(intent.body, permit.body.claims) for permit in permits]
+        classes = [list_permitted_groups(intent.body, permit.body.claims) for permit in permits]
         claimed = [
             {output.group.asset: output.claim.obligations for output in of_permit} for of_permit in classes
         ]

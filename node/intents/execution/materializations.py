@@ -17,12 +17,16 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.claims import PermittedPartition, permitted_classes, permitted_items
-from comity.attestation.evaluation.inherited_classes import labels_of
-from comity.attestation.evaluation.lineage import state_after
-from comity.node.access_checks.authorization import clear
+from comity.attestation.evaluation.claims import (
+    PermittedPartition,
+    iter_permitted_partitions,
+    list_permitted_groups,
+)
+from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.attestation.evaluation.lineage import compute_output_state
+from comity.node.access_checks.authorization import authorize_access
 from comity.node.access_checks.request import AccessRequest, CoalitionPermit
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import (
     STARTED_TOGETHER_MAX,
     DiscardRequest,
@@ -31,22 +35,22 @@ from comity.node.client.step_schemas import (
     MaterializationResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.derived_state.assets import asset_id
+from comity.node.core.crossings import list_linked_intents
+from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.permit_use import (
-    promoted_partitions,
-    require_free_slot,
-    require_within,
+    get_committed_partitions,
+    require_version_slot_free,
+    require_version_within_permit,
 )
-from comity.node.derived_state.salting import PermittedIntent, hides_discarded, needs_salt
-from comity.node.derived_state.sealing import inputs_permitted, is_sealed, sealed_outputs
-from comity.node.derived_state.versions import verdicts_on, work_on
-from comity.node.derived_state.withheld_columns import names_on_record
-from comity.node.intents.deciding.decisions import LinkedIntents, deciders_of
-from comity.node.intents.execution.sidecars import sidecar_for
-from comity.node.intents.execution.verifications import verification_of
-from comity.node.messages.coded_reasons import cause_of
-from comity.node.messages.validation_errors import misfit
+from comity.node.derived_state.salting import PermittedIntent, needs_salt, should_hide_discarded_digest
+from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
+from comity.node.derived_state.versions import list_intent_execution_records, list_writer_verifications
+from comity.node.derived_state.withheld_columns import select_recordable_withheld_columns
+from comity.node.intents.deciding.decisions import LinkedIntents, find_intents_for_output
+from comity.node.intents.execution.sidecars import build_sidecar
+from comity.node.intents.execution.verifications import sign_verification
+from comity.node.messages.coded_reasons import convert_reason_to_cause
+from comity.node.messages.validation_errors import describe_validation_error
 from comity.node.store.rows import WithheldRow
 from comity.protocol.bodies.execution import (
     Content,
@@ -58,18 +62,18 @@ from comity.protocol.bodies.execution import (
     Start,
 )
 from comity.protocol.bodies.outcome import OutcomeKind
-from comity.protocol.decision_inputs.column_classes import column_key
-from comity.protocol.decision_inputs.editions import Edition, excess
-from comity.protocol.decision_inputs.execution_modes import way_in
-from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation
+from comity.protocol.decision_inputs.execution_modes import get_execution_mode
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.exchange.sealing import SECRET_ID_BYTES, salt_of
-from comity.protocol.exchange.sealing import salted as salted_digest
+from comity.protocol.exchange.sealing import SECRET_ID_BYTES, derive_seal_salt
+from comity.protocol.exchange.sealing import compute_salted_digest as salted_digest
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 CHECKS_MAX: Final = 64
 """Reasons that one verification names, as its form has it."""
@@ -84,7 +88,7 @@ class _StartedWork(NamedTuple):
     intent: VerifiedRecord[Intent]
 
 
-def actuate(
+def record_materialization(
     core: CoalitionCore, form: MaterializationRequest, *, repeats: bool = False
 ) -> MaterializationResponse:
     """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
@@ -106,22 +110,25 @@ def actuate(
         )
     requested = (form, *form.also)
     for output in requested:
-        _require_seal_of_start(output)
-    (first, first_intent), *others = _deciders(core, form)
+        _require_matching_seal(output)
+    (first, first_intent), *others = _find_deciding_intents(core, form)
     forms = [
         replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
         for output in requested
     ]
     twins: dict[CoalitionCore, list[MaterializationRequest]] = {}
     for coalition, intent in others:
-        starts = _twin_starts(coalition, intent, first, form)
+        starts = _find_counterpart_starts(coalition, intent, first, form)
         twins[coalition] = [
-            replace(output, intent=intent.hex(), start=_start_of(starts, output.partition))
+            replace(output, intent=intent.hex(), start=_find_partition_start_id(starts, output.partition))
             for output in forms
         ]
     first_forms = {first: forms[0]} | {coalition: outputs[0] for coalition, outputs in twins.items()}
-    _require_salt(first_forms, forms, repeats=repeats)
-    counts = (_count_recordable(coalition, outputs, repeats=repeats) for coalition, outputs in twins.items())
+    _require_salted_digests(first_forms, forms, repeats=repeats)
+    counts = (
+        _count_recordable_versions(coalition, outputs, repeats=repeats)
+        for coalition, outputs in twins.items()
+    )
     answers = _record_in_coalition(first, forms[: min(counts, default=len(forms))], repeats=repeats)
     for coalition, outputs in twins.items():
         remaining = outputs[: len(answers)]
@@ -131,9 +138,11 @@ def actuate(
     return replace(answers[0], also=answers[1:])
 
 
-def _require_seal_of_start(form: MaterializationRequest) -> None:
+def _require_matching_seal(form: MaterializationRequest) -> None:
     """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
-    if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
+    if form.seal and form.seal[SECRET_ID_BYTES:] != derive_seal_salt(
+        parse_hex_id(form.start, "start"), form.partition
+    ):
         raise RequestRefusedError(
             "form_invalid",
             "The request field `seal` does not match the seal that was issued when the step started. The"
@@ -142,15 +151,15 @@ def _require_seal_of_start(form: MaterializationRequest) -> None:
         )
 
 
-def _step_of(
+def _get_step_permits_and_asset(
     forms: Mapping[CoalitionCore, MaterializationRequest | DiscardRequest],
 ) -> tuple[list[PermittedIntent], str]:
-    work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
+    work_in = {coalition: _look_up_started_work(coalition, form) for coalition, form in forms.items()}
     step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
     return step, next(iter(work_in.values())).asset
 
 
-def _require_salt(
+def _require_salted_digests(
     first_forms: Mapping[CoalitionCore, MaterializationRequest],
     forms: Sequence[MaterializationRequest],
     *,
@@ -163,12 +172,12 @@ def _require_salt(
     """
     if all(form.salted or form.bound_by == "nothing" for form in forms):
         return
-    step, asset = _step_of(first_forms)
+    step, asset = _get_step_permits_and_asset(first_forms)
     if not needs_salt(step, asset):
         return
     # Other reasons come first, and a request may have been answered before the rule held.
     first_coalition, _, _ = step[0]
-    candidates = _recordable(first_coalition, forms, repeats=repeats)
+    candidates = _select_recordable_versions(first_coalition, forms, repeats=repeats)
     if any(candidate.recorded is None for candidate in candidates):
         raise RequestRefusedError(
             "salt_needed",
@@ -182,15 +191,19 @@ def _require_salt(
         )
 
 
-def _deciders(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> LinkedIntents:
-    return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
+def _find_deciding_intents(
+    core: CoalitionCore, form: MaterializationRequest | DiscardRequest
+) -> LinkedIntents:
+    return find_intents_for_output(
+        list_linked_intents(core, parse_hex_id(form.intent, "intent")), resolve_asset_id(core, form.asset)
+    )
 
 
-def _twin_starts(
+def _find_counterpart_starts(
     core: CoalitionCore, intent: bytes, first: CoalitionCore, form: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
-    first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
+    first_start = first.holdings.get(parse_hex_id(form.start, "start"), Start)
     if first_start is None:
         raise RequestRefusedError(
             "start_unknown",
@@ -198,12 +211,12 @@ def _twin_starts(
             " begins work on an output.",
             404,
         )
-    starts = only(Start, reversed(work_on(core, intent)))
+    starts = filter_by_body_type(Start, reversed(list_intent_execution_records(core, intent)))
     wanted = (first_start.body.asset, first_start.body.run.run)
     return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
 
 
-def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
+def _find_partition_start_id(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
     """The id of the newest start of a partition; an id that no record has if there is none."""
     return next((start.id for start in starts if start.body.covers(partition)), bytes(32)).hex()
 
@@ -216,16 +229,16 @@ def _record_in_coalition(
     A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
     within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
     """
-    candidates = _recordable(core, forms, repeats=repeats)
+    candidates = _select_recordable_versions(core, forms, repeats=repeats)
     answers: list[MaterializationResponse] = []
     size = longest = 0
-    with core.store.batch(durable=True):
+    with core.store.open_batch(durable=True):
         while len(answers) < len(candidates) and size <= SIDECARS_CHARS:
             # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
             room = 1 + (SIDECARS_CHARS - size) // longest if longest else 1
             batch = candidates[len(answers) :][:room]
             try:
-                promoted = _promote(core, batch)
+                promoted = _commit_versions(core, batch)
             except RequestRefusedError:
                 if answers:
                     break
@@ -235,16 +248,18 @@ def _record_in_coalition(
             longest = max(longest, *(len(answer.sidecar) for answer in promoted))
             if len(promoted) < len(batch):
                 break
-    core.tell_news()
+    core.notify_requester_of_new_records()
     return answers
 
 
-def _count_recordable(core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool) -> int:
+def _count_recordable_versions(
+    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+) -> int:
     """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
-    candidates = _recordable(core, forms, repeats=repeats)
+    candidates = _select_recordable_versions(core, forms, repeats=repeats)
     for count, candidate in enumerate(candidates):
         try:
-            _sign_actuation(core, candidate, "promoted")
+            _sign_materialization(core, candidate, "promoted")
         except RequestRefusedError:
             if count:
                 return count
@@ -252,14 +267,14 @@ def _count_recordable(core: CoalitionCore, forms: Sequence[MaterializationReques
     return len(candidates)
 
 
-def record_twins(core: CoalitionCore, forms: Sequence[MaterializationRequest]) -> None:
+def record_counterpart_materializations(core: CoalitionCore, forms: Sequence[MaterializationRequest]) -> None:
     """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
 
     Raises:
         Refused: `start_unknown`, or the content is not permitted.
     """
-    with core.store.batch(durable=True):
-        _promote(core, [_PendingVersion(form, _work_of(core, form)) for form in forms])
+    with core.store.open_batch(durable=True):
+        _commit_versions(core, [_PendingVersion(form, _look_up_started_work(core, form)) for form in forms])
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +286,7 @@ class _PendingVersion:
     recorded: VerifiedRecord[MaterializationRecord] | None = None
 
 
-def _recordable(
+def _select_recordable_versions(
     core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
 ) -> list[_PendingVersion]:
     """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
@@ -284,26 +299,28 @@ def _recordable(
         Refused: only for the first version: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`,
             `store_not_sealing`, or as `clear`, such as `adverse_held`.
     """
-    asset, _, permit, intent = _work_of(core, forms[0])
-    if way_in(intent.header.realm) == "dry_run":
+    asset, _, permit, intent = _look_up_started_work(core, forms[0])
+    if get_execution_mode(intent.header.realm) == "dry_run":
         raise RequestRefusedError(
             "not_permitted", "A dry run cannot commit a version. Its output is verified and then discarded."
         )
-    if source_of(asset) and core.holdings.edition >= Edition.THIRD:
+    if get_extract_source(asset) and core.holdings.edition >= Edition.THIRD:
         raise RequestRefusedError(
             "not_permitted", f"{asset} is a temporary query extract and cannot be recorded as a version."
         )
-    needs_seal = any(output.group.asset == asset for output in sealed_outputs(core, intent.body, permit.body))
-    under_permit = core.holdings.under(permit.id)
-    filled = promoted_partitions(under_permit, permit.id, asset)
-    promoted = _own_actuations(core, under_permit, "promoted") if repeats else ()
+    needs_seal = any(
+        output.group.asset == asset for output in list_outputs_to_seal(core, intent.body, permit.body)
+    )
+    under_permit = core.holdings.list_permit_records(permit.id)
+    filled = get_committed_partitions(under_permit, permit.id, asset)
+    promoted = _filter_own_materializations(core, under_permit, "promoted") if repeats else ()
     by_start = {(record.body.start, record.body.partition): record for record in promoted}
     candidates: list[_PendingVersion] = []
     # No record of others arrives during this call, so one clearance serves all versions.
     is_cleared = False
     for form in forms:
         try:
-            work = _work_of(core, form)
+            work = _look_up_started_work(core, form)
             if (work.asset, work.permit.id) != (asset, permit.id):
                 break
             recorded = by_start.get((work.start.id, form.partition))
@@ -313,14 +330,16 @@ def _recordable(
                     raise RequestRefusedError(
                         "permit_used", "This permit was already used to write this output."
                     )
-                require_free_slot(core, intent, asset, form.partition)
+                require_version_slot_free(core, intent, asset, form.partition)
                 if needs_seal and not form.seal:
                     raise RequestRefusedError(
                         "store_not_sealing",
                         f"The policy requires {asset} to be sealed, but this version is unencrypted.",
                     )
                 if not is_cleared:
-                    clear(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
+                    authorize_access(
+                        AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)])
+                    )
                     is_cleared = True
         except RequestRefusedError:
             if candidates:
@@ -331,11 +350,13 @@ def _recordable(
     return candidates
 
 
-def _own_actuations(
+def _filter_own_materializations(
     core: CoalitionCore, records: Iterable[AnyRecord], outcome: str
 ) -> list[VerifiedRecord[MaterializationRecord]]:
     own = (
-        version for version in only(MaterializationRecord, records) if version.member == core.identity.member
+        version
+        for version in filter_by_body_type(MaterializationRecord, records)
+        if version.member == core.identity.member
     )
     return [version for version in own if version.header.outcome == outcome]
 
@@ -345,7 +366,9 @@ def _is_same_version(form: MaterializationRequest | DiscardRequest, version: Mat
     return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
 
 
-def _promote(core: CoalitionCore, candidates: Sequence[_PendingVersion]) -> list[MaterializationResponse]:
+def _commit_versions(
+    core: CoalitionCore, candidates: Sequence[_PendingVersion]
+) -> list[MaterializationResponse]:
     """Record versions, up to the first whose content is not permitted. Everything else was checked before.
 
     The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
@@ -360,16 +383,16 @@ def _promote(core: CoalitionCore, candidates: Sequence[_PendingVersion]) -> list
             ids.append(candidate.recorded.id)
             continue
         try:
-            record = _sign_actuation(core, candidate, "promoted")
+            record = _sign_materialization(core, candidate, "promoted")
         except RequestRefusedError:
             if ids:
                 break
             raise
         ids.append(record.id)
         written.append(record)
-    rejected = core.admit(written, own=True, durable=True, tell=False).rejected
+    rejected = core.admit_records(written, own=True, durable=True, tell=False).rejected
     if rejected:
-        raise RequestRefusedError("actuation_unwritable", misfit(rejected[0][1]), 422)
+        raise RequestRefusedError("actuation_unwritable", describe_validation_error(rejected[0][1]), 422)
     core.store.save_withheld(
         WithheldRow(
             intent=candidate.work.intent.id,
@@ -385,19 +408,21 @@ def _promote(core: CoalitionCore, candidates: Sequence[_PendingVersion]) -> list
         for entry in candidate.form.withheld
     )
     return [
-        MaterializationResponse(actuation=version_id.hex(), sidecar=sidecar_for(core, version_id, own=True))
+        MaterializationResponse(actuation=version_id.hex(), sidecar=build_sidecar(core, version_id, own=True))
         for version_id in ids
     ]
 
 
 def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
     asset, _, permit, intent = candidate.work
-    classes = permitted_classes(intent.body, permit.body.claims)
-    inputs = inputs_permitted(core, intent, (output for output in classes if output.group.asset == asset))
+    classes = list_permitted_groups(intent.body, permit.body.claims)
+    inputs = iter_permitted_inputs(
+        core, intent, (output for output in classes if output.group.asset == asset)
+    )
     return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
-def discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool = False) -> DiscardResponse:
+def record_discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool = False) -> DiscardResponse:
     """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
 
     The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
@@ -409,39 +434,43 @@ def discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool = False)
     Raises:
         Refused: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, `governance_missing`.
     """
-    (first, first_intent), *others = _deciders(core, form)
+    (first, first_intent), *others = _find_deciding_intents(core, form)
     forms = {first: replace(form, intent=first_intent.hex())}
     for coalition, intent in others:
-        start_id = _start_of(_twin_starts(coalition, intent, first, form), form.partition)
+        start_id = _find_partition_start_id(
+            _find_counterpart_starts(coalition, intent, first, form), form.partition
+        )
         forms[coalition] = replace(form, intent=intent.hex(), start=start_id)
-    if salted := hides_discarded(*_step_of(forms)):
+    if salted := should_hide_discarded_digest(*_get_step_permits_and_asset(forms)):
         # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
         salt = hmac.digest(
             first.identity.author.salt_key, encode(["discard", form.start, form.partition]), "sha256"
         )
-        digest = salted_digest(id_in_form(form.digest, "digest").hex(), salt)
+        digest = salted_digest(parse_hex_id(form.digest, "digest").hex(), salt)
         forms = {coalition: replace(request, digest=digest) for coalition, request in forms.items()}
     records = {
-        coalition: _discard_records(coalition, request, repeats=repeats, salted=salted)
+        coalition: _sign_discard_records(coalition, request, repeats=repeats, salted=salted)
         for coalition, request in forms.items()
     }
     answers = [_store_discard(coalition, *signed) for coalition, signed in records.items()]
     return answers[0]
 
 
-def discard_twin(core: CoalitionCore, form: DiscardRequest, *, salted: bool) -> None:
+def record_counterpart_discard(core: CoalitionCore, form: DiscardRequest, *, salted: bool) -> None:
     """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
-    _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
+    _store_discard(core, *_sign_discard_records(core, form, repeats=False, salted=salted))
 
 
 def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardResponse:
-    admission = core.admit([staged, verification], own=True, durable=True)
+    admission = core.admit_records([staged, verification], own=True, durable=True)
     if admission.rejected:
-        raise RequestRefusedError("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
+        raise RequestRefusedError(
+            "actuation_unwritable", describe_validation_error(admission.rejected[0][1]), 422
+        )
     return DiscardResponse(actuation=staged.id.hex(), verification=verification.id.hex())
 
 
-def _discard_records(
+def _sign_discard_records(
     core: CoalitionCore, form: DiscardRequest, *, repeats: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
     """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
@@ -449,14 +478,18 @@ def _discard_records(
     Raises:
         Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
     """
-    asset, started, permit, _ = work = _work_of(core, form)
-    if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
+    asset, started, permit, _ = work = _look_up_started_work(core, form)
+    if form.partition in get_committed_partitions(
+        core.holdings.list_permit_records(permit.id), permit.id, asset
+    ):
         raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
     if repeats:
-        for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
+        for version in _filter_own_materializations(
+            core, core.holdings.list_permit_records(permit.id), "staged"
+        ):
             if version.body.start != started.id or not _is_same_version(form, version.body):
                 continue
-            if verdicts := verdicts_on(core, version):
+            if verdicts := list_writer_verifications(core, version):
                 return version.record, verdicts[0].record
     content = MaterializationRequest(
         form.intent,
@@ -469,19 +502,19 @@ def _discard_records(
         form.rows,
         salted=salted,
     )
-    staged = _sign_actuation(core, _PendingVersion(content, work), "staged")
-    checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
+    staged = _sign_materialization(core, _PendingVersion(content, work), "staged")
+    checks = tuple(convert_reason_to_cause(term) for term in form.causes[:CHECKS_MAX])
     try:
-        return staged, verification_of(core, staged, checks, "passed" if form.passed else "failed")
+        return staged, sign_verification(core, staged, checks, "passed" if form.passed else "failed")
     except (LocalProtocolError, DecodeError) as exc:
-        raise RequestRefusedError("actuation_unwritable", misfit(exc), 422) from exc
+        raise RequestRefusedError("actuation_unwritable", describe_validation_error(exc), 422) from exc
 
 
-def _work_of(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> _StartedWork:
+def _look_up_started_work(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> _StartedWork:
     """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
-    intent_id = id_in_form(form.intent, "intent")
-    asset = asset_id(core, form.asset)
-    started = core.holdings.get(id_in_form(form.start, "start"), Start)
+    intent_id = parse_hex_id(form.intent, "intent")
+    asset = resolve_asset_id(core, form.asset)
+    started = core.holdings.get(parse_hex_id(form.start, "start"), Start)
     if started is None or started.body.intent != intent_id:
         raise RequestRefusedError(
             "start_unknown",
@@ -508,7 +541,7 @@ def _work_of(core: CoalitionCore, form: MaterializationRequest | DiscardRequest)
     return _StartedWork(asset, started, permit, intent)
 
 
-def _sign_actuation(core: CoalitionCore, candidate: _PendingVersion, outcome: str) -> SignedRecord:
+def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outcome: str) -> SignedRecord:
     """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
 
     Raises:
@@ -517,7 +550,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _PendingVersion, outcome: st
             signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
     """
     form, (asset, started, permit, intent) = candidate.form, candidate.work
-    permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
+    permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, form.partition), None)
     if permitted is None:
         raise RequestRefusedError(
             "not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + "."
@@ -532,54 +565,56 @@ def _sign_actuation(core: CoalitionCore, candidate: _PendingVersion, outcome: st
         generation=slot.generation,
         attempt=started.body.attempt,
         content=Content(
-            digest=id_in_form(form.digest, "digest"),
+            digest=parse_hex_id(form.digest, "digest"),
             size=form.size,
             media_type=form.media_type,
             rows=form.rows,
-            columns=tuple(map(column_spelled, form.columns)),
-            bound_by=_bound_by(core, form),
+            columns=tuple(map(escape_column_name, form.columns)),
+            bound_by=_get_digest_binding(core, form),
             salted=form.salted,
         ),
         metering=Metering(
             authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
         ),
-        inputs=tuple(sorted({*permitted.inputs(), *_parent_versions(core, permit.id, permitted)})),
+        inputs=tuple(
+            sorted({*permitted.get_input_ids(), *_iter_parent_version_ids(core, permit.id, permitted)})
+        ),
         partition=form.partition,
         previous=slot.previous,
-        subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
+        subjects=parse_hex_id(form.subjects, "subjects") if form.subjects else None,
         pseudonym_keys=tuple(form.pseudonym_keys),
         signature=form.signature if claim.state.context_key else b"",
         seal=form.seal or None,
     )
     if form.shared_digest and not claim.state.context_key:
         # An attested process signs only the content, and a reader must get nothing else under its tier.
-        shared = SharedFile(id_in_form(form.shared_digest, "shared_digest"), form.shared_size)
+        shared = SharedFile(parse_hex_id(form.shared_digest, "shared_digest"), form.shared_size)
         body = msgspec.structs.replace(body, shared=shared)
     if outcome == "promoted":
-        require_within(body, permitted)
-        body = _with_withheld_columns(core, body, permitted, form.columns_withheld)
-        _require_classes_kept(core, body, permitted, form.older_columns)
-    if (exceeded := excess(body, core.holdings.edition)) is not None:
+        require_version_within_permit(body, permitted)
+        body = _add_withheld_columns(core, body, permitted, form.columns_withheld)
+        _require_classes_preserved(core, body, permitted, form.older_columns)
+    if (exceeded := find_limit_violation(body, core.holdings.edition)) is not None:
         message = (
             f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
             f" maximum is {exceeded.most}."
         )
         raise RequestRefusedError("actuation_unwritable", message, 422)
     try:
-        return core.identity.author.write(
+        return core.identity.author.create_record(
             "actuation",
             body,
             core.clock.now(),
             subject=(permit.id,),
             outcome=outcome,
             realm=claim.state.realm,
-            governance=state_after(claim),
+            governance=compute_output_state(claim),
         )
     except (LocalProtocolError, DecodeError) as exc:
-        raise RequestRefusedError("actuation_unwritable", misfit(exc, body), 422) from exc
+        raise RequestRefusedError("actuation_unwritable", describe_validation_error(exc, body), 422) from exc
 
 
-def _with_withheld_columns(
+def _add_withheld_columns(
     core: CoalitionCore,
     body: MaterializationRecord,
     permitted: PermittedPartition,
@@ -593,11 +628,11 @@ def _with_withheld_columns(
     returned = len(body.content.columns) + len(withheld)
     if not body.content.columns or returned > COLUMNS_MAX:
         return body
-    names = names_on_record(core, permitted, body.inputs, withheld)
+    names = select_recordable_withheld_columns(core, permitted, body.inputs, withheld)
     return msgspec.structs.replace(body, returned=returned, withheld=names)
 
 
-def _require_classes_kept(
+def _require_classes_preserved(
     core: CoalitionCore, body: MaterializationRecord, permitted: PermittedPartition, older: Sequence[str]
 ) -> None:
     """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
@@ -605,18 +640,22 @@ def _require_classes_kept(
     Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
     """
     before = core.holdings.get(body.previous if older else None, MaterializationRecord)
-    governance = core.holdings.governance()
+    governance = core.holdings.get_governance()
     if before is None or before.header.governance is None or governance is None:
         return
-    listed = {column_key(column.name) for rule in governance.rules_for(body.asset) for column in rule.columns}
-    names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
-    new_labels = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
-    old_labels = labels_of(governance, before.header.governance.column_classes, names, of=body.asset)
+    listed = {
+        compute_column_key(column.name)
+        for rule in governance.list_asset_rules(body.asset)
+        for column in rule.columns
+    }
+    names = [name for name in map(escape_column_name, older) if compute_column_key(name) not in listed]
+    new_labels = get_column_labels(governance, permitted.claim.state.column_classes, names, of=body.asset)
+    old_labels = get_column_labels(governance, before.header.governance.column_classes, names, of=body.asset)
     for name, labels in old_labels.items():
         lost = {data_class for data_class, _ in labels} - {data_class for data_class, _ in new_labels[name]}
         if lost:
             text = (
-                f"The column {column_as_written(name)!r} still contains values of the class {min(lost)} from"
+                f"The column {unescape_column_name(name)!r} still contains values of the class {min(lost)} from"
                 " earlier runs."
             )
             hint = (
@@ -626,17 +665,19 @@ def _require_classes_kept(
             raise RequestRefusedError("older_rows_classed", text, hint=hint)
 
 
-def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedPartition) -> Iterator[bytes]:
+def _iter_parent_version_ids(
+    core: CoalitionCore, permit: bytes, child: PermittedPartition
+) -> Iterator[bytes]:
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
     if not parents:
         return
-    for version in only(MaterializationRecord, core.holdings.under(permit)):
+    for version in filter_by_body_type(MaterializationRecord, core.holdings.list_permit_records(permit)):
         partition_fits = not partition or version.body.partition in ("", partition)
         if version.body.asset in parents and partition_fits and version.header.outcome == "promoted":
             yield version.id
 
 
-def _bound_by(
+def _get_digest_binding(
     core: CoalitionCore, form: MaterializationRequest
 ) -> Literal["nothing", "table", "value"] | None:
     """The value for the record. Under the first edition the field does not exist, and the media type says the same."""

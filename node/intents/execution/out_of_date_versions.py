@@ -6,15 +6,19 @@ from collections.abc import Iterator
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from comity.attestation.evaluation.adverse import says_out_of_date
-from comity.attestation.state_machines.deletions import EXCHANGE, deletion, deletions
-from comity.attestation.state_machines.invalidation import out_of_date
-from comity.attestation.state_machines.releases import recipients
+from comity.attestation.evaluation.adverse import is_out_of_date_report
+from comity.attestation.state_machines.deletions import EXCHANGE, list_deletion_records, sign_deletion_record
+from comity.attestation.state_machines.invalidation import is_version_out_of_date
+from comity.attestation.state_machines.releases import list_copy_recipients
 from comity.node.client.governance_schemas import DeletionRequest, DeletionResponse, OutOfDateVersion
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import governs
-from comity.node.derived_state.versions import held_version, was_in_audit_mode, with_twins
+from comity.node.derived_state.assets import is_asset_governed
+from comity.node.derived_state.versions import (
+    get_version_record,
+    list_records_across_coalitions,
+    was_in_audit_mode,
+)
 from comity.protocol.bodies.execution import Observation, Verification
 from comity.protocol.serialization.verified import AnyRecord
 
@@ -29,7 +33,9 @@ _WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
 """Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
 
 
-def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[OutOfDateVersion] | None]:
+def compute_out_of_date_page(
+    core: CoalitionCore, place: str, after: str
+) -> Iterator[list[OutOfDateVersion] | None]:
     """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
 
     For the exchange, these are only the versions that may have a copy whose deletion is not on record.
@@ -38,13 +44,13 @@ def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[O
     coalition_of = {
         version_id: coalition
         for coalition in core.coalitions
-        for report in _out_of_date_reports(coalition)
+        for report in _iter_out_of_date_reports(coalition)
         for version_id in report.header.subject
         if place != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
     }
     remaining = sorted(version_id for version_id in coalition_of if version_id.hex() > after)
     for number, version_id in enumerate(remaining, 1):
-        if old := old_version(coalition_of[version_id], version_id, place):
+        if old := describe_out_of_date_version(coalition_of[version_id], version_id, place):
             page.append(old)
         if len(page) == PAGE:
             break
@@ -53,49 +59,55 @@ def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[O
     yield page
 
 
-def _out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
-    reports = (*core.holdings.every(Verification), *core.holdings.every(Observation))
-    return (report for report in reports if says_out_of_date(report.body))
+def _iter_out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
+    reports = (*core.holdings.list_by_type(Verification), *core.holdings.list_by_type(Observation))
+    return (report for report in reports if is_out_of_date_report(report.body))
 
 
-def last_withdrawal(core: CoalitionCore) -> int:
+def get_last_withdrawal_time(core: CoalitionCore) -> int:
     """When a version last went out of date in any coalition of the node; 0 if none has."""
-    times = (report.header.at for coalition in core.coalitions for report in _out_of_date_reports(coalition))
+    times = (
+        report.header.at for coalition in core.coalitions for report in _iter_out_of_date_reports(coalition)
+    )
     return max((at for at in times if at <= core.clock.now()), default=0)
 
 
-def marked_and_missing(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
+def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
     """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
-    marks = (mark for mark in core.holdings.every(Observation) if mark.member != core.identity.member)
+    marks = (mark for mark in core.holdings.list_by_type(Observation) if mark.member != core.identity.member)
     marked = {
-        version_id for mark in marks if says_out_of_date(mark.body) for version_id in mark.header.subject
+        version_id for mark in marks if is_out_of_date_report(mark.body) for version_id in mark.header.subject
     }
     present.update(version_id for version_id in marked - present if core.holdings.get(version_id) is not None)
     return tuple(sorted(marked - present))
 
 
-def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OutOfDateVersion | None:
+def describe_out_of_date_version(
+    core: CoalitionCore, version_id: bytes, place: str
+) -> OutOfDateVersion | None:
     """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
 
     For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
     """
-    is_deleted = bool(deletions(core.holdings, version_id, core.identity.member, place))
+    is_deleted = bool(list_deletion_records(core.holdings, version_id, core.identity.member, place))
     if is_deleted and place == EXCHANGE:
         return None
-    if not out_of_date(core.holdings, version_id, core.clock.now()):
+    if not is_version_out_of_date(core.holdings, version_id, core.clock.now()):
         return None
-    version = held_version(core, version_id)
+    version = get_version_record(core, version_id)
     body, is_own = version.body, version.member == core.identity.member
-    twins = with_twins(core, version) if is_own else ()
-    in_exchanges = (recipients(holder.holdings, twin, in_exchange=True) for holder, twin in twins)
+    twins = list_records_across_coalitions(core, version) if is_own else ()
+    in_exchanges = (list_copy_recipients(holder.holdings, twin, in_exchange=True) for holder, twin in twins)
     copied = tuple(sorted(set[str]().union(*in_exchanges)))
     # A restore may have lost the record of a copy.
-    is_restored = any(not restore.predates(version.record) for restore in core.restored.read())
+    is_restored = any(not restore.is_before_record(version.record) for restore in core.restored.read())
     may_have_copy = bool(copied) or is_restored
     if not is_own or (place == EXCHANGE and not may_have_copy):
         _WITHOUT_COPIES.setdefault(core, set()).add(version_id)
         return None
-    is_governed = any(governs(coalition, body.asset) for coalition in core.coalitions.present())
+    is_governed = any(
+        is_asset_governed(coalition, body.asset) for coalition in core.coalitions.list_active_cores()
+    )
     may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
     digest = body.content.digest.hex()
     return OutOfDateVersion(
@@ -117,10 +129,10 @@ def record_deletion(core: CoalitionCore, form: DeletionRequest) -> DeletionRespo
     Raises:
         Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.
     """
-    version_id, now = id_in_form(form.actuation, "actuation"), core.clock.now()
-    core = core.coalitions.holder(version_id, core)
-    version = held_version(core, version_id)
-    if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
+    version_id, now = parse_hex_id(form.actuation, "actuation"), core.clock.now()
+    core = core.coalitions.find_core_with_record(version_id, core)
+    version = get_version_record(core, version_id)
+    if version.member != core.identity.member or not is_version_out_of_date(core.holdings, version_id, now):
         raise RequestRefusedError(
             "form_invalid",
             "Cannot record the deletion. The request field `actuation` must be an out-of-date version"
@@ -130,9 +142,9 @@ def record_deletion(core: CoalitionCore, form: DeletionRequest) -> DeletionRespo
     signed: list[str] = []
     records_max = DELETIONS_MAX if form.files else 1
     # The version that stores ask about comes last, so that they ask again if the node stops in between.
-    for coalition, twin in (*core.coalitions.twins(core, version), (core, version)):
-        if len(deletions(coalition.holdings, twin.id, twin.member, form.place)) < records_max:
-            record = deletion(coalition.identity.author, twin.id, form.place, form.files, now)
+    for coalition, twin in (*core.coalitions.find_counterpart_records(core, version), (core, version)):
+        if len(list_deletion_records(coalition.holdings, twin.id, twin.member, form.place)) < records_max:
+            record = sign_deletion_record(coalition.identity.author, twin.id, form.place, form.files, now)
             coalition.publish([record])
             signed.append(record.id.hex())
     return DeletionResponse(signed)

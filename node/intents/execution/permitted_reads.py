@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, TypeVar
 
-from comity.attestation.evaluation.claims import permitted_classes
-from comity.attestation.state_machines.supporting_records import authorities
-from comity.attestation.state_machines.vote_request_records import records_within
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
-from comity.node.access_checks.copy_status import reason_of
+from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.attestation.state_machines.supporting_records import get_authority_chain
+from comity.attestation.state_machines.vote_request_records import select_records_within_size
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
+from comity.node.access_checks.copy_status import describe_unmet_condition
 from comity.node.access_checks.request import AccessKind, AccessRequest, CoalitionPermit, Remedy
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import NOT_SHARED
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.results import VersionRecord
-from comity.node.derived_state.sealing import inputs_permitted
-from comity.node.intents.execution.reported_refusals import note_held_back
+from comity.node.derived_state.sealing import iter_permitted_inputs
+from comity.node.intents.execution.reported_refusals import remember_blocked_recipient
 from comity.protocol.bodies.execution import Intent, Permit, VoteRequest
 from comity.protocol.limits import KEYS_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -29,11 +29,11 @@ _LAPSES: Final = ("permit_expired", "voted_twice")
 U = TypeVar("U", bound=AccessKind)
 
 
-def _code_for(use: AccessKind) -> str:
+def _get_refusal_code(use: AccessKind) -> str:
     return "fetch_refused" if use == "fetch" else "key_refused"
 
 
-def clear_for_reader(request: AccessRequest[U]) -> AccessGrant[U]:
+def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
     """Clear keys or files. A partner learns no reason from a coalition that it is not in, and none about this node.
 
     The first unmet condition sets the refusal. A lapsed permit or a lost quorum is `permit_expired`. Other faults of
@@ -41,75 +41,81 @@ def clear_for_reader(request: AccessRequest[U]) -> AccessGrant[U]:
     `key_refused` or `fetch_refused`.
     """
     try:
-        return clear(request)
+        return authorize_access(request)
     except AccessDeniedError as refusal:
         first = refusal.unmet[0]
         if first.remedy is Remedy.NEW_DECISION:
-            codes = {**dict.fromkeys(_LAPSES, "permit_expired"), "key_refused": _code_for(request.use)}
+            codes = {
+                **dict.fromkeys(_LAPSES, "permit_expired"),
+                "key_refused": _get_refusal_code(request.use),
+            }
             raise RequestRefusedError(codes.get(refusal.code, refusal.code), refusal.message) from None
         if refusal.code == NOT_SHARED:
             raise
         if not request.receiver and first.remedy is Remedy.OPERATOR:
             raise
-        reason = reason_of(first)
+        reason = describe_unmet_condition(first)
         if request.receiver and first.core is not request.core:
             reason = "the writer's node is withholding it. Contact the writer for the reason"
         if request.receiver:
             for core, version in request.versions:
-                note_held_back(core, version, request.receiver)
+                remember_blocked_recipient(core, version, request.receiver)
         asset = first.asset or request.versions[0][1].body.asset
         what = "cannot be fetched" if request.use == "fetch" else "cannot be decrypted"
-        raise RequestRefusedError(_code_for(request.use), f"{asset} {what}: {reason}") from None
+        raise RequestRefusedError(_get_refusal_code(request.use), f"{asset} {what}: {reason}") from None
 
 
-def clear_or_renew(request: AccessRequest[Literal["own_key"]]) -> AccessGrant[Literal["own_key"]]:
+def authorize_or_request_new_vote(
+    request: AccessRequest[Literal["own_key"]],
+) -> AccessGrant[Literal["own_key"]]:
     """Clear the permits of an own step. If one has lapsed, the members are asked again."""
     try:
-        return clear(request)
+        return authorize_access(request)
     except AccessDeniedError as refusal:
         lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
         if not lapsed:
             raise
         for coalition, intent, _ in request.permits:
             if any(unmet.core is coalition for unmet in lapsed):
-                coalition.ask_again(intent.id)
+                coalition.retry_vote_request(intent.id)
         raise RequestRefusedError("permit_expired", lapsed[0].cause.message) from None
 
 
-def decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
+def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
     """A permit and the records on which it rests, for a writer that may not have voted."""
     body, holdings = permit.body, core.holdings
     relied = (record_id for ask in holdings.get_all([body.ask], VoteRequest) for record_id in ask.body.relied)
     ids = (permit.id, body.intent, body.ask, *body.votes, *relied)
     decision = [record for record in map(holdings.get, ids) if record]
     signers = (record.authority for record in decision if record.authority)
-    chains = (record for signer in signers for record in authorities(holdings, signer))
+    chains = (record for signer in signers for record in get_authority_chain(holdings, signer))
     by_id = {record.id: record.record for record in (*chains, *decision)}
-    records = records_within(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
-    return tuple(record.encoded() for record in records)
+    records = select_records_within_size(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
+    return tuple(record.to_bytes() for record in records)
 
 
-def partners_permit(core: CoalitionCore, permit_id: bytes, use: AccessKind) -> CoalitionPermit:
+def require_partner_permit(core: CoalitionCore, permit_id: bytes, use: AccessKind) -> CoalitionPermit:
     """The permit that a partner's request names. Raises `Refused` if this node does not hold it with its intent."""
     permit = core.holdings.get(permit_id, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
     if permit is None or intent is None:
-        raise RequestRefusedError(_code_for(use), "The request has no valid permit.")
+        raise RequestRefusedError(_get_refusal_code(use), "The request has no valid permit.")
     return CoalitionPermit(core, intent, permit)
 
 
-def own_inputs(
+def require_own_permitted_inputs(
     held: CoalitionPermit, version_ids: Iterable[bytes], use: AccessKind
 ) -> Sequence[VersionRecord]:
     """The own versions with some ids, in their order. Raises `Refused` unless permitted outputs read all of them."""
     core, intent, permit = held
     ids = list(dict.fromkeys(version_ids))
-    classes = permitted_classes(intent.body, permit.body.claims)
-    inputs = {version.id: version for _, version in inputs_permitted(core, intent, classes, among=ids)}
+    classes = list_permitted_groups(intent.body, permit.body.claims)
+    inputs = {version.id: version for _, version in iter_permitted_inputs(core, intent, classes, among=ids)}
     requested = (inputs[version_id] for version_id in ids if version_id in inputs)
     versions = [version for version in requested if version.member == core.identity.member]
     if len(versions) < len(ids):
         raise RequestRefusedError(
-            _code_for(use), "The permit does not list the requested version from this writer as an input."
+            _get_refusal_code(use),
+            "The permit does not list the requested version from this writer as an input.",
         )
     return versions

@@ -18,36 +18,40 @@ import structlog
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
-from comity.attestation.evaluation.claims import permitted_classes
-from comity.node.access_checks.authorization import AccessGrant, unmet_by
-from comity.node.access_checks.request import AccessRequest, permits_of
-from comity.node.client.key_transport import KeysByHeader, KeysRequest, Recipient, wrap
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.node.access_checks.authorization import AccessGrant, iter_unmet_conditions
+from comity.node.access_checks.request import AccessRequest, list_step_permits
+from comity.node.client.key_transport import KeysByHeader, KeysRequest, Recipient, wrap_keys
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StartRequest, StartResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, governs, named_here
+from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 from comity.node.derived_state.record_limits import suggest_upgrade
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.sealing import (
-    inputs_permitted,
-    require_attested,
-    sealed_outputs,
-    with_same_bytes,
+    find_versions_with_same_digest,
+    iter_permitted_inputs,
+    list_outputs_to_seal,
+    require_attested_recipient,
 )
 from comity.node.derived_state.step_responses import PERMITTED
-from comity.node.derived_state.versions import held_version
+from comity.node.derived_state.versions import get_version_record
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import starts
 from comity.node.intents.execution.permitted_reads import (
-    clear_for_reader,
-    clear_or_renew,
-    decision_records,
-    own_inputs,
-    partners_permit,
+    authorize_or_request_new_vote,
+    authorize_reader,
+    collect_decision_records,
+    require_own_permitted_inputs,
+    require_partner_permit,
 )
 from comity.node.node_dir import data_keys
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.sealing_secrets import all_secrets, sealing_secret, secret_named
+from comity.node.node_dir.sealing_secrets import (
+    read_all_sealing_secrets,
+    read_current_sealing_secret,
+    read_sealing_secret,
+)
 from comity.protocol.bodies.execution import Permit, ShareRelease
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -55,13 +59,13 @@ from comity.protocol.exchange.frames import KeysFrame, KeysRequestFrame, Problem
 from comity.protocol.exchange.sealing import (
     SECRET_ID_BYTES,
     SealedFileHeader,
-    keys_subject,
-    recipient_statement,
-    salt_of,
-    secret_id,
+    compute_key_release_subject,
+    compute_secret_id,
+    derive_seal_salt,
+    encode_recipient_statement,
 )
 from comity.protocol.limits import KEYS_MAX
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 KeyUse: TypeAlias = Literal["own_key", "partner_key", "check", "look"]
 
@@ -69,7 +73,7 @@ log = structlog.get_logger("comity.node")
 
 
 @contextmanager
-def _refusing_if_unready() -> Generator[None]:
+def _refuse_if_sealing_unready() -> Generator[None]:
     """Raises: Refused: `sealing_unready`: a secret is missing, or the library is too old."""
     try:
         yield
@@ -77,27 +81,29 @@ def _refusing_if_unready() -> Generator[None]:
         raise RequestRefusedError("sealing_unready", str(exc)) from exc
 
 
-def start(core: CoalitionCore, home: NodeDirectory, form: StartRequest, since: int | None) -> StartResponse:
+def start_output(
+    core: CoalitionCore, home: NodeDirectory, form: StartRequest, since: int | None
+) -> StartResponse:
     """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
 
     Raises:
         Refused: as `starts.start`; `store_not_sealing`; `key_refused`: the attested process has not signed the
             recipient's key; `sealing_unready`: this node or a coalition with partners cannot seal. Nothing begins then.
     """
-    asset = asset_id(core, form.asset)
-    permits = permits_of(core, id_in_form(form.intent, "intent"))
+    asset = resolve_asset_id(core, form.asset)
+    permits = list_step_permits(core, parse_hex_id(form.intent, "intent"))
     sealed = [
         output
         for coalition, intent, permit in permits
-        for output in sealed_outputs(coalition, intent.body, permit.body)
+        for output in list_outputs_to_seal(coalition, intent.body, permit.body)
         if output.group.asset == asset
     ]
     if not sealed:
-        return starts.start(core, form, since)
+        return starts.record_start(core, form, since)
     if (recipient := form.recipient) is None:
         raise RequestRefusedError(
             "store_not_sealing",
-            f"The policy requires {named_here(core, asset)} to be sealed, but this step would write it"
+            f"The policy requires {format_local_asset_name(core, asset)} to be sealed, but this step would write it"
             " unencrypted.",
             hint=(
                 "Write it with GovernedFilesIOManager, comity.Files, or `comity exec`, using a version of"
@@ -105,29 +111,31 @@ def start(core: CoalitionCore, home: NodeDirectory, form: StartRequest, since: i
             ),
         )
     for coalition, _, _ in permits:
-        is_shared = not coalition.is_alone and governs(coalition, asset)
+        is_shared = not coalition.is_sole_member and is_asset_governed(coalition, asset)
         if is_shared and coalition.holdings.edition < Edition.FOURTH:
             message = (
-                f"The policy requires {named_here(core, asset)} to be sealed, but members of"
+                f"The policy requires {format_local_asset_name(core, asset)} to be sealed, but members of"
                 f" {coalition.name} may not support sealing yet."
             )
             raise RequestRefusedError("sealing_unready", message, hint=suggest_upgrade(coalition.name))
-    require_attested(sealed, recipient)
-    with _refusing_if_unready():
-        secret = sealing_secret(home)
-        wrap({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
+    require_attested_recipient(sealed, recipient)
+    with _refuse_if_sealing_unready():
+        secret = read_current_sealing_secret(home)
+        wrap_keys({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
 
-    def with_key(started: StartResponse, partition: str) -> StartResponse:
+    def attach_key(started: StartResponse, partition: str) -> StartResponse:
         heading = SealedFileHeader(
-            asset, secret_id(secret) + salt_of(bytes.fromhex(started.start), partition), partition
+            asset,
+            compute_secret_id(secret) + derive_seal_salt(bytes.fromhex(started.start), partition),
+            partition,
         )
-        return replace(started, key=wrap({heading: heading.key(secret)}, recipient.key))
+        return replace(started, key=wrap_keys({heading: heading.derive_key(secret)}, recipient.key))
 
-    answer = starts.start(core, form, since)
-    return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
+    answer = starts.record_start(core, form, since)
+    return replace(attach_key(answer, form.partition), also=list(map(attach_key, answer.also, form.also)))
 
 
-def give(
+def release_keys(
     cleared: AccessGrant[KeyUse], home: NodeDirectory, giving: ShareRelease, *, same_bytes: bool
 ) -> KeysByHeader:
     """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
@@ -144,17 +152,17 @@ def give(
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
     """
     core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
-    recorded = given_before(core, giving)
+    recorded = find_already_released_versions(core, giving)
     keys: KeysByHeader = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
     # Each version, and whether its file may have been sealed in place.
     files = {version.id: (version, not version.body.seal) for version in versions}
     if same_bytes:
         for version in versions:
-            others, in_place = _stand_ins(core, version)
+            others, in_place = _find_interchangeable_versions(core, version)
             files |= {equal.id: (equal, in_place or not equal.body.seal) for equal in (version, *others)}
-    with _refusing_if_unready():
-        secrets = all_secrets(home)
+    with _refuse_if_sealing_unready():
+        secrets = read_all_sealing_secrets(home)
         for version, in_place in files.values():
             body = version.body
             seals = [body.seal] if body.seal else []
@@ -162,16 +170,22 @@ def give(
                 seals += [name + body.content.digest for name in secrets]
             for seal in seals:
                 heading = SealedFileHeader(body.asset, seal, body.partition)
-                keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
+                keys[heading] = heading.derive_key(
+                    secrets.get(heading.secret_id) or read_sealing_secret(home, heading.secret_id)
+                )
             if seals and version.id not in recorded:
                 unrecorded[body.asset].append(version.id)
     record_release(core, giving, unrecorded)
     return keys
 
 
-def given_before(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
+def find_already_released_versions(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
     """The versions whose keys, or whose files, this organization has recorded as given under the same permit."""
-    releases = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
+    releases = (
+        filter_by_body_type(ShareRelease, core.holdings.list_permit_records(giving.permit))
+        if giving.permit is not None
+        else []
+    )
     own = (release.body for release in releases if release.member == core.identity.member)
     return {version_id for release in own if release.files == giving.files for version_id in release.versions}
 
@@ -179,14 +193,14 @@ def given_before(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
 def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
     """Record on disk that keys or files of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
     records = [
-        core.identity.author.write(
+        core.identity.author.create_record(
             "share_release",
             msgspec.structs.replace(giving, versions=tuple(portion)),
             core.clock.now(),
-            subject=(keys_subject(asset), *filter(None, [giving.permit])),
+            subject=(compute_key_release_subject(asset), *filter(None, [giving.permit])),
         )
         for asset, ids in by_asset.items()
-        for portion in _portions(ids)
+        for portion in _chunk_version_ids(ids)
     ]
     # The reader keeps the record too, so that a restored writer gets it back.
     reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
@@ -194,44 +208,48 @@ def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str
         raise RequestRefusedError("key_refused", "The writer's node could not record the transfer.")
 
 
-def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
+def _find_interchangeable_versions(
+    core: CoalitionCore, version: VersionRecord
+) -> tuple[list[VersionRecord], bool]:
     """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
 
     A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
     """
-    same = with_same_bytes(core, version)
+    same = find_versions_with_same_digest(core, version)
     earlier = (other for other in same if other.body.generation < version.body.generation)
-    unreadable = [other for other in earlier if any(unmet_by(AccessRequest("read", core, [(core, other)])))]
+    unreadable = [
+        other for other in earlier if any(iter_unmet_conditions(AccessRequest("read", core, [(core, other)])))
+    ]
     return [other for other in same if other not in unreadable], not unreadable
 
 
-def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
+def _chunk_version_ids(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
     ordered = sorted(ids)
     return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
 
 
 def _wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
-    with _refusing_if_unready():
-        return wrap(keys, recipient)
+    with _refuse_if_sealing_unready():
+        return wrap_keys(keys, recipient)
 
 
-def _give_under_permit(
+def _release_keys_under_permit(
     cleared: AccessGrant[KeyUse], home: NodeDirectory, recipient: bytes, *, same_bytes: bool
 ) -> bytes:
     ((_, intent, permit),) = cleared.request.permits
     _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
-    return _wrap_keys(give(cleared, home, giving, same_bytes=same_bytes), recipient)
+    return _wrap_keys(release_keys(cleared, home, giving, same_bytes=same_bytes), recipient)
 
 
-def _key_between_ops(
+def _derive_intermediate_value_key(
     cleared: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
 ) -> KeysByHeader:
     """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
     del cleared
-    data_keys.make_secret(home)
+    data_keys.ensure_data_secret(home)
     heading = SealedFileHeader(asset, bytes(SECRET_ID_BYTES) + intent)
-    return {heading: heading.key(data_keys.derived_key(home, "values between ops"))}
+    return {heading: heading.derive_key(data_keys.derive_data_key(home, "values between ops"))}
 
 
 class KeyRequest(NamedTuple):
@@ -246,7 +264,7 @@ class InputKeys:
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
-def for_step(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> InputKeys:
+def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> InputKeys:
     """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
 
     All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
@@ -256,8 +274,11 @@ def for_step(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> Inp
         Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; `permit_expired`: the step names
             another permit, or its permit has lapsed. After a lapse, the members are asked again.
     """
-    intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
-    answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
+    intent_id, wanted = parse_hex_id(form.intent, "intent"), InputKeys()
+    answer, assets = (
+        decisions.resolve_step_decision(core, intent_id),
+        {resolve_asset_id(core, name) for name in form.assets},
+    )
     if form.permit not in ("", answer.permit):
         raise RequestRefusedError(
             "permit_expired", "The permit is no longer current because the intent was put to a new vote."
@@ -265,55 +286,59 @@ def for_step(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> Inp
     if answer.outcome not in PERMITTED:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
     same_bytes = form.same_bytes_in is not None
-    permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
-    in_force = clear_or_renew(AccessRequest("own_key", core, permits=permits))
+    permits, outputs = list_step_permits(core, intent_id), {output.asset for output in answer.outputs}
+    in_force = authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
-        permitted = permitted_classes(intent.body, permit.body.claims)
+        permitted = list_permitted_groups(intent.body, permit.body.claims)
         classes = [output for output in permitted if output.group.asset in outputs]
-        require_attested(classes, form.recipient)
+        require_attested_recipient(classes, form.recipient)
         by_writer: defaultdict[tuple[CoalitionCore, str], list[VersionRecord]] = defaultdict(list)
-        for origin, version in inputs_permitted(coalition, intent, classes):
+        for origin, version in iter_permitted_inputs(coalition, intent, classes):
             if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
                 by_writer[origin, version.member].append(version)
         for (origin, writer), versions in by_writer.items():
             if writer == core.identity.member:
-                cleared = clear_for_reader(
+                cleared = authorize_reader(
                     AccessRequest(
                         "own_key", origin, [(origin, version) for version in versions], [step_permit]
                     )
                 )
                 wanted.wrapped.append(
-                    _give_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
+                    _release_keys_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
                 )
             elif origin is coalition:
                 # A partner's version that has crossed is an input in its own coalition, too.
-                frames = _key_requests(coalition, permit, [version.id for version in versions], form)
+                frames = _build_key_requests(coalition, permit, [version.id for version in versions], form)
                 wanted.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
     if form.own:
         wanted.wrapped.append(
-            _wrap_keys(_key_between_ops(in_force, home, min(outputs), intent_id), form.recipient.key)
+            _wrap_keys(
+                _derive_intermediate_value_key(in_force, home, min(outputs), intent_id), form.recipient.key
+            )
         )
     return wanted
 
 
-def _key_requests(
+def _build_key_requests(
     core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysRequest
 ) -> Iterator[KeysRequestFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
-    recipient, encoded = form.recipient, decision_records(core, permit)
-    signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
+    recipient, encoded = form.recipient, collect_decision_records(core, permit)
+    signature = core.identity.author.signer.sign(encode_recipient_statement(recipient.key, permit.id))
     same_bytes = form.same_bytes_in is not None
-    for portion in _portions(versions):
+    for portion in _chunk_version_ids(versions):
         yield KeysRequestFrame(
             permit.id, tuple(portion), recipient.key, signature, recipient.signature, encoded, same_bytes
         )
 
 
-def for_peer(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> KeysFrame | ProblemFrame:
+def handle_peer_key_request(
+    core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame
+) -> KeysFrame | ProblemFrame:
     """Answer the request of another member's node. Its signatures count, and not the connection."""
     try:
-        return KeysFrame(_for_partner(core, home, request))
+        return KeysFrame(_release_keys_to_partner(core, home, request))
     except RequestRefusedError as exc:
         if exc.code != "sealing_unready":
             return ProblemFrame(exc.code, exc.message[:255])
@@ -321,46 +346,50 @@ def for_peer(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame
         return ProblemFrame(exc.code, "The writer's node cannot derive the key. Its log has the details.")
 
 
-def _for_partner(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> bytes:
+def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> bytes:
     """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
 
     The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
     must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
     A version that needs its own approval must have been copied to the partner; that approval may have expired since.
     """
-    _, intent, permit = held = partners_permit(core, request.permit, "partner_key")
-    node = core.holdings.directory.find(permit.header)
+    _, intent, permit = held = require_partner_permit(core, request.permit, "partner_key")
+    node = core.holdings.directory.find_author_key(permit.header)
     if node is None:
         raise RequestRefusedError("key_refused", "The request has no valid permit.")
-    if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
+    if not verify_signature(
+        node.key, encode_recipient_statement(request.recipient, permit.id), request.signature
+    ):
         raise RequestRefusedError(
             "key_refused", "The request was not signed by the node that the permit was issued to."
         )
-    classes = permitted_classes(intent.body, permit.body.claims)
-    require_attested(classes, Recipient(request.recipient, request.attested))
-    versions = [(core, version) for version in own_inputs(held, request.versions, "partner_key")]
+    classes = list_permitted_groups(intent.body, permit.body.claims)
+    require_attested_recipient(classes, Recipient(request.recipient, request.attested))
+    versions = [
+        (core, version) for version in require_own_permitted_inputs(held, request.versions, "partner_key")
+    ]
     same_bytes = request.same_bytes and len(versions) == 1
-    cleared = clear_for_reader(AccessRequest("partner_key", core, versions, [held], intent.member))
-    return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
+    cleared = authorize_reader(AccessRequest("partner_key", core, versions, [held], intent.member))
+    return _release_keys_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
-def for_check(core: CoalitionCore, home: NodeDirectory, form: KeysRequest, worker: str) -> bytes:
+def release_key_for_check(core: CoalitionCore, home: NodeDirectory, form: KeysRequest, worker: str) -> bytes:
     """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
 
     Raises:
         Refused: `not_found`, `sealing_unready`; `key_refused`: the version is a partner's, invalid or out of date.
     """
-    version_id = id_in_form(form.to_check, "to_check")
-    core = core.coalitions.holder(version_id, core)
-    version = held_version(core, version_id)
+    version_id = parse_hex_id(form.to_check, "to_check")
+    core = core.coalitions.find_core_with_record(version_id, core)
+    version = get_version_record(core, version_id)
     if version.member != core.identity.member:
         raise RequestRefusedError(
             "key_refused",
             f"Only {version.member} can run checks on {version.body.asset}, because checks run without a"
             " permit.",
         )
-    cleared = clear_for_reader(AccessRequest("check", core, [(core, version)]))
+    cleared = authorize_reader(AccessRequest("check", core, [(core, version)]))
     _wrap_keys({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
-    keys = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
+    keys = release_keys(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
     return _wrap_keys(keys, form.recipient.key)

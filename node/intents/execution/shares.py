@@ -14,34 +14,58 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.evaluation.claims import permitted_items
-from comity.attestation.state_machines.releases import back_to_copy, has_results, recipients_waited_for
-from comity.node.access_checks.authorization import unmet_by
-from comity.node.access_checks.copy_status import copy_causes, copy_request, results_in
+from comity.attestation.evaluation.claims import iter_permitted_partitions
+from comity.attestation.state_machines.releases import (
+    list_recipients_awaiting_approval,
+    list_versions_since_last_copy,
+    uses_per_version_approval,
+)
+from comity.node.access_checks.authorization import iter_unmet_conditions
+from comity.node.access_checks.copy_status import (
+    build_copy_request,
+    iter_partition_copy_statuses,
+    list_copy_blockers,
+)
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_schemas import Share, ShareRequest
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id, governs, named_here
-from comity.node.derived_state.results import WAITING_MAX, VersionRecord, is_copied, is_result, versions_in
+from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
+from comity.node.derived_state.results import (
+    WAITING_MAX,
+    VersionRecord,
+    is_copied,
+    is_subject_to_version_approval,
+    iter_versions_from_head,
+)
 from comity.node.derived_state.sealing import must_be_sealed
 from comity.node.derived_state.shares import (
     RETURN_A_TABLE,
-    file_missing,
-    newest_generation,
-    sharing_coalitions,
+    build_missing_file_cause,
+    get_latest_generation,
+    list_sharing_coalitions,
 )
-from comity.node.derived_state.unconfirmed_restore import restore_refusal, term_of
-from comity.node.derived_state.versions import findings_against, held_version, with_twins
-from comity.node.intents.execution.copies import releasable_to
-from comity.node.intents.execution.reported_refusals import forget_recipients, note_held_back
-from comity.node.messages.escaping import named
+from comity.node.derived_state.unconfirmed_restore import (
+    build_unconfirmed_restore_error,
+    convert_error_to_cause,
+)
+from comity.node.derived_state.versions import (
+    get_version_record,
+    list_adverse_findings,
+    list_records_across_coalitions,
+)
+from comity.node.intents.execution.copies import authorize_copy
+from comity.node.intents.execution.reported_refusals import (
+    clear_blocked_recipients,
+    remember_blocked_recipient,
+)
+from comity.node.messages.escaping import quote_if_needed
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.share_state import write_shares
 from comity.node.node_dir.shared_files import RetainedFiles, SharedFileStore, Upload
 from comity.node.store.rows import Head
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.partitioning import KEY_SEPARATOR, Partitioning
@@ -55,26 +79,26 @@ NEWEST_KEPT: Final = 2
 _CHECK_FAILED: Final = "observation_failed"
 
 
-def change(core: CoalitionCore, home: NodeDirectory, form: ShareRequest) -> None:
+def update_share(core: CoalitionCore, home: NodeDirectory, form: ShareRequest) -> None:
     """Add or remove the recipients of a share. It holds for the next range of any transfer.
 
     Raises:
         Refused: `form_invalid`: a recipient is no partner, or the asset cannot be shared in this coalition;
             `not_found`: there is no such share to stop; `shares_full`: the note cannot be written.
     """
-    asset = asset_id(core, form.asset)
+    asset = resolve_asset_id(core, form.asset)
     before = core.shares.get(asset)
     recipients = set(before.to if before is not None else ())
     if form.stop:
         stopped = recipients.intersection(form.to or recipients)
         if not stopped:
-            whom = " or ".join(map(named, form.to)) or "anyone"
-            text = f"{named(form.asset)} is not shared with {whom}."
+            whom = " or ".join(map(quote_if_needed, form.to)) or "anyone"
+            text = f"{quote_if_needed(form.asset)} is not shared with {whom}."
             raise RequestRefusedError("not_found", text, 404, "To list your shares, run `comity share`.")
         recipients -= stopped
-        forget_recipients(core, asset, stopped)
+        clear_blocked_recipients(core, asset, stopped)
     else:
-        recipients |= _partners_named(core, form.to)
+        recipients |= _resolve_partner_names(core, form.to)
         _require_shareable(core, asset)
     now = core.clock.now()
     share = before or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
@@ -108,14 +132,14 @@ def save_partitioning(
     Raises:
         Refused: `shares_full`.
     """
-    version = held_version(core.coalitions.holder(version_id, core), version_id)
+    version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
     share = core.shares.get(version.body.asset)
     if share is None or version.header.realm != PRODUCTION:
         return
     if not version.body.partition:
         partitioning = Partitioning(())
     elif partitioning is not None:
-        partitioning = _hide_unused_keys(core, share.asset, partitioning)
+        partitioning = _drop_unused_partition_keys(core, share.asset, partitioning)
     if partitioning == share.partitioning:
         return
     if partitioning is not None and len(encode(partitioning)) > PARTITIONING_BYTES_MAX:
@@ -123,13 +147,13 @@ def save_partitioning(
     _save_share(core, home, replace(share, partitioning=partitioning), applies_unsaved=True)
 
 
-def _hide_unused_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
+def _drop_unused_partition_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
     """Drop dynamic keys that have no version. They are data, such as customer IDs, that partners have never seen."""
     dimensions = list(partitioning.dimensions)
     for index, dimension in enumerate(dimensions):
         if not dimension.is_dynamic:
             continue
-        heads = core.store.heads(asset, coalition=core.coalition)
+        heads = core.store.list_heads(asset, coalition=core.coalition)
         keys = (head.partition.split(KEY_SEPARATOR, len(dimensions) - 1) for head in heads)
         used = {parts[index] for parts in keys if len(parts) == len(dimensions)}
         dimensions[index] = msgspec.structs.replace(
@@ -138,7 +162,7 @@ def _hide_unused_keys(core: CoalitionCore, asset: str, partitioning: Partitionin
     return Partitioning(tuple(dimensions))
 
 
-def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
+def _resolve_partner_names(core: CoalitionCore, names: Sequence[str]) -> set[str]:
     partners = set(core.holdings.epoch.members) - {core.identity.member}
     if not partners:
         text = f"The coalition {core.name} has no other members."
@@ -149,7 +173,7 @@ def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
             "Invite a partner first. For the options, run: comity coalition invite --help",
         )
     if others := set(names) - partners:
-        text = f"{named(min(others))} is not a partner in {core.name}."
+        text = f"{quote_if_needed(min(others))} is not a partner in {core.name}."
         raise RequestRefusedError(
             "form_invalid", text, 422, f"Your partners are: {', '.join(sorted(partners))}."
         )
@@ -157,19 +181,19 @@ def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
 
 
 def _require_shareable(core: CoalitionCore, asset: str) -> None:
-    name = named(named_here(core, asset))
+    name = quote_if_needed(format_local_asset_name(core, asset))
     if "*" in asset:
         raise RequestRefusedError(
             "form_invalid", f"{name} is a pattern. Share each asset individually by name.", 422
         )
-    if core.holdings.epoch.writer_of(asset) != core.identity.member:
+    if core.holdings.epoch.find_asset_writer(asset) != core.identity.member:
         raise RequestRefusedError(
             "form_invalid",
             f"{name} does not belong to your organization. Only the member that writes an asset can share"
             " it.",
             422,
         )
-    if not governs(core, asset):
+    if not is_asset_governed(core, asset):
         patterns = sorted({rule.pattern for bundle in core.policies for rule in bundle.policy.assets})
         hint = (
             f"The policy covers {', '.join(patterns[:8])}. Add an `[[assets]]` entry and run `comity policy"
@@ -178,9 +202,9 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
         raise RequestRefusedError(
             "form_invalid", f"The policy of {core.name} does not cover {name}.", 422, hint
         )
-    for coalition in core.coalitions.present():
-        for head in coalition.store.heads(asset, coalition=coalition.coalition, limit=1):
-            if is_in_engine(held_version(coalition, head.actuation).body.content.media_type):
+    for coalition in core.coalitions.list_active_cores():
+        for head in coalition.store.list_heads(asset, coalition=coalition.coalition, limit=1):
+            if is_engine_table(get_version_record(coalition, head.actuation).body.content.media_type):
                 text = (
                     f"{name} cannot be shared because it is computed inside a database or Spark, so its rows"
                     " never pass through a step."
@@ -188,9 +212,11 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
                 raise RequestRefusedError("form_invalid", text, 422, f"To share this data, {RETURN_A_TABLE}.")
 
 
-def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
+def require_own_start_record(
+    core: CoalitionCore, start_id: bytes
+) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
     """An own start, with its coalition. Raises: Refused: `start_unknown`."""
-    core = core.coalitions.holder(start_id, core)
+    core = core.coalitions.find_core_with_record(start_id, core)
     start = core.holdings.get(start_id, Start)
     if start is None or start.member != core.identity.member:
         raise RequestRefusedError(
@@ -202,14 +228,14 @@ def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, Verif
     return core, start
 
 
-def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: str) -> Upload | None:
+def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partition: str) -> Upload | None:
     """The version whose file a step sends under a start; None if the asset is not shared.
 
     Raises:
         Refused: `start_unknown`: the start is of another partition; `slot_taken`: the version is recorded already.
     """
     asset = start.body.asset
-    if not sharing_coalitions(core, asset):
+    if not list_sharing_coalitions(core, asset):
         return None
     permit, intent = (
         core.holdings.get(start.body.permit, Permit),
@@ -222,7 +248,7 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
             " began work on this output.",
             409,
         )
-    permitted = next(permitted_items(intent.body, permit.body, asset, partition), None)
+    permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, partition), None)
     if permitted is None or not start.body.covers(partition):
         raise RequestRefusedError(
             "start_unknown",
@@ -231,114 +257,137 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
             409,
         )
     generation = permitted.item.generation
-    if newest_generation(core, asset, partition) >= generation:
+    if get_latest_generation(core, asset, partition) >= generation:
         raise RequestRefusedError("slot_taken", "Another run has already materialized this version.")
     return Upload(asset, partition, generation, start.id)
 
 
-def offer_new(core: CoalitionCore, files: SharedFileStore, version_ids: Sequence[bytes]) -> list[CodedReason]:
+def offer_new_versions(
+    core: CoalitionCore, files: SharedFileStore, version_ids: Sequence[bytes]
+) -> list[CodedReason]:
     """Note new versions of one asset that wait for an approval. Returns why recipients cannot fetch the versions.
 
     Versions of one step mostly lack the same things, so only the first is cleared unless each needs an approval.
     """
-    core = core.coalitions.holder(version_ids[0], core)
+    core = core.coalitions.find_core_with_record(version_ids[0], core)
     causes: list[CodedReason] = []
     for number, version in enumerate(core.holdings.get_all(version_ids, MaterializationRecord)):
         if version.header.realm != PRODUCTION:
             continue
         shared = [
-            (holder, twin) for holder, twin in with_twins(core, version) if twin.body.asset in holder.shares
+            (holder, twin)
+            for holder, twin in list_records_across_coalitions(core, version)
+            if twin.body.asset in holder.shares
         ]
-        if shared and not files.path_of(version.body).exists():
-            causes.append(file_missing(version.body))
+        if shared and not files.get_version_path(version.body).exists():
+            causes.append(build_missing_file_cause(version.body))
             continue
         for holder, twin in shared:
-            for member in _recipients(holder, twin.body.asset):
+            for member in _list_recipients(holder, twin.body.asset):
                 if _needs_release(holder, twin, member):
-                    causes += _release(holder, twin, member)
+                    causes += _try_release(holder, twin, member)
                 elif number == 0:
-                    causes += _lacking(holder, twin, member)
-        if shared and core.restored.unconfirmed() is not None:
-            causes.append(term_of(restore_refusal(core, "a share may have been stopped since then")))
+                    causes += _check_fetch_blockers(holder, twin, member)
+        if shared and core.restored.find_unconfirmed_restore() is not None:
+            causes.append(
+                convert_error_to_cause(
+                    build_unconfirmed_restore_error(core, "a share may have been stopped since then")
+                )
+            )
     return list({cause.message: cause for cause in causes}.values())
 
 
-def _recipients(core: CoalitionCore, asset: str) -> list[str]:
+def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
     return [member for member in core.shares[asset].to if member in core.holdings.epoch.members]
 
 
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
     """Whether a member's node waits for a record before it reads a version. It does also just after `each_version`."""
-    if is_result(core, version, member):
+    if is_subject_to_version_approval(core, version, member):
         return True
-    return [readable.id for readable in back_to_copy(core.holdings, version, member)] != [version.id]
+    return [readable.id for readable in list_versions_since_last_copy(core.holdings, version, member)] != [
+        version.id
+    ]
 
 
-def _lacking(core: CoalitionCore, version: VersionRecord, member: str) -> list[CodedReason]:
-    request = copy_request(core, version, member)
-    unmet = list(unmet_by(request))
+def _check_fetch_blockers(core: CoalitionCore, version: VersionRecord, member: str) -> list[CodedReason]:
+    request = build_copy_request(core, version, member)
+    unmet = list(iter_unmet_conditions(request))
     if not unmet:
         return []
-    note_held_back(core, version, member)
-    return copy_causes(request, unmet)
+    remember_blocked_recipient(core, version, member)
+    return list_copy_blockers(request, unmet)
 
 
-def _release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
+def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
     """Record that a member may fetch a result, or else that the result waits. Returns the causes for which it does."""
     form = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
-    return releasable_to(core, result.id, form, through_node=True).causes
+    return authorize_copy(core, result.id, form, through_node=True).causes
 
 
-def settle(
+def release_and_plan_retention(
     core: CoalitionCore, files: SharedFileStore, asset: str, partitions: Iterable[str]
 ) -> list[RetainedFiles]:
     """Release the approved results of some partitions, and say which of their files stay."""
     wanted: list[RetainedFiles] = []
-    coalitions = sharing_coalitions(core, asset)
+    coalitions = list_sharing_coalitions(core, asset)
     if core.coalitions.out:
         # A coalition that is out may share the asset, or hold a result back.
         return []
-    if any(coalition.holdings.governance() is None for coalition in core.coalitions.present()):
+    if any(coalition.holdings.get_governance() is None for coalition in core.coalitions.list_active_cores()):
         # The policies of a new epoch are on their way. All files are settled when they arrive.
         return []
-    may_wait = any(has_results(coalition.holdings) for coalition in core.coalitions)
+    may_wait = any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions)
     for partition in partitions:
         kept: list[VersionRecord] = []
         for coalition in coalitions:
-            for head in coalition.store.heads(asset, partition, coalition=coalition.coalition):
-                newest = _usable(coalition, islice(versions_in(coalition, head), WAITING_MAX))
+            for head in coalition.store.list_heads(asset, partition, coalition=coalition.coalition):
+                newest = _iter_usable_versions(
+                    coalition, islice(iter_versions_from_head(coalition, head), WAITING_MAX)
+                )
                 kept += islice(newest, NEWEST_KEPT)
                 if may_wait:
-                    _release_approved(coalition, files, head)
-                    kept += _usable(coalition, (r.made for r in results_in(coalition, head) if not r.reason))
-        names = {files.path_of(version.body).name for version in kept}
+                    _release_approved_results(coalition, files, head)
+                    kept += _iter_usable_versions(
+                        coalition,
+                        (r.made for r in iter_partition_copy_statuses(coalition, head) if not r.reason),
+                    )
+        names = {files.get_version_path(version.body).name for version in kept}
         wanted.append(
-            RetainedFiles(files.folder_of(asset, partition), names, newest_generation(core, asset, partition))
+            RetainedFiles(
+                files.get_folder(asset, partition), names, get_latest_generation(core, asset, partition)
+            )
         )
     return wanted
 
 
-def _release_approved(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
+def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
     """Let each recipient fetch its newest approved result. A new recipient's result begins to wait."""
-    if core.restored.unconfirmed() is not None:
+    if core.restored.find_unconfirmed_restore() is not None:
         return
-    waiting = set(_recipients(core, head.asset))
-    newest = held_version(core, head.actuation)
-    if files.path_of(newest.body).exists():
-        for member in sorted(waiting.difference(recipients_waited_for(core.holdings, newest))):
+    waiting = set(_list_recipients(core, head.asset))
+    newest = get_version_record(core, head.actuation)
+    if files.get_version_path(newest.body).exists():
+        for member in sorted(waiting.difference(list_recipients_awaiting_approval(core.holdings, newest))):
             if _needs_release(core, newest, member) and not is_copied(core, newest, member):
-                _release(core, newest, member)
-    for result in list(results_in(core, head)):
+                _try_release(core, newest, member)
+    for result in list(iter_partition_copy_statuses(core, head)):
         if result.state != "approved" or result.to not in waiting:
             continue
-        if files.path_of(result.made.body).exists() and not _release(core, result.made, result.to):
+        if files.get_version_path(result.made.body).exists() and not _try_release(
+            core, result.made, result.to
+        ):
             waiting.remove(result.to)
 
 
-def _usable(core: CoalitionCore, versions: Iterable[VersionRecord]) -> Iterator[VersionRecord]:
+def _iter_usable_versions(core: CoalitionCore, versions: Iterable[VersionRecord]) -> Iterator[VersionRecord]:
     """The versions that are neither invalidated nor out of date, nor in clear against today's policy."""
     for version in versions:
-        findings = (finding for record in with_twins(core, version) for finding in findings_against(*record))
+        findings = (
+            finding
+            for record in list_records_across_coalitions(core, version)
+            for finding in list_adverse_findings(*record)
+        )
         if any(finding.cause.code != _CHECK_FAILED for finding in findings):
             continue
         if version.body.seal or not must_be_sealed(core, version):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import Final
 
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
 from comity.protocol.errors import DecodeError
@@ -18,7 +18,7 @@ ITEMS_REPEATED: Final = 64
 would grow with the square of its partitions."""
 
 
-def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
+def import_sidecar(core: CoalitionCore, text: str) -> bytes | None:
     """Take the records of a sidecar (base64); they verify like any others. Returns the id that it points at.
 
     Raises:
@@ -36,13 +36,13 @@ def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
     records = [decode_record(data) for data in sidecar.records]
     coalition_id = records[0].header.coalition if records else None
     coalition = next(
-        (other for other in core.coalitions.beside(core) if other.coalition == coalition_id), core
+        (other for other in core.coalitions.list_other_cores(core) if other.coalition == coalition_id), core
     )
-    coalition.admit(records)
+    coalition.admit_records(records)
     return sidecar.actuation
 
 
-def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> str:
+def build_sidecar(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> str:
     """The sidecar of an actuation, in base64. It is the same whenever somebody asks.
 
     If the intent has more than `ITEMS_REPEATED` items, most own sidecars have only the version and its start.
@@ -56,8 +56,8 @@ def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> 
     if version is not None and start is not None and own and _may_omit_intent(core, version.body):
         records = [version.record, start.record]
     else:
-        records = certificate_records(core.holdings, actuation)
-    sidecar = Sidecar(actuation=actuation, records=tuple(record.encoded() for record in records))
+        records = collect_verification_records(core.holdings, actuation)
+    sidecar = Sidecar(actuation=actuation, records=tuple(record.to_bytes() for record in records))
     return base64.b64encode(encode(sidecar)).decode()
 
 
@@ -69,7 +69,7 @@ def _may_omit_intent(core: CoalitionCore, version: MaterializationRecord) -> boo
         return False
     before = 0
     for group in classes:
-        place = group.index_of(version.partition) if group.asset == version.asset else None
+        place = group.find_partition_index(version.partition) if group.asset == version.asset else None
         if place is not None and (before + place) % ITEMS_REPEATED == 0:
             return False
         before += len(group.items)

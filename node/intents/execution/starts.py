@@ -17,29 +17,29 @@ from typing import Literal
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evaluation.claims import permitted_items
-from comity.node.access_checks.authorization import AccessGrant, clear
+from comity.attestation.evaluation.claims import iter_permitted_partitions
+from comity.node.access_checks.authorization import AccessGrant, authorize_access
 from comity.node.access_checks.request import AccessRequest, CoalitionPermit
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import STARTED_TOGETHER_MAX, StartRequest, StartResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import together
-from comity.node.core.heads import standing
-from comity.node.derived_state.assets import asset_id
+from comity.node.core.crossings import list_linked_intents
+from comity.node.core.heads import resolve_effective_head
+from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.permit_use import (
-    promoted_partitions,
-    require_free_slot,
+    get_committed_partitions,
+    require_version_slot_free,
 )
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding.intent_submission import begun_by_others, may_begin
+from comity.node.intents.deciding.intent_submission import can_run_start_intent, is_started_by_other_run
 from comity.node.intents.drafting.drafts import RUN_CHARS
-from comity.node.intents.execution.copies import require_store_with_copies
-from comity.node.store.head_names import filed_as
+from comity.node.intents.execution.copies import refuse_if_version_approval_required
+from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, RunReference, Start
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 
 @dataclass(frozen=True)
@@ -59,14 +59,14 @@ class _StartContext:
     since: int | None
 
     @cached_property
-    def cleared(self) -> AccessGrant[Literal["start"]]:
+    def grant(self) -> AccessGrant[Literal["start"]]:
         """Raises: NotCleared: no new work may begin."""
-        return clear(
+        return authorize_access(
             AccessRequest("start", self.core, permits=[CoalitionPermit(self.core, self.intent, self.permit)])
         )
 
 
-def start(core: CoalitionCore, form: StartRequest, since: int | None = None) -> StartResponse:
+def record_start(core: CoalitionCore, form: StartRequest, since: int | None = None) -> StartResponse:
     """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
 
     Every deciding coalition needs a permit that is in force, is this run's, and is unused for the partition. An output
@@ -80,17 +80,22 @@ def start(core: CoalitionCore, form: StartRequest, since: int | None = None) -> 
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
             `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or as `clear`. Nothing is begun then.
     """
-    linked, asset = together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset)
+    linked, asset = (
+        list_linked_intents(core, parse_hex_id(form.intent, "intent")),
+        resolve_asset_id(core, form.asset),
+    )
     decisions.require_permitted(linked, (asset, form.partition))
-    deciders = decisions.deciders_of(linked, asset)
-    run = form.run or _common_run(deciders)
+    deciders = decisions.find_intents_for_output(linked, asset)
+    run = form.run or _find_common_run(deciders)
     checked = {
-        coalition: _check_request(coalition, replace(form, intent=intent_id.hex(), run=run), since)
+        coalition: _find_startable_partitions(
+            coalition, replace(form, intent=intent_id.hex(), run=run), since
+        )
         for coalition, intent_id in deciders
     }
     if not form.copies:
         for coalition, (beginning, _) in checked.items():
-            require_store_with_copies(
+            refuse_if_version_approval_required(
                 coalition, beginning.intent.body, beginning.permit.body, asset, form.partition
             )
     count = min(len(ready) for _, ready in checked.values())
@@ -100,17 +105,17 @@ def start(core: CoalitionCore, form: StartRequest, since: int | None = None) -> 
     return answers[0]
 
 
-def start_twin(core: CoalitionCore, form: StartRequest) -> None:
+def replicate_start(core: CoalitionCore, form: StartRequest) -> None:
     """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
-    _write_starts(*_check_request(core, form, None))
+    _write_starts(*_find_startable_partitions(core, form, None))
 
 
-def _common_run(deciders: decisions.LinkedIntents) -> str:
+def _find_common_run(deciders: decisions.LinkedIntents) -> str:
     """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
     intents = (coalition.holdings.get(intent_id, Intent) for coalition, intent_id in deciders)
     runs = [intent.body.run.run for intent in intents if intent is not None]
     for run in runs:
-        if all(may_begin(coalition, intent_id, run) for coalition, intent_id in deciders):
+        if all(can_run_start_intent(coalition, intent_id, run) for coalition, intent_id in deciders):
             return run
     return ""
 
@@ -119,19 +124,19 @@ def _write_starts(beginning: _StartContext, ready: Sequence[_StartablePartition]
     """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
     answers: list[StartResponse] = []
     written: list[SignedRecord] = []
-    with beginning.core.store.batch(durable=True):
+    with beginning.core.store.open_batch(durable=True):
         try:
-            for group in _group_neighbours(beginning, ready):
+            for group in _group_adjacent_partitions(beginning, ready):
                 answers += _start_group(beginning, group, written)
         except RequestRefusedError:
             if not answers:
                 raise
-        beginning.core.admit(written, own=True)
+        beginning.core.admit_records(written, own=True)
     first, *also = answers
     return replace(first, also=also)
 
 
-def _check_request(
+def _find_startable_partitions(
     core: CoalitionCore, form: StartRequest, since: int | None
 ) -> tuple[_StartContext, list[_StartablePartition]]:
     """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
@@ -167,35 +172,35 @@ def _check_permit(core: CoalitionCore, form: StartRequest, since: int | None) ->
     (`since`), the permit may have lapsed, but no later record may speak against it.
     In force means: not expired, of this epoch, with its quorum, and with no new owner's rules or adverse record since.
     """
-    intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
-    tracked = core.requester.tracked(intent_id)
+    intent_id, asset = parse_hex_id(form.intent, "intent"), resolve_asset_id(core, form.asset)
+    tracked = core.requester.get_tracked_intent(intent_id)
     if tracked is None:
         raise RequestRefusedError(
             "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
         )
-    permit, intent, now = tracked.standing_permit, tracked.intent, core.clock.now()
+    permit, intent, now = tracked.current_permit, tracked.intent, core.clock.now()
     if permit is None:
         raise RequestRefusedError("not_permitted", f"The intent has no permit (status: {tracked.standing}).")
-    _require_listed(intent.body, permit.body, asset, form.partition)
-    records = core.holdings.under(permit.id)
+    _require_partition_in_permit(intent.body, permit.body, asset, form.partition)
+    records = core.holdings.list_permit_records(permit.id)
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
     by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
     beginning = _StartContext(core, permit, intent, asset, run, now, by_partition, since)
     if since is None:
-        _ = beginning.cleared
+        _ = beginning.grant
     else:
         # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
-        clear(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
-    if form.partition in promoted_partitions(records, permit.id, asset):
+        authorize_access(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
+    if form.partition in get_committed_partitions(records, permit.id, asset):
         raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
-    if not may_begin(core, intent_id, run.run):
+    if not can_run_start_intent(core, intent_id, run.run):
         raise RequestRefusedError(
             "permit_of_another_run",
             f"The permit was issued for run {intent.body.run.run}, and run {run.run} has not requested the"
             " same work, so it cannot use this permit.",
             hint="Submit the step first. The run is then assigned either this intent or a new one.",
         )
-    if begun_by_others(records, permit.id, {run.run, *form.resumes}):
+    if is_started_by_other_run(records, permit.id, {run.run, *form.resumes}):
         raise RequestRefusedError(
             "permit_of_another_run",
             "Another run has already started work under this permit.",
@@ -210,8 +215,8 @@ def _check_permit(core: CoalitionCore, form: StartRequest, since: int | None) ->
     return beginning
 
 
-def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
-    if not any(permitted_items(intent, permit, asset, partition)):
+def _require_partition_in_permit(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
+    if not any(iter_permitted_partitions(intent, permit, asset, partition)):
         raise RequestRefusedError(
             "not_permitted", f"The permit does not cover {asset} {partition}".rstrip() + "."
         )
@@ -228,24 +233,24 @@ def _check_partition(
     """
     permit, intent, asset = beginning.permit, beginning.intent, beginning.asset
     records = beginning.records.get(partition, [])
-    _require_listed(intent.body, permit.body, asset, partition)
-    if partition in promoted_partitions(records, permit.id, asset):
+    _require_partition_in_permit(intent.body, permit.body, asset, partition)
+    if partition in get_committed_partitions(records, permit.id, asset):
         raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
-    require_free_slot(core, intent, asset, partition)
-    put_back = _to_put_back(core, asset, partition, intent.header.realm)
-    open_start = _open_start(records, beginning.run.run)
+    require_version_slot_free(core, intent, asset, partition)
+    put_back = _get_restore_digest(core, asset, partition, intent.header.realm)
+    open_start = _find_open_start(records, beginning.run.run)
     if open_start is not None:
         answered = beginning.since is not None and open_start.header.at >= beginning.since
         if form.goes_on or answered:
             return _StartablePartition(partition, put_back, open_start.body.attempt, open_start.id)
-    cleared = beginning.cleared
-    taken = {started.body.attempt for started in only(Start, records)}
+    cleared = beginning.grant
+    taken = {started.body.attempt for started in filter_by_body_type(Start, records)}
     attempts = range(1, intent.body.attempts_max + 1)
     attempt = next((number for number in attempts if number not in taken), attempts.stop)
     return _StartablePartition(partition, put_back, attempt, cleared)
 
 
-def _group_neighbours(
+def _group_adjacent_partitions(
     beginning: _StartContext, ready: Sequence[_StartablePartition]
 ) -> Iterator[list[_StartablePartition]]:
     """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
@@ -292,9 +297,9 @@ def _start_group(
             attempt=attempt,
             run=beginning.run,
         )
-        record = core.identity.author.write("start", body, beginning.now, subject=(permit.id,))
+        record = core.identity.author.create_record("start", body, beginning.now, subject=(permit.id,))
         also = [output.partition for output in others]
-        kept = core.store.start_once(permit.id, beginning.asset, first.partition, attempt, record, also)
+        kept = core.store.put_start_once(permit.id, beginning.asset, first.partition, attempt, record, also)
         if kept.id == record.id:
             written.append(record)
             return [StartResponse(record.id.hex(), attempt, output.put_back) for output in group]
@@ -306,19 +311,19 @@ def _start_group(
     )
 
 
-def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
+def _get_restore_digest(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
     """The digest (hex) of the version that stands in a slot after a newer one was rolled back; otherwise empty."""
-    newest = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
-    stands = standing(core.holdings, newest[0]) if newest else None
+    newest = core.store.list_heads(build_head_name(asset, realm), partition, coalition=core.coalition)
+    stands = resolve_effective_head(core.holdings, newest[0]) if newest else None
     if stands is None or stands.actuation == newest[0].actuation or realm in APART:
         return ""
     version = core.holdings.get(stands.actuation, MaterializationRecord)
     return version.body.content.digest.hex() if version is not None else ""
 
 
-def _open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start] | None:
+def _find_open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start] | None:
     """The newest attempt of a run, if its result was neither promoted nor discarded yet."""
-    of_run = (started for started in only(Start, records) if started.body.run.run == run)
+    of_run = (started for started in filter_by_body_type(Start, records) if started.body.run.run == run)
     newest = max(of_run, key=lambda started: started.body.attempt, default=None)
     if newest is None:
         return None

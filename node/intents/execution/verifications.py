@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
-from comity.attestation.state_machines.evaluation_context import adverse_to
-from comity.node.client.problems import RequestRefusedError, id_in_form
+from comity.attestation.state_machines.evaluation_context import find_adverse_records
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import (
     CheckRequest,
     CheckResponse,
@@ -17,20 +17,20 @@ from comity.node.client.step_schemas import (
     WithdrawalResponse,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.record_lookup import target_of
-from comity.node.derived_state.versions import held_version, report_counts, revoked_by
-from comity.node.messages.coded_reasons import cause_of
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.record_lookup import resolve_record_id
+from comity.node.derived_state.versions import collect_revoked_ids, get_version_record, is_report_authorized
+from comity.node.messages.coded_reasons import convert_reason_to_cause
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.verified import AnyRecord, only
+from comity.protocol.serialization.verified import AnyRecord, filter_by_body_type
 
 
-def verify_version(core: CoalitionCore, form: VerificationRequest) -> VerificationResponse:
+def record_verification(core: CoalitionCore, form: VerificationRequest) -> VerificationResponse:
     """Sign and publish this organization's verdict on any member's promoted version, even if it will not count.
 
     It `counts` only if it is a failure, and this organization may report on the version. The writer's node then reacts.
@@ -38,21 +38,21 @@ def verify_version(core: CoalitionCore, form: VerificationRequest) -> Verificati
     Raises:
         Refused: `not_found`, `partition_missing`, `form_invalid`, `not_promoted`.
     """
-    version = held_version(core, target_of(core, form.name, form.partition))
+    version = get_version_record(core, resolve_record_id(core, form.name, form.partition))
     if version.header.outcome != "promoted":
         raise RequestRefusedError(
             "not_promoted",
             f"Version {version.id.hex()[:16]} is not committed (status: {version.header.outcome}), so it"
             " cannot be read.",
         )
-    checks = tuple(cause_of(term) for term in form.checks)
+    checks = tuple(convert_reason_to_cause(term) for term in form.checks)
     try:
-        record = verification_of(core, version.record, checks, form.outcome)
+        record = sign_verification(core, version.record, checks, form.outcome)
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     core.publish([record])
     report = core.holdings.get(record.id)
-    counts = report is not None and form.outcome == "failed" and report_counts(core, report, version)
+    counts = report is not None and form.outcome == "failed" and is_report_authorized(core, report, version)
     return VerificationResponse(
         verification=record.id.hex(),
         actuation=version.id.hex(),
@@ -63,28 +63,30 @@ def verify_version(core: CoalitionCore, form: VerificationRequest) -> Verificati
     )
 
 
-def verification_of(
+def sign_verification(
     core: CoalitionCore, version: SignedRecord, checks: tuple[Cause, ...], outcome: str
 ) -> SignedRecord:
     body, now = Verification(salt=NO_SALT, checks=checks), core.clock.now()
-    return core.identity.author.write(
+    return core.identity.author.create_record(
         "verification", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
     )
 
 
-def record_check_everywhere(
+def record_check_in_coalitions(
     core: CoalitionCore, form: CheckRequest, since: int | None = None
 ) -> CheckResponse:
     """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
-    version_id = id_in_form(form.actuation, "actuation")
-    core = core.coalitions.holder(version_id, core)
-    answer = checked(core, form, since)
-    for coalition, twin in core.coalitions.twins(core, held_version(core, version_id)):
-        checked(coalition, replace(form, actuation=twin.id.hex()), since)
+    version_id = parse_hex_id(form.actuation, "actuation")
+    core = core.coalitions.find_core_with_record(version_id, core)
+    answer = record_check_result(core, form, since)
+    for coalition, twin in core.coalitions.find_counterpart_records(
+        core, get_version_record(core, version_id)
+    ):
+        record_check_result(coalition, replace(form, actuation=twin.id.hex()), since)
     return answer
 
 
-def checked(core: CoalitionCore, form: CheckRequest, since: int | None = None) -> CheckResponse:
+def record_check_result(core: CoalitionCore, form: CheckRequest, since: int | None = None) -> CheckResponse:
     """Sign and publish the result of a check on a version. A failure below the severity `error` is only `observed`.
 
     If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
@@ -95,8 +97,8 @@ def checked(core: CoalitionCore, form: CheckRequest, since: int | None = None) -
     Raises:
         Refused: `not_found`: the id is no version of this asset and partition; `form_invalid`.
     """
-    version = core.holdings.get(id_in_form(form.actuation, "actuation"), MaterializationRecord)
-    slot = (asset_id(core, form.asset), form.partition)
+    version = core.holdings.get(parse_hex_id(form.actuation, "actuation"), MaterializationRecord)
+    slot = (resolve_asset_id(core, form.asset), form.partition)
     if version is None or (version.body.asset, version.body.partition) != slot:
         raise RequestRefusedError(
             "not_found", f"This node has no version {form.actuation[:16]} of {slot[0]}.", 404
@@ -107,30 +109,32 @@ def checked(core: CoalitionCore, form: CheckRequest, since: int | None = None) -
     outcome = "passed" if form.passed else "failed" if form.severity == "error" else "observed"
     parameters: dict[str, int | str] = {"check": form.check, "severity": form.severity}
     now = core.clock.now()
-    same = _same_result_since(core, version, outcome, parameters, since) if since is not None else None
+    same = _find_identical_result(core, version, outcome, parameters, since) if since is not None else None
     if same is not None:
-        return CheckResponse(same.id.hex(), report_counts(core, same, version))
-    opposites = _opposite_results(core, version, form)
+        return CheckResponse(same.id.hex(), is_report_authorized(core, same, version))
+    opposites = _find_opposite_results(core, version, form)
     try:
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters=parameters)
-        record = core.identity.author.write(
+        record = core.identity.author.create_record(
             "observation", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
         )
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     reason = "check_passed" if form.passed else "check_failed"
-    core.publish([record, *(_revocation(core, opposite, reason) for opposite in opposites)])
+    core.publish([record, *(_sign_revocation(core, opposite, reason) for opposite in opposites)])
     report = core.holdings.get(record.id)
-    return CheckResponse(record.id.hex(), report is not None and report_counts(core, report, version))
+    return CheckResponse(record.id.hex(), report is not None and is_report_authorized(core, report, version))
 
 
-def _same_result_since(
+def _find_identical_result(
     core: CoalitionCore, version: AnyRecord, outcome: str, parameters: Mapping[str, int | str], since: int
 ) -> AnyRecord | None:
-    against, _ = adverse_to({version.id}, core.holdings)
+    against, _ = find_adverse_records({version.id}, core.holdings)
     same = [
         report
-        for report in only(Observation, (*core.holdings.about(version.id), *against.values()))
+        for report in filter_by_body_type(
+            Observation, (*core.holdings.list_by_subject(version.id), *against.values())
+        )
         if report.header.at >= since
         and report.header.key == core.identity.author.signer.key_id
         and report.header.outcome == outcome
@@ -139,18 +143,18 @@ def _same_result_since(
     return max(same, key=lambda report: (report.header.at, report.id), default=None)
 
 
-def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckRequest) -> list[AnyRecord]:
+def _find_opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckRequest) -> list[AnyRecord]:
     """The opposite results of the same check that this node has signed and not withdrawn."""
     if form.passed:
-        reports, _ = adverse_to({version.id}, core.holdings)
-        withdrawn = revoked_by(reports.values())
+        reports, _ = find_adverse_records({version.id}, core.holdings)
+        withdrawn = collect_revoked_ids(reports.values())
     else:
-        about = core.holdings.about(version.id)
+        about = core.holdings.list_by_subject(version.id)
         reports = {report.id: report for report in about if report.header.outcome == "passed"}
-        withdrawn = revoked_by(core.holdings.adverse_about(reports))
+        withdrawn = collect_revoked_ids(core.holdings.list_adverse_records(reports))
     return [
         report
-        for report in only(Observation, reports.values())
+        for report in filter_by_body_type(Observation, reports.values())
         if report.header.key == core.identity.author.signer.key_id
         and report.body.claim == ASSET_CHECK
         and report.body.parameters.get("check") == form.check
@@ -158,12 +162,12 @@ def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckReques
     ]
 
 
-def _revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> SignedRecord:
+def _sign_revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason=reason)
-    return core.identity.author.write("revocation", body, core.clock.now(), subject=(report.id,))
+    return core.identity.author.create_record("revocation", body, core.clock.now(), subject=(report.id,))
 
 
-def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
+def withdraw_report(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
     """Withdraw a report of this node about a version. If it is withdrawn already, the answer is the same revocation.
 
     Raises:
@@ -183,11 +187,11 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
     own_key = core.identity.author.signer.key_id
     revocations = [
         adverse.id
-        for adverse in core.holdings.adverse_about({report.id})
+        for adverse in core.holdings.list_adverse_records({report.id})
         if adverse.header.kind == "revocation" and adverse.header.key == own_key
     ]
     if revocations:
         return WithdrawalResponse(revocation=min(revocations).hex(), record=report.id.hex())
-    record = _revocation(core, report, "verification_withdrawn")
+    record = _sign_revocation(core, report, "verification_withdrawn")
     core.publish([record])
     return WithdrawalResponse(revocation=record.id.hex(), record=report.id.hex())

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal
 
-from comity.attestation.state_machines.voucher_signing import decline_of, word_on
-from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, clear
+from comity.attestation.state_machines.voucher_signing import find_reason_to_decline, sign_voucher_statement
+from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
 from comity.node.access_checks.request import AccessRequest
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -17,7 +17,7 @@ from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherSt
 from comity.protocol.exchange.frames import DeclineFrame, RecordsFrame, VoucherRequestFrame
 
 
-def voucher_request(
+def build_voucher_access_request(
     core: CoalitionCore, crossings: Iterable[VoucherCandidate]
 ) -> AccessRequest[Literal["voucher"]]:
     versions = core.holdings.get_all(
@@ -26,24 +26,26 @@ def voucher_request(
     return AccessRequest("voucher", core, [(core, version) for version in versions])
 
 
-def for_carrier(core: CoalitionCore, request: VoucherRequestFrame) -> RecordsFrame | DeclineFrame:
+def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> RecordsFrame | DeclineFrame:
     """The member's word, or why it gives none. The carrier learns no reason from another coalition.
 
     The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
     agree, and the versions must be valid in all coalitions of this node.
     """
-    decline = decline_of(core.holdings, request.statement, request.crossings, core.clock.now())
+    decline = find_reason_to_decline(core.holdings, request.statement, request.crossings, core.clock.now())
     if decline is not None:
         return decline
     try:
-        return _sign_word(clear(voucher_request(core, request.crossings)), request.statement)
+        return _sign_voucher(
+            authorize_access(build_voucher_access_request(core, request.crossings)), request.statement
+        )
     except AccessDeniedError as refusal:
         if refusal.code == "store_set_back":
             return DeclineFrame(refusal.code)
         return DeclineFrame("not_vouched", "this member's node is withholding the data")
 
 
-def _sign_word(
+def _sign_voucher(
     cleared: AccessGrant[Literal["voucher"]], statement: VoucherStatement
 ) -> RecordsFrame | DeclineFrame:
     """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
@@ -51,6 +53,8 @@ def _sign_word(
     certificate = core.holdings.get(core.identity.author.authority)
     if certificate is None:
         return DeclineFrame("starting")
-    word = word_on(core.identity.author, statement, len(cleared.request.versions), core.clock.now())
+    word = sign_voucher_statement(
+        core.identity.author, statement, len(cleared.request.versions), core.clock.now()
+    )
     core.publish([word], ())
-    return RecordsFrame((word.encoded(), certificate.record.encoded()))
+    return RecordsFrame((word.to_bytes(), certificate.record.to_bytes()))

@@ -20,30 +20,39 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from comity.attestation.policy.rules import compile_rules
-from comity.attestation.state_machines.invalidation import out_of_date, taken_back
+from comity.attestation.state_machines.invalidation import get_retraction_outcomes, is_version_out_of_date
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.permit_values import LISTED_BYTES
-from comity.node.client.problems import id_in_form
+from comity.node.client.problems import parse_hex_id
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import key_of
-from comity.node.core.invalidation import report_out_of_date
-from comity.node.derived_state.assets import asset_id
-from comity.node.derived_state.versions import run_behind, with_twins, work_on
-from comity.node.intents.drafting.deciding_coalitions import newest_version
-from comity.node.intents.drafting.filter_lists import list_obligations
+from comity.node.core.crossings import compute_crossing_key
+from comity.node.core.invalidation import sign_out_of_date_report
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.versions import (
+    get_producing_run,
+    list_intent_execution_records,
+    list_records_across_coalitions,
+)
+from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
+from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 from comity.node.node_dir import subject_indexes
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.store.rows import RecordRow, in_pages
+from comity.node.store.rows import RecordRow, iter_pages
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import MaterializationRecord, Start
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.extracts import source_of
-from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD, WITHOUT_LISTED, period_of
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.decision_inputs.value_obligations import (
+    LISTS,
+    PERIOD,
+    WITHOUT_LISTED,
+    get_grace_period_days,
+)
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.records import EXTRACT_TYPE
-from comity.protocol.serialization.verified import VerifiedRecord, only
+from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 log = structlog.get_logger("comity.node")
 
@@ -120,28 +129,34 @@ class _ScanProgress:
 _PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 
 
-def index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
+def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
     """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
-    start_id, salts = id_in_form(start, "start"), [subject_indexes.salt_of(start, partition)]
-    started = None if partition else core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
-    if started is None or started.body.asset not in _lists_named(core, "_listed"):
+    start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
+    started = (
+        None
+        if partition
+        else core.coalitions.find_core_with_record(start_id, core).holdings.get(start_id, Start)
+    )
+    if started is None or started.body.asset not in _find_referenced_lists(core, "_listed"):
         return salts
-    before = newest_version(core.coalitions, started.body.asset, "", started.header.realm)
+    before = find_latest_input_version(core.coalitions, started.body.asset, "", started.header.realm)
     indexes = (version.body.subjects for version in (before.records.values() if before else ()))
-    headings = (subject_indexes.heading_in(home, index) for index in indexes if index is not None)
+    headings = (subject_indexes.read_index_header(home, index) for index in indexes if index is not None)
     return [*(heading.salt for heading in headings if heading is not None), *salts]
 
 
-def _lists_named(core: CoalitionCore, word: str) -> set[str]:
+def _find_referenced_lists(core: CoalitionCore, word: str) -> set[str]:
     """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
     holdings = [coalition.holdings for coalition in core.coalitions]
-    texts = {policy.body.rules for held in holdings for policy in held.every(Policy)}
-    texts |= {policy.body.rules for held in holdings for policy in held.every(OwnerPolicy)}
-    return {asset_id(core, name) for text in texts if word in text for name in _lists_in_rules(text)}
+    texts = {policy.body.rules for held in holdings for policy in held.list_by_type(Policy)}
+    texts |= {policy.body.rules for held in holdings for policy in held.list_by_type(OwnerPolicy)}
+    return {
+        resolve_asset_id(core, name) for text in texts if word in text for name in _parse_list_names(text)
+    }
 
 
 @lru_cache(maxsize=256)
-def _lists_in_rules(text: str) -> frozenset[str]:
+def _parse_list_names(text: str) -> frozenset[str]:
     try:
         terms = [term for rule in compile_rules(text).rules for term in rule.effects.obliges]
     except DecodeError:
@@ -149,14 +164,14 @@ def _lists_in_rules(text: str) -> frozenset[str]:
     return frozenset(str(term.parameters.get("list")) for term in terms if term.code in LISTS)
 
 
-def end_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
+def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
     """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
 
     Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
     The newest version of the list must still exclude that person; a version that cannot be compared counts as
     excluding. The period runs from the first exclusion, and is the shorter of those in the permit and in today's rules.
     """
-    names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
+    names = () if core.is_disk_reverted else sorted(_find_referenced_lists(core, PERIOD))
     revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
     progress = _PROGRESS.setdefault(core.coalitions, _ScanProgress())
     if progress.revocations != revocations:
@@ -165,26 +180,28 @@ def end_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | Non
             revocations, began=progress.began, excludes=progress.excludes
         )
     for asset in names:
-        versions = yield from _versions_of(core, asset)
+        versions = yield from _load_list_versions(core, asset)
         for number, list_version in enumerate(versions, 1):
-            yield from _read_filtered(core, progress, list_version)
+            yield from _scan_filtered_outputs(core, progress, list_version)
             if number % READ_TOGETHER == 0:
                 yield None
         if versions:
-            _add_regained(core, progress, versions)
-            yield from _end_periods_of_list(core, home, progress, versions)
+            _track_recovered_versions(core, progress, versions)
+            yield from _enforce_periods_for_list(core, home, progress, versions)
     yield True
 
 
-def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
+def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
     """The versions of an own list in all coalitions, the oldest first."""
     by_slot: dict[VersionSlot, _ListVersion] = {}
     for coalition in core.coalitions:
-        for page in in_pages(partial(coalition.store.versions, coalition.coalition, asset), READ_TOGETHER):
+        for page in iter_pages(
+            partial(coalition.store.list_versions, coalition.coalition, asset), READ_TOGETHER
+        ):
             for row in page:
                 if row.member != core.identity.member:
                     continue
-                version, header = row.read(MaterializationRecord), row.read_header()
+                version, header = row.read_body(MaterializationRecord), row.read_header()
                 if version is None or header is None:
                     continue
                 if version.subjects and not version.partition:
@@ -197,63 +214,73 @@ def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[
     return [by_slot[slot] for slot in sorted(by_slot)]
 
 
-def _read_filtered(
+def _scan_filtered_outputs(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion
 ) -> Iterator[None]:
     """Note the new records that name a version of a list as an input, also across a crossing."""
     for coalition in core.coalitions:
         used = (
-            *coalition.holdings.promoted_in(list_version.slot),
-            key_of(coalition.coalition, list_version.slot),
+            *coalition.holdings.get_committed_version_ids(list_version.slot),
+            compute_crossing_key(coalition.coalition, list_version.slot),
         )
         seen = progress.places[coalition, list_version]
-        places = sorted(coalition.store.readers(used) - seen)
+        places = sorted(coalition.store.find_reader_row_numbers(used) - seen)
         for first in range(0, len(places), READ_TOGETHER):
-            for row in coalition.store.at_places(places[first : first + READ_TOGETHER]):
-                _add_filtered(coalition, progress, list_version, row)
+            for row in coalition.store.get_by_row_numbers(places[first : first + READ_TOGETHER]):
+                _track_filtered_output(coalition, progress, list_version, row)
                 seen.add(row.place)
             yield
 
 
-def _add_filtered(
+def _track_filtered_output(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion, row: RecordRow
 ) -> None:
     """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
-    version, header = row.read(MaterializationRecord), row.read_header()
+    version, header = row.read_body(MaterializationRecord), row.read_header()
     if version is None or header is None or header.governance is None:
         return
     if _is_extract(version) or (header.outcome == "promoted" and not _is_out_of_date(core, row.id)):
-        for term in _obligations_with_list(core, header.governance.restrictions, list_version):
-            days = period_of(term.code, term.parameters)
+        for term in _select_obligations_using_list(core, header.governance.restrictions, list_version):
+            days = get_grace_period_days(term.code, term.parameters)
             use = _ListUse(list_version, term.code, header.realm)
             progress.filtered[use].add(_FilteredOutput(core, row.id, version.asset, days))
 
 
 def _is_extract(version: MaterializationRecord) -> bool:
-    return bool(source_of(version.asset)) or version.content.media_type == EXTRACT_TYPE
+    return bool(get_extract_source(version.asset)) or version.content.media_type == EXTRACT_TYPE
 
 
 def _is_out_of_date(core: CoalitionCore, version: bytes) -> bool:
-    return out_of_date(core.holdings, version, core.clock.now())
+    return is_version_out_of_date(core.holdings, version, core.clock.now())
 
 
-def _obligations_with_list(
+def _select_obligations_using_list(
     core: CoalitionCore, terms: Iterable[Obligation], list_version: _ListVersion
 ) -> list[Obligation]:
     lists = (term for term in terms if term.code in LISTS)
-    return [term for term in lists if asset_id(core, str(term.parameters.get("list"))) == list_version.asset]
+    return [
+        term
+        for term in lists
+        if resolve_asset_id(core, str(term.parameters.get("list"))) == list_version.asset
+    ]
 
 
-def _obligations_in_force(core: CoalitionCore, asset: str, list_version: _ListVersion) -> list[Obligation]:
-    policies = (policy for coalition in core.coalitions.present() for policy in coalition.policies)
-    return _obligations_with_list(
-        core, (term for policy in policies for term in list_obligations(policy, asset)), list_version
+def _find_current_list_obligations(
+    core: CoalitionCore, asset: str, list_version: _ListVersion
+) -> list[Obligation]:
+    policies = (policy for coalition in core.coalitions.list_active_cores() for policy in coalition.policies)
+    return _select_obligations_using_list(
+        core,
+        (term for policy in policies for term in find_filter_list_obligations(policy, asset)),
+        list_version,
     )
 
 
-def _add_regained(core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]) -> None:
+def _track_recovered_versions(
+    core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]
+) -> None:
     """Note the versions between a backup and its restore that partners have sent back. The list that they read is lost.
 
     They count as made under the list of the backup, if a rule in force can apply to their asset.
@@ -261,13 +288,13 @@ def _add_regained(core: CoalitionCore, progress: _ScanProgress, versions: Sequen
     asset = versions[0].asset
     for restore, coalition in product(core.restored.read(), core.coalitions):
         find = partial(
-            coalition.store.of_kind, "actuation", member=core.identity.member, since=restore.backup
+            coalition.store.find_by_kind, "actuation", member=core.identity.member, since=restore.backup
         )
         before = (restore.at + 1, b"")
         while page := find(before=before):
             before = (page[-1].header.at, page[-1].id)
             promoted = (record for record in page if record.header.outcome == "promoted")
-            lost = (record for record in promoted if not restore.predates(record))
+            lost = (record for record in promoted if not restore.is_before_record(record))
             unread = (record.id for record in lost if (asset, record.id) not in progress.regained)
             for version in coalition.holdings.get_all(unread, MaterializationRecord):
                 progress.regained.add((asset, version.id))
@@ -275,14 +302,14 @@ def _add_regained(core: CoalitionCore, progress: _ScanProgress, versions: Sequen
                 list_version = next(
                     (older for older in reversed(versions) if older.at <= latest), versions[0]
                 )
-                for term in _obligations_in_force(core, version.body.asset, list_version):
+                for term in _find_current_list_obligations(core, version.body.asset, list_version):
                     use = _ListUse(list_version, term.code, version.header.realm)
                     progress.filtered[use].add(
                         _FilteredOutput(coalition, version.id, version.body.asset, None)
                     )
 
 
-def _end_periods_of_list(
+def _enforce_periods_for_list(
     core: CoalitionCore, home: NodeDirectory, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
     """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
@@ -294,19 +321,25 @@ def _end_periods_of_list(
     """
 
     @cache
-    def days_in_force(asset: str, code: str) -> int | None:
+    def get_current_period_days(asset: str, code: str) -> int | None:
         """A rule may have got its period later. The node cannot tell which rule applied, so all have to name one."""
-        terms = _obligations_in_force(core, asset, versions[0])
-        lengths = [period_of(code, term.parameters) for term in terms if term.code == code]
+        terms = _find_current_list_obligations(core, asset, versions[0])
+        lengths = [get_grace_period_days(code, term.parameters) for term in terms if term.code == code]
         return None if None in lengths or not lengths else max(days or 0 for days in lengths)
 
-    def periods_of(outputs: Iterable[_FilteredOutput], code: str) -> Iterator[tuple[_FilteredOutput, int]]:
+    def iter_period_days(
+        outputs: Iterable[_FilteredOutput], code: str
+    ) -> Iterator[tuple[_FilteredOutput, int]]:
         for output in outputs:
-            lengths = [days for days in (output.days, days_in_force(output.asset, code)) if days is not None]
+            lengths = [
+                days
+                for days in (output.days, get_current_period_days(output.asset, code))
+                if days is not None
+            ]
             if lengths:
                 yield output, min(lengths)
 
-    standing = [version for version in versions if not _is_taken_back(*version.record)]
+    standing = [version for version in versions if not _is_retracted(*version.record)]
     now = core.clock.now()
     up_to_date: dict[tuple[str, tuple[str, str]], set[_ListVersion]] = {}
     for use, filtered in list(progress.filtered.items()):
@@ -316,29 +349,31 @@ def _end_periods_of_list(
         realms = (realm, applied.realm)
         if (code, realms) not in up_to_date:
             visible = (version for version in standing if version.realm in realms)
-            up_to_date[code, realms] = yield from _since_last_exclusion(home, progress, visible, code)
+            up_to_date[code, realms] = yield from _find_versions_since_last_exclusion(
+                home, progress, visible, code
+            )
         if applied in up_to_date[code, realms]:
             continue
-        periods = dict(periods_of(filtered, code))
+        periods = dict(iter_period_days(filtered, code))
         if not periods:
             continue
         later = [version for version in standing if version.slot > applied.slot and version.realm in realms]
         if not later or now < later[0].at + min(periods.values()) * DAY_S:
             continue
         if use not in progress.began or progress.began[use][0] != later[-1].index:
-            progress.began[use] = later[-1].index, (yield from _period_start(home, applied, later, code))
+            progress.began[use] = later[-1].index, (yield from _find_period_start(home, applied, later, code))
         _, began = progress.began[use]
         if not began:
             continue
         overdue = (output for output, days in periods.items() if now >= began + days * DAY_S)
-        ended = [output for output in overdue if not _is_in_use(output)]
+        ended = [output for output in overdue if not _is_extract_in_use(output)]
         for first in range(0, len(ended), FAILED_TOGETHER):
             _mark_out_of_date(ended[first : first + FAILED_TOGETHER])
             filtered.difference_update(ended[first : first + FAILED_TOGETHER])
             yield
 
 
-def _since_last_exclusion(
+def _find_versions_since_last_exclusion(
     home: NodeDirectory, progress: _ScanProgress, versions: Iterable[_ListVersion], code: str
 ) -> Generator[None, None, set[_ListVersion]]:
     """The versions of a list after which no change has excluded anybody. Each change is compared only once.
@@ -350,19 +385,19 @@ def _since_last_exclusion(
         old, new = history[place - 1], history[place]
         change = _ListChange(old.index, new.index, code)
         if change not in progress.excludes:
-            progress.excludes[change] = _newly_excluded(home, old, new, code) != set()
+            progress.excludes[change] = _compute_newly_excluded(home, old, new, code) != set()
             yield
         if progress.excludes[change]:
             return set(history[place:])
     return set(history)
 
 
-def _is_taken_back(core: CoalitionCore, version_id: bytes) -> bool:
-    version = core.holdings.get(version_id) if core.holdings.adverse_about({version_id}) else None
-    return version is not None and bool(taken_back(core.holdings, version))
+def _is_retracted(core: CoalitionCore, version_id: bytes) -> bool:
+    version = core.holdings.get(version_id) if core.holdings.list_adverse_records({version_id}) else None
+    return version is not None and bool(get_retraction_outcomes(core.holdings, version))
 
 
-def _period_start(
+def _find_period_start(
     home: NodeDirectory, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
 ) -> Generator[None, None, int | None]:
     """When a list first excluded somebody whom one version admitted, and whom the newest still excludes.
@@ -371,12 +406,12 @@ def _period_start(
     To exclude is to add to a deny list, or to remove from an allow list. If the newest version cannot be compared, any
     exclusion counts.
     """
-    excluded_now = _newly_excluded(home, list_version, later[-1], code)
+    excluded_now = _compute_newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
         return None
     for version in later:
         yield
-        excluded = _newly_excluded(home, list_version, version, code)
+        excluded = _compute_newly_excluded(home, list_version, version, code)
         if excluded is None:
             log.warning("lists_not_compared", asset=list_version.asset, generation=list_version.slot[3])
             return version.at
@@ -386,7 +421,7 @@ def _period_start(
     return None
 
 
-def _newly_excluded(
+def _compute_newly_excluded(
     home: NodeDirectory, old: _ListVersion, new: _ListVersion, code: str
 ) -> set[bytes] | None:
     """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
@@ -394,8 +429,8 @@ def _newly_excluded(
         return set()
     is_same_content = old.content is not None and old.content == new.content
     try:
-        new_index = subject_indexes.listed(home, new.index, in_any_spelling=False)
-        old_index = subject_indexes.listed(home, old.index, in_any_spelling=False)
+        new_index = subject_indexes.load_filter_list_values(home, new.index, in_any_spelling=False)
+        old_index = subject_indexes.load_filter_list_values(home, old.index, in_any_spelling=False)
     except ConfigError:
         return set() if is_same_content else None
     if new_index.key == old_index.key:
@@ -414,25 +449,27 @@ def _mark_out_of_date(ended: Iterable[_FilteredOutput]) -> None:
     """Publish a failed verification of some versions, in each coalition that has a record of them."""
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
     for filtered in ended:
-        for holder, version in _versions_affected(filtered):
-            for coalition, twin in with_twins(holder, version):
+        for holder, version in _iter_affected_versions(filtered):
+            for coalition, twin in list_records_across_coalitions(holder, version):
                 if not _is_out_of_date(coalition, twin.id):
                     due[coalition][twin.id] = twin
     for coalition, versions in due.items():
-        coalition.publish([report_out_of_date(coalition, version) for version in versions.values()])
+        coalition.publish([sign_out_of_date_report(coalition, version) for version in versions.values()])
         for version in versions.values():
             log.warning("version_out_of_date", asset=version.body.asset, actuation=version.id.hex())
 
 
-def _is_in_use(filtered: _FilteredOutput) -> bool:
+def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
     """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
     core, requests = filtered.core, filtered.core.coalitions.agent_requests
-    extract = core.holdings.get(filtered.id, MaterializationRecord) if source_of(filtered.asset) else None
-    request = requests.get(run_behind(core, extract.body).run) if extract and requests else None
+    extract = (
+        core.holdings.get(filtered.id, MaterializationRecord) if get_extract_source(filtered.asset) else None
+    )
+    request = requests.get(get_producing_run(core, extract.body).run) if extract and requests else None
     return request is not None and request.outcome == "begun" and core.clock.now() < request.at + DAY_S
 
 
-def _versions_affected(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
+def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
     """The version itself, or the version that an agent or a site has made from an extract."""
     core, version = filtered.core, filtered.core.holdings.get(filtered.id, MaterializationRecord)
     if version is None:
@@ -440,7 +477,7 @@ def _versions_affected(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
     if not _is_extract(version.body):
         yield core, version
         return
-    run = run_behind(core, version.body).run
+    run = get_producing_run(core, version.body).run
     if not run:
         return
     # The node forgets requests before it forgets records. Then the run of the intent is all that is left.
@@ -448,9 +485,10 @@ def _versions_affected(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
     request = requests.get(run) if requests is not None else None
     for coalition in core.coalitions:
         if request is None:
-            intents = coalition.store.asking(coalition.coalition, run=run, member=version.member)
-            results = only(
-                MaterializationRecord, (record for intent in intents for record in work_on(coalition, intent))
+            intents = coalition.store.find_intent_ids(coalition.coalition, run=run, member=version.member)
+            results = filter_by_body_type(
+                MaterializationRecord,
+                (record for intent in intents for record in list_intent_execution_records(coalition, intent)),
             )
         else:
             results = coalition.holdings.get_all([bytes.fromhex(request.version)], MaterializationRecord)

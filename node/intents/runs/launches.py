@@ -22,13 +22,17 @@ from comity.node.client.launch_schemas import (
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.evidence import has_device
+from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PERMITTED, UNGOVERNED, UNSETTLED
-from comity.node.intents.deciding.decisions import answer, submit
+from comity.node.intents.deciding.decisions import resolve_step_decision, submit_step
 from comity.node.intents.deciding.explanations import explain_step
-from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted, is_step_in_audit_mode
+from comity.node.intents.drafting.coalition_drafts import (
+    CoalitionDraft,
+    draft_step_intents,
+    is_step_in_audit_mode,
+)
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.drafting.drafts import IntentDraft, case_of
+from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluation_context
 from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.serialization.encoding import pack
@@ -74,11 +78,11 @@ class RefusalBackoff:
     def __init__(self) -> None:
         self._refused: OrderedDict[bytes, _CachedRefusal] = OrderedDict()
 
-    def standing(self, dedup: bytes, now: int, basis: bytes) -> _CachedRefusal | None:
+    def get_active_refusal(self, dedup: bytes, now: int, basis: bytes) -> _CachedRefusal | None:
         known = self._refused.get(dedup)
         return known if known is not None and now < known.until and known.basis == basis else None
 
-    def note(self, dedup: bytes, intent: bytes, now: int, basis: bytes) -> None:
+    def record_refusal(self, dedup: bytes, intent: bytes, now: int, basis: bytes) -> None:
         known = self._refused.pop(dedup, None)
         if known is not None and known.intent == intent:
             self._refused[dedup] = known
@@ -90,11 +94,11 @@ class RefusalBackoff:
             self._refused.popitem(last=False)
 
 
-def _basis(parts: Iterable[CoalitionDraft]) -> bytes:
-    return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
+def _compute_joint_decision_basis(parts: Iterable[CoalitionDraft]) -> bytes:
+    return b"".join(compute_decision_basis(part.core, part.chosen.draft) for part in parts)
 
 
-def basis_of(core: CoalitionCore, written: IntentDraft) -> bytes:
+def compute_decision_basis(core: CoalitionCore, written: IntentDraft) -> bytes:
     """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
 
     It covers:
@@ -104,13 +108,13 @@ def basis_of(core: CoalitionCore, written: IntentDraft) -> bytes:
 
     Records that came with the step itself are left out, because its evidence is different each time.
     """
-    case = case_of(core, written)
+    case = build_draft_evaluation_context(core, written)
     offered = {record.id for record in written.offered}
     against = {record.id for record in case.candidates}
     return sha256(pack([core.holdings.epoch.id, sorted(case.relied.keys() - offered), sorted(against)]))
 
 
-def require_bounds(form: LaunchRequest) -> None:
+def validate_launch_size(form: LaunchRequest) -> None:
     """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
     if len(form.steps) > LAUNCHED_STEPS_MAX:
         raise RequestRefusedError(
@@ -132,7 +136,7 @@ def require_bounds(form: LaunchRequest) -> None:
             )
 
 
-def step_form(form: LaunchRequest, unit: LaunchStepSpec) -> StepRequest:
+def build_step_request(form: LaunchRequest, unit: LaunchStepSpec) -> StepRequest:
     """A step of a launch as it will ask for itself."""
     return StepRequest(
         orchestrator=form.orchestrator,
@@ -157,7 +161,7 @@ def step_form(form: LaunchRequest, unit: LaunchStepSpec) -> StepRequest:
     )
 
 
-def submit_unit(
+def submit_launched_step(
     core: CoalitionCore,
     form: LaunchRequest,
     unit: LaunchStepSpec,
@@ -165,21 +169,27 @@ def submit_unit(
     repeats: RefusalBackoff,
 ) -> StepResponse:
     """File the intent of one step of a launch. If that is refused, the answer says why."""
-    asked = step_form(form, unit)
+    asked = build_step_request(form, unit)
     try:
-        if asked.context is not None and any(has_device(other, asked.context) for other in core.coalitions):
+        if asked.context is not None and any(
+            has_device_evidence(other, asked.context) for other in core.coalitions
+        ):
             # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
             everybody = frozenset(name for other in core.coalitions for name in other.holdings.epoch.members)
-            if explain_unit(core, form, unit, defaults, everybody).outcome in PERMITTED:
+            if explain_launched_step(core, form, unit, defaults, everybody).outcome in PERMITTED:
                 return UNGOVERNED
             asked = replace(asked, context=replace(asked.context, device=""))
-        parts = drafted(core, asked, defaults) if form.recurring else []
+        parts = draft_step_intents(core, asked, defaults) if form.recurring else []
         known = (
-            repeats.standing(parts[0].chosen.draft.dedup, core.clock.now(), _basis(parts)) if parts else None
+            repeats.get_active_refusal(
+                parts[0].chosen.draft.dedup, core.clock.now(), _compute_joint_decision_basis(parts)
+            )
+            if parts
+            else None
         )
-        if known is None or parts[0].core.requester.tracked(known.intent) is None:
-            return submit(core, asked, defaults)
-        refusal = answer(core, known.intent)
+        if known is None or parts[0].core.requester.get_tracked_intent(known.intent) is None:
+            return submit_step(core, asked, defaults)
+        refusal = resolve_step_decision(core, known.intent)
         term = CodedReason(
             "refused_before",
             {"until": known.until},
@@ -190,13 +200,13 @@ def submit_unit(
         )
         return replace(refusal, causes=[*refusal.causes, term])
     except RequestRefusedError as exc:
-        term = _refusal_as_cause(exc)
+        term = _convert_error_to_cause(exc)
         if exc.code in WAITING:
             return StepResponse(intent="", outcome="defer", causes=[term], needs=[term])
         return StepResponse(intent="", outcome="refuse", causes=[term])
 
 
-def note_refusals(
+def record_recurring_refusals(
     core: CoalitionCore,
     form: LaunchRequest,
     answers: Iterable[tuple[LaunchStepSpec, StepResponse]],
@@ -206,12 +216,14 @@ def note_refusals(
     """Remember the refused steps of a run that nobody started by hand."""
     for unit, decision in answers:
         is_refused = form.recurring and decision.outcome == "refuse" and decision.intent
-        if is_refused and (parts := drafted(core, step_form(form, unit), defaults)):
+        if is_refused and (parts := draft_step_intents(core, build_step_request(form, unit), defaults)):
             dedup = parts[0].chosen.draft.dedup
-            repeats.note(dedup, bytes.fromhex(decision.intent), core.clock.now(), _basis(parts))
+            repeats.record_refusal(
+                dedup, bytes.fromhex(decision.intent), core.clock.now(), _compute_joint_decision_basis(parts)
+            )
 
 
-def explain_unit(
+def explain_launched_step(
     core: CoalitionCore,
     form: LaunchRequest,
     unit: LaunchStepSpec,
@@ -219,32 +231,32 @@ def explain_unit(
     reachable: frozenset[str],
 ) -> ExplainResponse:
     """Explain what would be decided on a step that cannot be asked for yet."""
-    asked = step_form(form, unit)
+    asked = build_step_request(form, unit)
     try:
         if is_step_in_audit_mode(core, asked):
             return ExplainResponse(outcome="ungoverned")
         return explain_step(core, asked, defaults, reachable)
     except RequestRefusedError as exc:
         return ExplainResponse(
-            outcome="defer" if exc.code in WAITING else "refuse", causes=[_refusal_as_cause(exc)]
+            outcome="defer" if exc.code in WAITING else "refuse", causes=[_convert_error_to_cause(exc)]
         )
 
 
-def standing_of(core: CoalitionCore, run: str) -> HeldRunStatus:
+def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
     """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
-    held = held_run_updates.standing_of(core, run)
+    held = held_run_updates.poll_held_run_status(core, run)
     if held is not None:
         return held
     steps: dict[str, StepResponse] = {}
     for coalition in core.coalitions:
-        for row in coalition.store.intents(run=run):
-            if row.step not in steps and coalition.requester.tracked(row.intent) is not None:
-                steps[row.step] = answer(coalition, row.intent)
+        for row in coalition.store.list_intents(run=run):
+            if row.step not in steps and coalition.requester.get_tracked_intent(row.intent) is not None:
+                steps[row.step] = resolve_step_decision(coalition, row.intent)
     if not steps:
         return HeldRunStatus(run, "unknown")
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return HeldRunStatus(run, "waits" if waits else "decided", steps)
 
 
-def _refusal_as_cause(exc: RequestRefusedError) -> CodedReason:
+def _convert_error_to_cause(exc: RequestRefusedError) -> CodedReason:
     return CodedReason(exc.code, message=format_clause(exc.message, exc.hint))

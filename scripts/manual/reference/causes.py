@@ -5,8 +5,8 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from comity.node.messages.catalog import FAMILIES, CatalogEntry, Family, pages
-from comity.node.messages.reason_text import example_of
+from comity.node.messages.catalog import FAMILIES, CatalogEntry, Family, load_catalog
+from comity.node.messages.reason_text import format_example_lines
 from manual import DOCS
 
 SPEC = DOCS / "spec" / "causes.md"
@@ -106,7 +106,7 @@ def page() -> str:
     families = [f"- *{LABELS[family]}:* {FAMILIES[family]}" for family in FAMILIES]
     parts += [OTHERS, "\n".join(families) + "\n"]
     met = {code for codes in MET.values() for code in codes}
-    for code, listed in pages().items():
+    for code, listed in load_catalog().items():
         if code not in met:
             parts += [f"### `{code}`\n", *(_short(page, several=len(listed) > 1) for page in listed)]
     return "\n".join(parts)
@@ -132,15 +132,15 @@ def spec_text(text: str) -> str:
 
 def of_family(family: Family) -> list[CatalogEntry]:
     """The texts of each code of a family, by code."""
-    return [page for listed in pages().values() for page in listed if page.family == family]
+    return [page for listed in load_catalog().values() for page in listed if page.family == family]
 
 
 def _explained(code: str) -> Iterator[str]:
     """A code with its example, commands and related codes. If it has other meanings, they follow in short."""
-    page, *others = pages()[code]
+    page, *others = load_catalog()[code]
     yield f"### `{code}`\n"
     yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
-    if shown := example_of(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
+    if shown := format_example_lines(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
         yield _block("text", shown)
     yield _filled(
         f"**Who can fix it:** {page.who}. {page.how}" + (" Retrying may help." if page.retryable else "")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, get_args
 
-from comity.node.api.openapi import field_words, schemas_of
+from comity.node.api.openapi import build_json_schemas, read_field_descriptions
 from comity.node.client.evidence_schemas import EvidenceCheck
 from comity.node.client.explanation_responses import WhyResponse
 from comity.node.client.governance_responses import AuditModeReport
@@ -76,11 +76,11 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 
 def page() -> str:
     """Return the page."""
-    schemas = schemas_of([*_TYPES.values(), *(form for _, form in BESIDE.values())])
+    schemas = build_json_schemas([*_TYPES.values(), *(form for _, form in BESIDE.values())])
     standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStatus)]
     parts = [HEAD, "## Intent statuses", table(("`standing`", "Description"), standings)]
     for command, form in PRINTED.items():
-        left_out = field_words()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}
+        left_out = read_field_descriptions()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}
         parts += [
             f"## `comity {command}`",
             _introduction(command, schemas[form]),
@@ -107,7 +107,7 @@ def _introduction(command: str, schema: Any) -> str:
 
 
 def _fields(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:
-    schema, words = schemas[form], field_words()[form]
+    schema, words = schemas[form], read_field_descriptions()[form]
     names = sorted(
         (name for name in words if name not in left_out), key=lambda name: name not in schema["required"]
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.api.app import api_document
+from comity.node.api.app import build_api_document
 from manual.markdown import table
 
 _INTRODUCTION = """\
@@ -23,7 +23,7 @@ curl --unix-socket DIR/node.sock -H "Authorization: Bearer $(cat DIR/tokens/read
 
 def page() -> str:
     """Return the page."""
-    document = api_document()
+    document = build_api_document()
     parts = [_INTRODUCTION, "## Conventions", document["info"]["description"].strip()]
     for role in document["tags"]:
         rows = (

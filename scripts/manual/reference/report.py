@@ -7,7 +7,7 @@ import inspect
 from itertools import pairwise
 
 from comity.node.audit.rows import OUTCOMES, ReportRow
-from comity.node.audit.templates import templates
+from comity.node.audit.templates import load_templates
 from manual.markdown import prose, table
 
 HEAD = """\
@@ -24,7 +24,7 @@ what the records can and cannot show. A template does not change which rows are 
 def page() -> str:
     """Return the page."""
     words = _field_words()
-    laws = [(f"`{name}`", law.title, law.applies) for name, law in templates().items()]
+    laws = [(f"`{name}`", law.title, law.applies) for name, law in load_templates().items()]
     parts = (
         HEAD,
         "## Rows",

@@ -12,7 +12,7 @@ import msgspec
 from comity.attestation.policy.annotations import ANNOTATIONS, MODES
 from comity.attestation.policy.count_lint import OBLIGATIONS
 from comity.attestation.policy.lint import LIFTED_BY
-from comity.attestation.policy.rules import schema_text
+from comity.attestation.policy.rules import read_cedar_schema
 from comity.node.coalition.policy_file_keys import (
     AssetEntry,
     ClassEntry,
@@ -22,7 +22,7 @@ from comity.node.coalition.policy_file_keys import (
     ReleaseEntry,
     TableEntry,
 )
-from comity.node.messages.catalog import Family, page_for
+from comity.node.messages.catalog import Family, find_catalog_entry
 from comity.protocol.decision_inputs.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
 from manual.markdown import table
 
@@ -54,7 +54,7 @@ _GROUPS: Final = {
 
 def page() -> str:
     """Return the page."""
-    schema = schema_text()
+    schema = read_cedar_schema()
     actions = re.findall(r'^// (.*)\naction "(\w+)".*resource: \[(\w+)\]', schema, re.MULTILINE)
     entities = re.findall(r"^// (.*)\nentity (\w+)", schema, re.MULTILINE)
     obligations = ((code, (EXAMPLES | _GROUPS)[code]) for code in (*VALUE_OBLIGATIONS, *OBLIGATIONS))
@@ -122,7 +122,7 @@ def _annotation(name: str) -> tuple[str, str]:
 
 
 def _need(code: str) -> tuple[str, ...]:
-    explanation = page_for(code, "need")
+    explanation = find_catalog_entry(code, "need")
     parameters = ", ".join(f"{name}=..." for name in (explanation.example if explanation is not None else ()))
     return (
         f"`{code}({parameters})`" if parameters else f"`{code}`",
@@ -132,7 +132,7 @@ def _need(code: str) -> tuple[str, ...]:
 
 
 def _meaning(code: str, family: Family) -> str:
-    explanation = page_for(code, family)
+    explanation = find_catalog_entry(code, family)
     if explanation is None:
         raise LookupError(f"the cause catalog has no entry for the {family} {code}")
     return explanation.meaning

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import groupby
 
-from comity.node.node_dir.config import PEERS_MAX, Setting, settings
+from comity.node.node_dir.config import PEERS_MAX, Setting, iter_settings
 from manual.markdown import table
 
 _INTRODUCTION = """\
@@ -20,7 +20,7 @@ its key to an empty string."""
 def page() -> str:
     """Return the page."""
     parts = [_INTRODUCTION]
-    for name, keys in groupby(settings(), lambda setting: setting.table):
+    for name, keys in groupby(iter_settings(), lambda setting: setting.table):
         parts += [f"## `[{name}]`" if name else "## Top level"]
         parts += [table(("Key", "Type", "Default", "Description"), map(_row, keys))]
     return "\n\n".join([*parts, f"The `[peers]` table can list at most {PEERS_MAX} nodes."])

@@ -22,12 +22,12 @@ from comity.steps.engines.engine_base import (
     Engine,
     EngineFailedError,
     TypeFamily,
-    kind_among,
-    new_name,
+    generate_temp_name,
+    match_type_family,
 )
 from comity.steps.engines.table import TableName
-from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.storage.dataset_names import build_table_dataset_name
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _GROUP_ROWS: Final = 2_048
 """Row hashes in a group. This number is a part of the digest's definition."""
@@ -64,12 +64,12 @@ class DuckDBEngine(Engine):
         self._constraints: list[tuple[str, str]] = []
         """The kind and the columns of each constraint of the table that is replaced."""
 
-    def error_text(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hides: bool) -> str:
         """DuckDB keeps no names of constraints, and quotes the values of keys. So their columns are named."""
         if type(error).__name__ != "ConstraintException":
-            return super().error_text(error, hides=hides)
+            return super().format_error(error, hides=hides)
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
-            return super().error_text(error, hides=False)
+            return super().format_error(error, hides=False)
         broken = [f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()]
         return f"the new rows violate the constraint {' or '.join(broken) or 'on a key'}"
 
@@ -84,67 +84,69 @@ class DuckDBEngine(Engine):
         return rows
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         # A second `begin` would abort the project's transaction.
         if self.run("select txid_current()") == self.run("select txid_current()"):
             raise EngineFailedError("The connection has an open transaction. Commit it first.")
         self._is_writing = writes
         try:
-            with self._locks, super().transaction(writes=writes):
+            with self._locks, super().open_transaction(writes=writes):
                 yield
         finally:
-            self.drop_functions()
+            self.unregister_udfs()
 
-    def drop_functions(self) -> None:
+    def unregister_udfs(self) -> None:
         """Other connections of this process could call a function, and get pseudonyms."""
         while self._functions:
             with suppress(Exception):
                 self.connection.remove_function(self._functions.popitem()[0])
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         # In a subquery, DuckDB renames a second `id` to `id_1`. Models of dbt rely on that, and a `Query` is refused.
         is_query = self._is_writing and rows[0] == "("
         sql = f"describe {rows}" if is_query else f"describe select * from {rows} comity_rows"
         if ";" in rows and len(self.connection.extract_statements(sql)) > 1:
             # DuckDB may read quotes and comments unlike sqlglot.
-            raise unwritable(
+            raise build_unwritable_error(
                 "query_invalid",
                 "A Query must be a single read-only SELECT statement, but this one contains several"
                 " statements.",
             )
         listed = self.run(sql)
-        if len({self.folded(name) for name, *_ in listed}) < len(listed):
+        if len({self.fold_case(name) for name, *_ in listed}) < len(listed):
             problem = "Every column in the query must have a unique name. Add column aliases."
-            raise unwritable("columns_not_named", problem)
+            raise build_unwritable_error("columns_not_named", problem)
         return {name: kind for name, kind, *_ in listed}
 
-    def kind(self, name: str) -> TypeFamily:
-        return kind_among(_KINDS, name)
+    def get_type_family(self, name: str) -> TypeFamily:
+        return match_type_family(_KINDS, name)
 
-    def without_labels(self, rows: str) -> dict[str, str]:
-        kinds = self.columns(rows)
+    def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
+        kinds = self.get_column_types(rows)
         plain = {name: _ENUM.sub(lambda match: match[1] or "VARCHAR", kind) for name, kind in kinds.items()}
         return {name: kind for name, kind in plain.items() if kind != kinds[name]}
 
-    def example(self, rows: str, column: str) -> Any:
+    def build_empty_array(self, rows: str, column: str) -> Any:
         from comity.steps.tables.arrow import pa
 
-        value, _ = self._value(rows, column)
+        value, _ = self._build_udf_argument(rows, column)
         empty = pa.table(self.connection.sql(f"select {value} from {rows} comity_rows limit 0"))
         return empty.column(0).combine_chunks()
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        from comity.steps.tables.duckdb_types import reader_of
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
+        from comity.steps.tables.duckdb_types import open_relation_reader
 
-        value, kind = self._value(rows, column)
+        value, kind = self._build_udf_argument(rows, column)
         exact = f'{value} collate "C"' if kind == "VARCHAR" else value
         relation = self.connection.sql(f"select distinct {exact} from {rows} comity_rows")
-        return (batch.column(0) for batch in reader_of(relation, BATCH_ROWS))
+        return (batch.column(0) for batch in open_relation_reader(relation, BATCH_ROWS))
 
-    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
-        name, functions, raised = new_name(), self._functions, self._raised
+    def apply_python_function(
+        self, rows: str, column: str, function: ColumnFunction, result: str
+    ) -> ComputedColumn:
+        name, functions, raised = generate_temp_name(), self._functions, self._raised
 
-        def call(values: Any) -> Any:
+        def run_udf(values: Any) -> Any:
             encoded = values.combine_chunks().dictionary_encode(null_encoding="encode")
             try:
                 return functions[name](encoded.dictionary).take(encoded.indices)
@@ -152,22 +154,22 @@ class DuckDBEngine(Engine):
                 raised.append(exc)
                 raise
 
-        value, kind = self._value(rows, column)
-        self.connection.create_function(name, call, [kind], result, type="arrow", null_handling="special")
+        value, kind = self._build_udf_argument(rows, column)
+        self.connection.create_function(name, run_udf, [kind], result, type="arrow", null_handling="special")
         functions[name] = function
         return ComputedColumn(f"{name}({value})")
 
-    def _value(self, rows: str, column: str) -> tuple[str, str]:
+    def _build_udf_argument(self, rows: str, column: str) -> tuple[str, str]:
         """A column as functions get it, and its type. Enums, UUIDs and numbers that Arrow cannot hold come as texts."""
-        kind, value = self.columns(rows)[column], f"comity_rows.{self.quote(column)}"
-        is_text = kind in ("UUID", "UHUGEINT") or self.kind(kind) == "text"
+        kind, value = self.get_column_types(rows)[column], f"comity_rows.{self.quote_identifier(column)}"
+        is_text = kind in ("UUID", "UHUGEINT") or self.get_type_family(kind) == "text"
         # The way through bytes drops a collation, which the result would inherit.
         return (f"decode(encode(cast({value} as varchar)))", "VARCHAR") if is_text else (value, kind)
 
-    def is_pseudonym(self, text: str) -> str:
+    def build_pseudonym_test_sql(self, text: str) -> str:
         return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_FORM}')"
 
-    def as_text(self, value: str, type_name: str) -> str | None:
+    def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "BLOB":
             return f"try(decode({value}))"
         if "BLOB" in type_name and (parts := self._extract_nested_text(value, type_name)):
@@ -180,38 +182,44 @@ class DuckDBEngine(Engine):
         kind = self.connection.type(type_name)
         parts: list[str | None] = []
         if kind.id in ("list", "array"):
-            item = new_name()
-            text = self.as_text(item, str(kind.children[0][1]))
+            item = generate_temp_name()
+            text = self.build_text_extraction_sql(item, str(kind.children[0][1]))
             parts = [text and f"array_to_string(list_transform({value}, lambda {item}: {text}), chr(10))"]
         elif kind.id == "map":
-            parts = [self.as_text(f"map_{side}s({value})", f"{child}[]") for side, child in kind.children]
+            parts = [
+                self.build_text_extraction_sql(f"map_{side}s({value})", f"{child}[]")
+                for side, child in kind.children
+            ]
         elif kind.id in ("struct", "union"):
             parts = [
-                self.as_text(
-                    f"{kind.id}_extract({value}, {self.literal(name) if name else position})", str(child)
+                self.build_text_extraction_sql(
+                    f"{kind.id}_extract({value}, {self.quote_literal(name) if name else position})",
+                    str(child),
                 )
                 for position, (name, child) in enumerate(kind.children, 1)
             ]
         return [part for part in parts if part]
 
-    def matches(self, text: str, pattern: str) -> str:
-        return f"regexp_matches({text}, {self.literal(pattern)})"
+    def build_regex_match_sql(self, text: str, pattern: str) -> str:
+        return f"regexp_matches({text}, {self.quote_literal(pattern)})"
 
-    def text_batches(self, sql: str) -> Iterator[list[Any]]:
-        from comity.steps.tables.duckdb_types import reader_of
+    def iter_text_batches(self, sql: str) -> Iterator[list[Any]]:
+        from comity.steps.tables.duckdb_types import open_relation_reader
 
-        return (batch.columns for batch in reader_of(self.connection.sql(sql), BATCH_ROWS))
+        return (batch.columns for batch in open_relation_reader(self.connection.sql(sql), BATCH_ROWS))
 
-    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+    def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """A group is a run of the sorted row hashes, so equal rows make no group larger.
 
         DuckDB's sort can spill to the disk, and its joined texts cannot. So this process hashes the runs as they come.
         It fetches plain rows, because importing Arrow takes as long as Arrow would save on a million rows.
         """
-        cells = ", ".join(_cell(self.quote(name), kind) for name, kind in types.items())
+        cells = ", ".join(
+            _build_cell_concat_args(self.quote_identifier(name), kind) for name, kind in types.items()
+        )
         hashes = f"""select sha256(concat({cells})) collate "C" as h from {rows} comity_rows order by 1 asc"""
         groups = list[tuple[str, int]]()
-        with self._printing_in_utc(types):
+        with self._use_utc_formatting(types):
             self.connection.execute(hashes)
             while run := self.connection.fetchmany(_GROUP_ROWS):
                 text = "".join([row_hash for (row_hash,) in run])
@@ -219,10 +227,11 @@ class DuckDBEngine(Engine):
         return groups
 
     @contextmanager
-    def _printing_in_utc(self, types: Mapping[str, str]) -> Generator[None]:
+    def _use_utc_formatting(self, types: Mapping[str, str]) -> Generator[None]:
         """Print times in UTC, if `_cell` prints any with a zone. A project may have locked its settings."""
         is_needed = any(
-            re.search("TIME ZONE|TZ", kind) and self.kind(kind) != "zoned" for kind in types.values()
+            re.search("TIME ZONE|TZ", kind) and self.get_type_family(kind) != "zoned"
+            for kind in types.values()
         )
         before = {
             name: self.run(f"select current_setting('{name}')")[0][0] for name in _PRINTING if is_needed
@@ -234,9 +243,9 @@ class DuckDBEngine(Engine):
         finally:
             for name, value in before.items():
                 with suppress(Exception):
-                    self.run(f"set session {name} = {self.literal(value)}")
+                    self.run(f"set session {name} = {self.quote_literal(value)}")
 
-    def loaded(self, rows: str) -> object:
+    def load_rows(self, rows: str) -> object:
         from comity.steps.tables.arrow import pa
 
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
@@ -245,34 +254,36 @@ class DuckDBEngine(Engine):
         listed = self.run(
             "select table_catalog, table_schema, table_name, in_search_path(table_catalog, table_schema),"
             " current_database(), current_schema() from information_schema.tables"
-            f" where lower(table_name) = lower({self.literal(name[-1])})"
+            f" where lower(table_name) = lower({self.quote_literal(name[-1])})"
         )
-        wanted, meant = tuple(map(self.folded, name)), dict[TableName, bool]()
+        wanted, meant = tuple(map(self.fold_case, name)), dict[TableName, bool]()
         for database, schema, table, is_searched, *current in listed:
             # Two parts are a schema and a table, or else a database and a table.
             spellings: list[TableName] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
             spellings += [(database, table)] if is_searched or schema == "main" else []
-            if wanted in (tuple(map(self.folded, spelling)) for spelling in spellings):
+            if wanted in (tuple(map(self.fold_case, spelling)) for spelling in spellings):
                 meant[database, schema, table] = [database, schema] == current
         first = [whole for whole in meant if meant[whole]] or list(meant)
         if len(first) > 1 or any(whole[0] == "temp" for whole in meant):
             problem = (
-                f"{self.named(name)} is ambiguous, because it could refer to a temporary table or to more"
+                f"{self.quote_table_name(name)} is ambiguous, because it could refer to a temporary table or to more"
                 " than one table."
             )
             raise EngineFailedError(f"{problem} Specify the database and schema of a permanent table.")
         return first[0] if first else None
 
-    def beside(self, name: TableName) -> list[str]:
-        return self.first_column(f"select table_name from duckdb_tables() where {self._filter_on(name[:2])}")
+    def list_sibling_tables(self, name: TableName) -> list[str]:
+        return self.fetch_first_column(
+            f"select table_name from duckdb_tables() where {self._build_catalog_filter(name[:2])}"
+        )
 
-    def obstacle(self, name: TableName) -> str:
-        if not self.run(f"select 1 from duckdb_tables() where {self._filter_on(name)}"):
+    def find_replace_blocker(self, name: TableName) -> str:
+        if not self.run(f"select 1 from duckdb_tables() where {self._build_catalog_filter(name)}"):
             return IS_VIEW
         ((is_read_only, kind),) = self.run(
-            f"select readonly, type from duckdb_databases() where {self._filter_on(name[:1])}"
+            f"select readonly, type from duckdb_databases() where {self._build_catalog_filter(name[:1])}"
         )
         if is_read_only:
             return "its database is read-only"
@@ -280,61 +291,64 @@ class DuckDBEngine(Engine):
             return f"DuckDB cannot list the triggers of a {kind} database"
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
-            writing = f"{self._filter_on(name)} and event_manipulation <> 'UPDATE'"
+            writing = f"{self._build_catalog_filter(name)} and event_manipulation <> 'UPDATE'"
             if triggers := self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
                 return f"it has the trigger {triggers[0][0]}"
         pointing = self.run(
-            f"select table_name from duckdb_constraints() where {self._filter_on(name[:2])}"
-            f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.literal(name[2])})"
+            f"select table_name from duckdb_constraints() where {self._build_catalog_filter(name[:2])}"
+            f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.quote_literal(name[2])})"
         )
         return f"a foreign key in {pointing[0][0]} references it" if pointing else ""
 
-    def required(self, name: TableName) -> set[str]:
-        sql = f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"
-        return set(self.first_column(sql))
+    def get_not_null_columns(self, name: TableName) -> set[str]:
+        sql = f"select column_name from duckdb_columns() where not is_nullable and {self._build_catalog_filter(name)}"
+        return set(self.fetch_first_column(sql))
 
-    def dataset(self, name: TableName) -> DatasetLocation | None:
-        ((path,),) = self.run(f"select path from duckdb_databases() where {self._filter_on(name[:1])}")
+    def get_dataset(self, name: TableName) -> DatasetLocation | None:
+        ((path,),) = self.run(
+            f"select path from duckdb_databases() where {self._build_catalog_filter(name[:1])}"
+        )
         # The options of a path may hold a token.
-        return table_dataset(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
+        return build_table_dataset_name(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
-    def lock(self, name: TableName) -> None:
-        self._locks.enter_context(_WRITING.setdefault(self.folded(name[-1]), threading.Lock()))
+    def lock_table(self, name: TableName) -> None:
+        self._locks.enter_context(_WRITING.setdefault(self.fold_case(name[-1]), threading.Lock()))
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """The old rows of a table without an index go last, so that a query can read them without a copy."""
-        table, names = self.named(name), map(self.folded, columns)
+        table, names = self.quote_table_name(name), map(self.fold_case, columns)
         self._constraints = self.run(
             "select constraint_type, array_to_string(constraint_column_names, ', ') from duckdb_constraints()"
-            f" where {self._filter_on(name)} union all select 'UNIQUE', 'index ' || index_name from duckdb_indexes()"
-            f" where is_unique and {self._filter_on(name)}"
+            f" where {self._build_catalog_filter(name)} union all select 'UNIQUE',"
+            " 'index ' || index_name from duckdb_indexes()"
+            f" where is_unique and {self._build_catalog_filter(name)}"
         )
         plain = (
             "from duckdb_tables() join duckdb_databases() using (database_name)"
-            f" where {self._filter_on(name)} and index_count = 0 and type = 'duckdb'"
+            f" where {self._build_catalog_filter(name)} and index_count = 0 and type = 'duckdb'"
         )
         if staged[0] == "(" and "rowid" not in names and self.run(plain):
-            (end,) = self.numbers(table, ["max(rowid) + 1"])
+            (end,) = self.compute_aggregates(table, ["max(rowid) + 1"])
             self.run(f"insert into {table} by name select * from {staged} comity_rows")
             self.run(f"delete from {table} where rowid < {end} and ({where or 'true'})")
             return
-        staged = self.temporary(f"select * from {staged} comity_rows") if staged[0] == "(" else staged
-        super().replace(name, columns, staged, where)
+        staged = self.create_temp_table(f"select * from {staged} comity_rows") if staged[0] == "(" else staged
+        super().replace_rows(name, columns, staged, where)
 
-    def create(self, name: TableName, query: str) -> None:
-        databases = self.first_column("select database_name from duckdb_databases()")
-        if tuple(map(self.folded, name[:-1])) in [(self.folded(database),) for database in databases]:
+    def create_table(self, name: TableName, query: str) -> None:
+        databases = self.fetch_first_column("select database_name from duckdb_databases()")
+        if tuple(map(self.fold_case, name[:-1])) in [(self.fold_case(database),) for database in databases]:
             # A new schema with the name of a database would make the name ambiguous.
-            self.run(f"create table {self.named(name)} as {query}")
+            self.run(f"create table {self.quote_table_name(name)} as {query}")
         else:
-            super().create(name, query)
+            super().create_table(name, query)
 
-    def _filter_on(self, name: TableName) -> str:
+    def _build_catalog_filter(self, name: TableName) -> str:
         parts = zip(("database_name", "schema_name", "table_name"), name, strict=False)
-        return " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
+        return " and ".join(f"{column} = {self.quote_literal(part)}" for column, part in parts)
 
 
-def _cell(column: str, kind: str) -> str:
+def _build_cell_concat_args(column: str, kind: str) -> str:
     """The arguments of `concat` for one cell, which tell it from all other values. `concat` leaves out a null."""
     text = f"""(cast({column} as varchar) collate "C")"""
     if kind == "TIMESTAMP WITH TIME ZONE":

@@ -58,27 +58,31 @@ class GenericDbApiEngine(Engine):
                 other = "redshift" if connection.info.server_version == _REDSHIFT else "postgres_protocol"
                 driver = "cockroachdb" if setting("crdb_version") else other
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
-        if not self.parser and self.takes(connection):
+        if not self.parser and self.accepts_connection(connection):
             # Many drivers lead to SQLite.
             connection.commit()
             try:
                 self.parser = self.run("select 'sqlite', sqlite_version()")[0][0]
             except Exception:  # noqa: BLE001  # each driver has errors of its own
-                self._undo()
+                self._try_rollback()
         self._sqlglot: Any = importlib.import_module("sqlglot")
 
     @classmethod
-    def takes(cls, given: object) -> bool:
+    def accepts_connection(cls, given: object) -> bool:
         has_methods = all(callable(getattr(given, name, None)) for name in ("cursor", "commit", "close"))
-        return has_methods and not isinstance(given, type) and (not cls.drivers or super().takes(given))
+        return (
+            has_methods
+            and not isinstance(given, type)
+            and (not cls.drivers or super().accepts_connection(given))
+        )
 
-    def quote(self, name: str) -> str:
+    def quote_identifier(self, name: str) -> str:
         return str(self._sqlglot.exp.to_identifier(name, quoted=True).sql(self.parser))
 
-    def literal(self, text: str) -> str:
+    def quote_literal(self, text: str) -> str:
         return str(self._sqlglot.exp.Literal.string(text).sql(self.parser))
 
-    def unquoted(self, word: str) -> str:
+    def resolve_unquoted_name(self, word: str) -> str:
         dialect = self._sqlglot.Dialect.get_or_raise(self.parser)
         return str(dialect.normalize_identifier(self._sqlglot.exp.to_identifier(word, quoted=False)).name)
 
@@ -89,31 +93,31 @@ class GenericDbApiEngine(Engine):
         types = {"text": "char", "time": "datetime(6)"} if self.parser == "mysql" else self.types
         return f"cast({value} as {types[kind]})"
 
-    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+    def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
         with closing(self.connection.cursor()) as cursor:
             cursor.execute(sql)
             while (self.drivers or cursor.description) and (rows := cursor.fetchmany(BATCH_ROWS)):
                 yield [tuple(row.values() if issubclass(row.__class__, dict) else row) for row in rows]
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
-        return [row for rows in self.batches(sql) for row in rows]
+        return [row for rows in self.iter_row_batches(sql) for row in rows]
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         del writes
         self.connection.commit()
         try:
             yield
-            self._end("commit")
+            self._finish_transaction("commit")
         except BaseException:
-            self._undo()
+            self._try_rollback()
             raise
         finally:
             with suppress(Exception):
                 self.drop_temporaries()
                 self.connection.commit()
 
-    def _begin(self) -> None:
+    def _begin_transaction(self) -> None:
         self.connection.commit()
         try:
             self.run("begin")
@@ -123,81 +127,87 @@ class GenericDbApiEngine(Engine):
             if self.drivers or getattr(self.connection, "autocommit", False) is True:
                 raise
 
-    def _end(self, how: str) -> None:
+    def _finish_transaction(self, how: str) -> None:
         """A driver that commits each statement may ignore its own `commit` and `rollback`."""
         has_begun, self._has_begun = self._has_begun, False
         if has_begun:
             self.run(how)
         getattr(self.connection, how)()
 
-    def _undo(self) -> None:
+    def _try_rollback(self) -> None:
         with suppress(Exception):
-            self._end("rollback")
+            self._finish_transaction("rollback")
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         with closing(self.connection.cursor()) as cursor:
             cursor.execute(f"select * from {rows} comity_rows where 1 = 0")
             cursor.fetchall()
             return {column[0]: f"type {column[1]}" for column in cursor.description}
 
-    def kind(self, name: str) -> TypeFamily:
+    def get_type_family(self, name: str) -> TypeFamily:
         del name
         return "other"
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         from comity.steps.tables.arrow import pa
 
         # With `distinct`, a collation could take two subjects for one.
-        batches = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
+        batches = self.iter_row_batches(
+            f"select comity_rows.{self.quote_identifier(column)} from {rows} comity_rows"
+        )
         return (pa.array(list({value for (value,) in batch})) for batch in batches)
 
     def find_table(self, name: TableName) -> TableName | None:
         try:
-            self.columns(self.named(name))
+            self.get_column_types(self.quote_table_name(name))
         except Exception as exc:
             if not _MISSING.search(str(exc)):
                 raise
-            self._undo()
+            self._try_rollback()
             return None
         return name
 
-    def beside(self, name: TableName) -> list[str]:
+    def list_sibling_tables(self, name: TableName) -> list[str]:
         sql = "select table_name from information_schema.tables"
         if self.parser == "sqlite":
-            sql = f"select name from {self.named(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
+            sql = f"select name from {self.quote_table_name(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
         elif len(name) > 1:
-            sql += f" where table_schema = {self.literal(name[-2])}"
-        return self.first_column(sql)
+            sql += f" where table_schema = {self.quote_literal(name[-2])}"
+        return self.fetch_first_column(sql)
 
-    def lacking(self, name: TableName) -> str:
+    def describe_missing_privileges(self, name: TableName) -> str:
         del name
         needs = f"support for temporary tables and transactions, but {self.dialect}"
         try:
-            trial = self.temporary("select 1 as n")
-            self._begin()
+            trial = self.create_temp_table("select 1 as n")
+            self._begin_transaction()
             self.run(f"delete from {trial}")
-            self._end("rollback")
+            self._finish_transaction("rollback")
             return (
                 ""
-                if self.count(trial)
+                if self.count_rows(trial)
                 else f"{needs} did not roll back a test transaction. Return a DataFrame instead"
             )
         except Exception as exc:  # each driver has errors of its own
             if self.is_transient(exc):
                 raise
-            return f"{needs} rejected them ({self.error_text(exc, hides=False)}). Return a DataFrame instead"
+            return (
+                f"{needs} rejected them ({self.format_error(exc, hides=False)}). Return a DataFrame instead"
+            )
 
-    def obstacle(self, name: TableName) -> str:
+    def find_replace_blocker(self, name: TableName) -> str:
         sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
-        rows = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
+        rows = self.run(
+            sql.format(schema=self.quote_table_name(name[:-1]) or "main", table=self.quote_literal(name[-1]))
+        )
         return "it is not a regular table, has a trigger, or is referenced by a foreign key" if rows else ""
 
-    def create(self, name: TableName, query: str) -> None:
-        self.run(f"create table {self.named(name)} as {query}")
+    def create_table(self, name: TableName, query: str) -> None:
+        self.run(f"create table {self.quote_table_name(name)} as {query}")
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        self._begin()
-        super().replace(name, columns, staged, where)
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+        self._begin_transaction()
+        super().replace_rows(name, columns, staged, where)
 
 
 ENGINE: Final = GenericDbApiEngine

@@ -25,11 +25,11 @@ from comity.steps.engines.engine_base import (
     Engine,
     EngineFailedError,
     TypeFamily,
-    new_name,
+    generate_temp_name,
 )
 from comity.steps.engines.table import TableName
-from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.storage.dataset_names import build_table_dataset_name
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _NAME_BYTES_MAX: Final = 63
 """The server cuts longer names, so that two of them may mean one table."""
@@ -183,18 +183,18 @@ _ENDS: Final = {
 
 
 @cache
-def _loader_with_infinity(type_name: str, finite: Any) -> Any:
+def _build_infinity_loader(type_name: str, finite: Any) -> Any:
     """A loader of psycopg 3, whose own refuses infinite dates and times."""
     ends = dict[bytes, date](zip((b"-infinity", b"infinity"), _ENDS[type_name], strict=True))
 
-    def prepare(loader: Any, oid: int, context: Any = None) -> None:
+    def init_loader(loader: Any, oid: int, context: Any = None) -> None:
         loader.finite = finite(oid, context)
 
-    def load(loader: Any, data: Any) -> Any:
+    def load_value(loader: Any, data: Any) -> Any:
         return ends.get(bytes(data)) or loader.finite.load(data)
 
     base = importlib.import_module("psycopg.adapt").Loader
-    return type("WithInfinity", (base,), {"__init__": prepare, "load": load})
+    return type("WithInfinity", (base,), {"__init__": init_loader, "load": load_value})
 
 
 class PostgreSQLEngine(Engine):
@@ -211,25 +211,25 @@ class PostgreSQLEngine(Engine):
         """The columns of the rows that `transaction` has asked for. Its locks keep others from changing them."""
 
     @classmethod
-    def takes(cls, given: Any) -> bool:
+    def accepts_connection(cls, given: Any) -> bool:
         """Other servers speak the protocol too, and lack the catalogue, the locks or the functions."""
-        if not super().takes(given):
+        if not super().accepts_connection(given):
             return False
         return bool(given.closed) or (
             given.info.server_version >= _VERSION_MIN and not given.info.parameter_status("crdb_version")
         )
 
-    def literal(self, text: str) -> str:
-        return "E" + super().literal(text.replace("\\", "\\\\"))
+    def quote_literal(self, text: str) -> str:
+        return "E" + super().quote_literal(text.replace("\\", "\\\\"))
 
-    def unquoted(self, word: str) -> str:
+    def resolve_unquoted_name(self, word: str) -> str:
         return word.translate(LOWER)
 
-    def folded(self, name: str) -> str:
+    def fold_case(self, name: str) -> str:
         return name
 
     @contextmanager
-    def _cursor(self) -> Generator[Any]:
+    def _open_cursor(self) -> Generator[Any]:
         """A cursor whose rows are tuples, whichever rows the project has chosen."""
         if hasattr(self.connection, "row_factory"):
             options = {"row_factory": importlib.import_module("psycopg.rows").tuple_row}
@@ -239,12 +239,12 @@ class PostgreSQLEngine(Engine):
             if hasattr(cursor, "adapters"):
                 for name in _ENDS:
                     finite = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
-                    cursor.adapters.register_loader(name, _loader_with_infinity(name, finite))
+                    cursor.adapters.register_loader(name, _build_infinity_loader(name, finite))
             yield cursor
 
     def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
         """The description of a result, and its rows. A prepared statement would stay in the project's session."""
-        with self._cursor() as cursor:
+        with self._open_cursor() as cursor:
             cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
             return cursor.description, cursor.fetchall() if cursor.description else []
 
@@ -254,7 +254,7 @@ class PostgreSQLEngine(Engine):
         return self._execute(sql)[1]
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         connection = self.connection
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
             raise EngineFailedError("The connection has uncommitted changes. Commit them first.")
@@ -274,25 +274,25 @@ class PostgreSQLEngine(Engine):
                 connection.rollback()
                 connection.autocommit = before
 
-    def temporary(self, query: str) -> str:
+    def create_temp_table(self, query: str) -> str:
         if self._seen is None:
             # The transaction is that of dbt, whose models may call functions that write.
-            return super().temporary(query)
+            return super().create_temp_table(query)
         # The server refuses functions that write. The end of the savepoint allows writes again.
         self._execute(
-            f"create temporary table {(name := new_name())} as {query} with no data; savepoint {name};"
+            f"create temporary table {(name := generate_temp_name())} as {query} with no data; savepoint {name};"
             f" set local transaction_read_only = on; insert into {name} {query}; release {name}"
         )
         self.temporaries.append(name)
         return name
 
-    def error_text(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hides: bool) -> str:
         report: Any = getattr(error, "diag", None)
         if not (state := getattr(report, "sqlstate", None)):
             return (
                 "the connection was lost"
                 if self.connection.closed
-                else super().error_text(error, hides=hides)
+                else super().format_error(error, hides=hides)
             )
         # A function can raise any state with any text. Its errors have a context.
         is_own = not report.context or report.source_function in (
@@ -305,50 +305,52 @@ class PostgreSQLEngine(Engine):
             )
         if is_own and state.startswith(_WITHOUT_VALUES):
             return f"SQLSTATE {state}, {type(error).__name__}: {report.message_primary}"
-        return f"SQLSTATE {state}, {super().error_text(error, hides=hides)}"
+        return f"SQLSTATE {state}, {super().format_error(error, hides=hides)}"
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         seen, query = {} if self._seen is None else self._seen, f"select * from {rows} comity_rows limit 0"
         if rows in seen:
             return dict(seen[rows])
         if ";" in rows:
             # The server may read quotes and comments unlike sqlglot. It opens no cursor for several statements.
-            block = f"declare c refcursor; begin open c for execute {self.literal(query)}; close c; end"
-            self._execute(f"do {self.literal(block)}")
+            block = f"declare c refcursor; begin open c for execute {self.quote_literal(query)}; close c; end"
+            self._execute(f"do {self.quote_literal(block)}")
         numbers = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
         if len(dict(numbers)) < len(numbers) or not numbers:
-            raise unwritable(
+            raise build_unwritable_error(
                 "columns_not_named", "Every column in the query must have a unique name. Add column aliases."
             )
         if new := ", ".join(str(number) for _, number in numbers if number not in self._types):
             for number, name, kind in self.run(_TYPES.format(numbers=new)):
-                self._types[number], self._kinds[name] = name, kind or self.kind(name)
+                self._types[number], self._kinds[name] = name, kind or self.get_type_family(name)
         seen[rows] = {column: self._types[number] for column, number in numbers}
         return dict(seen[rows])
 
-    def kind(self, name: str) -> TypeFamily:
+    def get_type_family(self, name: str) -> TypeFamily:
         return self._kinds.get(name, "other")
 
-    def example(self, rows: str, column: str) -> Any:
-        return self._array([], self.columns(rows)[column])
+    def build_empty_array(self, rows: str, column: str) -> Any:
+        return self._to_arrow_array([], self.get_column_types(rows)[column])
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        return (values for _, values in self._keys_and_values(rows, column))
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
+        return (values for _, values in self._iter_keys_and_values(rows, column))
 
-    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
+    def apply_python_function(
+        self, rows: str, column: str, function: ColumnFunction, result: str
+    ) -> ComputedColumn:
         from comity.steps.tables.arrow import pa
 
-        self._set(_JOINING)
-        mapping = self.temporary(
+        self._apply_local_settings(_JOINING)
+        mapping = self.create_temp_table(
             f"select cast(null as text) as original, cast(null as {result}) as changed limit 0"
         )
         statement = f"copy {mapping} from stdin (format csv, header, encoding 'utf8')"
-        for keys, values in self._keys_and_values(rows, column):
+        for keys, values in self._iter_keys_and_values(rows, column):
             lines = io.BytesIO()
             importlib.import_module("pyarrow.csv").write_csv(
                 pa.table({"a": keys, "b": function(values)}), lines
             )
-            with self._cursor() as cursor:
+            with self._open_cursor() as cursor:
                 if hasattr(cursor, "copy_expert"):
                     cursor.copy_expert(statement, io.BytesIO(lines.getvalue()))
                 else:
@@ -357,45 +359,47 @@ class PostgreSQLEngine(Engine):
         self._execute(f"analyze {mapping} (original)")
         # An inner join: a value that is not in the mapping takes its row with it.
         return ComputedColumn(
-            f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._key(column)}"
+            f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._build_join_key(column)}"
         )
 
-    def _key(self, column: str) -> str:
+    def _build_join_key(self, column: str) -> str:
         """A text for each value, and for null. It is compared by its bytes, whatever the collation is."""
-        return f"""(coalesce('=' || cast(comity_rows.{self.quote(column)} as text), '') collate "C")"""
+        return f"""(coalesce('=' || cast(comity_rows.{self.quote_identifier(column)} as text), '') collate "C")"""
 
-    def _keys_and_values(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
+    def _iter_keys_and_values(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
         """Yield pairs of arrays: the distinct `_key` texts of a column, and the value of each."""
         from comity.steps.tables.arrow import pa, pc
 
-        kind, key = self.columns(rows)[column], self._key(column)
-        is_text = kind == "uuid" or self.kind(kind) == "text"
-        value = f"comity_rows.{self.quote(column)}"
-        if self.kind(kind) in ("time", "zoned"):
+        kind, key = self.get_column_types(rows)[column], self._build_join_key(column)
+        is_text = kind == "uuid" or self.get_type_family(kind) == "text"
+        value = f"comity_rows.{self.quote_identifier(column)}"
+        if self.get_type_family(kind) in ("time", "zoned"):
             # In the session's zone, the end of the year 9999 may lie in the next year.
-            time = f"({value} at time zone 'UTC')" if self.kind(kind) == "zoned" else value
+            time = f"({value} at time zone 'UTC')" if self.get_type_family(kind) == "zoned" else value
             value = f"case when not isfinite({time}) or extract(year from {time}) between 1 and 9999 then {time} end"
         listed = key if is_text else f"on ({key}) {key}, {value}"
-        for batch in self.batches(f"select distinct {listed} from {rows} comity_rows"):
+        for batch in self.iter_row_batches(f"select distinct {listed} from {rows} comity_rows"):
             if is_text:
                 keys = pa.array([row[0] for row in batch], pa.string())
                 yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
                 continue
             cells = {row[0]: row[1] for row in batch}
             if any(text and cell is None for text, cell in cells.items()):
-                raise _beyond_arrow(column, "dates outside the years 1 to 9999")
+                raise _build_out_of_range_error(column, "dates outside the years 1 to 9999")
             # Arrow's decimals are finite.
             if infinite := [
                 text for text in ("=-Infinity", "=Infinity") if kind == "numeric" and text in cells
             ]:
                 yield pa.array(infinite), pa.array([float(cells.pop(text)) for text in infinite])
             try:
-                values = self._array(list(cells.values()), kind)
+                values = self._to_arrow_array(list(cells.values()), kind)
             except pa.ArrowInvalid:
-                raise _beyond_arrow(column, f"numbers with more than {_DIGITS_MAX} digits") from None
+                raise _build_out_of_range_error(
+                    column, f"numbers with more than {_DIGITS_MAX} digits"
+                ) from None
             yield pa.array(list(cells), pa.string()), values
 
-    def _array(self, values: list[Any], kind: str) -> Any:
+    def _to_arrow_array(self, values: list[Any], kind: str) -> Any:
         from comity.steps.tables.arrow import pa
 
         if kind == "numeric":
@@ -403,52 +407,52 @@ class PostgreSQLEngine(Engine):
             values = [None if value is None or value.is_nan() else value for value in values]
             scale = max((-value.as_tuple().exponent for value in values if value is not None), default=0)
             return pa.array(values, pa.decimal256(_DIGITS_MAX, scale))
-        if self.kind(kind) == "zoned":
+        if self.get_type_family(kind) == "zoned":
             return pa.array(values, pa.timestamp("us", "UTC"))
-        alias = "string" if self.kind(kind) == "text" else _IN_ARROW.get(kind)
+        alias = "string" if self.get_type_family(kind) == "text" else _IN_ARROW.get(kind)
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
-    def exact(self, text: str) -> str:
+    def build_exact_match_key_sql(self, text: str) -> str:
         # A server in FIPS mode has no MD5.
         return f'({text} collate "C")'
 
-    def is_pseudonym(self, text: str) -> str:
+    def build_pseudonym_test_sql(self, text: str) -> str:
         # The server takes several times as long for a regular expression that counts.
         form = f"""(cast({text} as text) collate "C")"""
         return f"(octet_length({form}) in (0, 34) and {form} ~ '^$|^p_[0-9a-f]*$')"
 
-    def as_text(self, value: str, type_name: str) -> str | None:
+    def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "bytea":
-            return self._decode_utf8(value)
+            return self._build_decode_utf8_sql(value)
         if type_name == "bytea[]":
-            return self._decode_all("comity_item", f"unnest({value})")
+            return self._build_decode_items_sql("comity_item", f"unnest({value})")
         text = f'(cast({value} as text) collate "C")'
-        if ("." in type_name or type_name.startswith("record")) and self.kind(type_name) != "text":
+        if ("." in type_name or type_name.startswith("record")) and self.get_type_family(type_name) != "text":
             # Composite types and arrays of domains print their bytes in hexadecimal.
-            printed = f"regexp_matches({text}, {self.literal(_PRINTED_BYTES)}, 'g')"
-            decoded = self._decode_all("decode(comity_item[1], 'hex')", printed)
+            printed = f"regexp_matches({text}, {self.quote_literal(_PRINTED_BYTES)}, 'g')"
+            decoded = self._build_decode_items_sql("decode(comity_item[1], 'hex')", printed)
             return f"concat_ws(chr(10), {text}, {decoded})"
         return None if _WITHOUT_TEXT.fullmatch(type_name) else text
 
-    def _decode_all(self, item: str, items: str) -> str:
-        return f"(select string_agg({self._decode_utf8(item)}, chr(10)) from {items} comity_item)"
+    def _build_decode_items_sql(self, item: str, items: str) -> str:
+        return f"(select string_agg({self._build_decode_utf8_sql(item)}, chr(10)) from {items} comity_item)"
 
-    def _decode_utf8(self, value: str) -> str:
+    def _build_decode_utf8_sql(self, value: str) -> str:
         """Return an expression for bytes as text, or null unless they are UTF-8. NUL bytes become line breaks."""
-        is_text = self.matches(f"encode({value}, 'hex')", _UTF8_IN_HEX)
+        is_text = self.build_regex_match_sql(f"encode({value}, 'hex')", _UTF8_IN_HEX)
         escaped = rf"replace(replace(encode({value}, 'escape'), E'\\\\', E'\\134'), E'\\000', E'\\012')"
         return f"case when {is_text} then convert_from(decode({escaped}, 'escape'), 'UTF8') end"
 
-    def matches(self, text: str, pattern: str) -> str:
+    def build_regex_match_sql(self, text: str, pattern: str) -> str:
         if pattern.isascii():
-            return f"{text} ~ {self.literal(pattern)}"
+            return f"{text} ~ {self.quote_literal(pattern)}"
         # Other encodings may lack these characters or number them differently, so any non-ASCII text matches there.
         escaped = re.sub(_NON_ASCII, lambda match: f"\\u{ord(match[0]):04x}", pattern)
         ((encoding,),) = self.run("show server_encoding")
-        return self.matches(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
+        return self.build_regex_match_sql(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
 
-    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        self._execute(f"declare {(cursor := new_name())} no scroll cursor with hold for {sql}")
+    def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        self._execute(f"declare {(cursor := generate_temp_name())} no scroll cursor with hold for {sql}")
         try:
             while batch := self._execute(f"fetch {BATCH_ROWS} from {cursor}")[1]:
                 yield batch
@@ -456,90 +460,107 @@ class PostgreSQLEngine(Engine):
             with suppress(Exception):
                 self._execute(f"close {cursor}")
 
-    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        cells = ", ".join(map(self.quote, types))
+    def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+        cells = ", ".join(map(self.quote_identifier, types))
         hashes = f"select sha256(convert_to(row({cells})::text, 'UTF8')) as h, count(*) as n from {rows} comity_rows"
         # An aggregate with one argument sorts faster than `string_agg`.
         joined = "array_send(array_agg(h || int8send(n) order by h || int8send(n)))"
         settings = _PRINTING | _HASHING
         (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in settings))
-        self._set(settings)
+        self._apply_local_settings(settings)
         groups = self.run(
             f"select encode(sha256({joined}), 'hex'), sum(n) from ({hashes} group by 1) comity_rows"
             " group by get_byte(h, 0) * 16 + get_byte(h, 1) / 16"
         )
-        self._set(dict(zip(settings, before, strict=True)))
+        self._apply_local_settings(dict(zip(settings, before, strict=True)))
         return [(digest, int(count)) for digest, count in groups]
 
-    def _set(self, settings: Mapping[str, str]) -> None:
+    def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
         """Change settings until the transaction ends."""
         self.run(
-            "select " + ", ".join(f"set_config('{k}', {self.literal(v)}, true)" for k, v in settings.items())
+            "select "
+            + ", ".join(f"set_config('{k}', {self.quote_literal(v)}, true)" for k, v in settings.items())
         )
 
     def find_table(self, name: TableName) -> TableName | None:
         listed = self.run(
             "select current_database(), nspname, relname from pg_class c join pg_namespace n on n.oid = relnamespace"
-            f" where c.oid = to_regclass({self.literal(self.named(name))})"
+            f" where c.oid = to_regclass({self.quote_literal(self.quote_table_name(name))})"
         )
         return listed[0] if listed else None
 
-    def beside(self, name: TableName) -> list[str]:
-        return self.first_column(
-            f"select tablename from pg_tables where schemaname = {self.literal(name[1])}"
+    def list_sibling_tables(self, name: TableName) -> list[str]:
+        return self.fetch_first_column(
+            f"select tablename from pg_tables where schemaname = {self.quote_literal(name[1])}"
         )
 
-    def obstacle(self, name: TableName) -> str:
+    def find_replace_blocker(self, name: TableName) -> str:
         obstacles = self.run(
             _OBSTACLES.format(
-                is_view=IS_VIEW, has_row_security=HAS_ROW_SECURITY, table=self.literal(self.named(name))
+                is_view=IS_VIEW,
+                has_row_security=HAS_ROW_SECURITY,
+                table=self.quote_literal(self.quote_table_name(name)),
             )
         )
-        return str(obstacles[0][0]) if obstacles else _missing_key(self._keyless(self.named(name)))
+        return (
+            str(obstacles[0][0])
+            if obstacles
+            else _describe_replica_identity_problem(
+                self._find_missing_replica_identities(self.quote_table_name(name))
+            )
+        )
 
-    def _keyless(self, table: str) -> list[tuple[Any, ...]]:
+    def _find_missing_replica_identities(self, table: str) -> list[tuple[Any, ...]]:
         if not self.run("select 1 from pg_publication limit 1"):
             return []
         # The planner expects many rows from each function, and would compile the statement.
-        self._set({"jit": "off"})
-        return self.run(_WITHOUT_IDENTITY.format(table=self.literal(table)))
+        self._apply_local_settings({"jit": "off"})
+        return self.run(_WITHOUT_IDENTITY.format(table=self.quote_literal(table)))
 
-    def lacking(self, name: TableName) -> str:
+    def describe_missing_privileges(self, name: TableName) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
             return f"table and schema names of at most {_NAME_BYTES_MAX} bytes"
-        schema = self.literal(name[-2]) if len(name) > 1 else "null"
-        rights = self.first_column(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
+        schema = self.quote_literal(name[-2]) if len(name) > 1 else "null"
+        rights = self.fetch_first_column(
+            _LACKING.format(table=self.quote_literal(self.quote_table_name(name)), schema=schema)
+        )
         return ", and ".join(rights)
 
-    def required(self, name: TableName) -> set[str]:
+    def get_not_null_columns(self, name: TableName) -> set[str]:
         listed = self.run(
             "select attname from pg_attribute join pg_type t on t.oid = atttypid"
-            f" where attrelid = {self.literal(self.named(name))}::regclass and (attnotnull or typnotnull)"
+            f" where attrelid = {self.quote_literal(self.quote_table_name(name))}::regclass and (attnotnull"
+            " or typnotnull)"
         )
         return {column for (column,) in listed}
 
-    def dataset(self, name: TableName) -> DatasetLocation | None:
-        return table_dataset(f"postgres://{self.connection.info.host}:{self.connection.info.port}", *name)
+    def get_dataset(self, name: TableName) -> DatasetLocation | None:
+        return build_table_dataset_name(
+            f"postgres://{self.connection.info.host}:{self.connection.info.port}", *name
+        )
 
-    def lock(self, name: TableName) -> None:
+    def lock_table(self, name: TableName) -> None:
         # Names are locked before the transaction reads the catalogue, which it might otherwise see in an old state.
-        schema = self.literal(name[-2]) if name[:-1] else "current_schema()"
+        schema = self.quote_literal(name[-2]) if name[:-1] else "current_schema()"
         lock = f"pg_advisory_xact_lock(hashtext('comity ' || {schema})"
         self.run(
             f"select case when to_regnamespace(quote_ident({schema})) is null then {lock}, 0) end,"
-            f" {lock}, hashtext({self.literal(name[-1])}))"
+            f" {lock}, hashtext({self.quote_literal(name[-1])}))"
         )
         if self.find_table(name) is not None:
-            self.run(f"lock table {self.named(name)} in share row exclusive mode")
+            self.run(f"lock table {self.quote_table_name(name)} in share row exclusive mode")
 
     def needs_staging(self, name: TableName | None, query: str) -> bool:
         if name is None:
             return True
         # The checks of nested fields, and of types that round, read the rows.
-        if "nested" in map(self.kind, self.columns(f"({query})").values()):
+        if "nested" in map(self.get_type_family, self.get_column_types(f"({query})").values()):
             return True
-        table, empty = self.literal(self.named(name)), self.temporary(f"{query} limit 0")
-        if self.run(_OTHER_TYPES.format(table=table, staged=self.literal(empty))):
+        table, empty = (
+            self.quote_literal(self.quote_table_name(name)),
+            self.create_temp_table(f"{query} limit 0"),
+        )
+        if self.run(_OTHER_TYPES.format(table=table, staged=self.quote_literal(empty))):
             return True
         # The trigger of a foreign key locks rows, which a read-only transaction must not.
         if self.run(
@@ -549,32 +570,32 @@ class PostgreSQLEngine(Engine):
         # A volatile function would see the table half written. It keeps the planner from inlining a query.
         return empty in str(self.run(f"explain with {empty} as ({query}) table {empty}"))
 
-    def _replace_directly(self, table: str, columns: str, rows: str) -> None:
+    def _replace_without_staging(self, table: str, columns: str, rows: str) -> None:
         """Delete and insert in one statement, whose query reads the old rows.
 
         The server computes an offset before the first row. This one awaits the deletion, and then forbids writes.
         """
         self.allow_deletes(table)
         self._execute(
-            f"savepoint {(name := new_name())}; with {name} as (delete from {table} returning 1)"
+            f"savepoint {(name := generate_temp_name())}; with {name} as (delete from {table} returning 1)"
             f" insert into {table} ({columns}) overriding system value select {columns} from {rows} comity_rows"
             f" offset (select 0 * count(*) * length(set_config('transaction_read_only', 'on', true)) from {name});"
             f" release {name}"
         )
 
-    def create(self, name: TableName, query: str) -> None:
+    def create_table(self, name: TableName, query: str) -> None:
         # `create schema if not exists` needs the right to create one, even if it exists.
         if len(name) > 1 and not self.run(
-            f"select 1 from pg_namespace where nspname = {self.literal(name[-2])}"
+            f"select 1 from pg_namespace where nspname = {self.quote_literal(name[-2])}"
         ):
-            self.run(f"create schema {self.quote(name[-2])}")
-        self.run(f"create table {self.named(name)} as {query}")
-        self.allow_deletes(self.named(name))
+            self.run(f"create schema {self.quote_identifier(name[-2])}")
+        self.run(f"create table {self.quote_table_name(name)} as {query}")
+        self.allow_deletes(self.quote_table_name(name))
 
     def allow_deletes(self, table: str) -> None:
-        keyless = self._keyless(table)
-        if problem := _missing_key(keyless):
-            raise unwritable("table_not_replaceable", problem)
+        keyless = self._find_missing_replica_identities(table)
+        if problem := _describe_replica_identity_problem(keyless):
+            raise build_unwritable_error("table_not_replaceable", problem)
         for partition, may_alter, _ in keyless:
             statement = f"ALTER TABLE {partition} REPLICA IDENTITY FULL"
             if not may_alter:
@@ -582,28 +603,31 @@ class PostgreSQLEngine(Engine):
                     f"Cannot delete rows from {partition}, because it belongs to a publication and has no"
                     " replica identity."
                 )
-                raise unwritable(
+                raise build_unwritable_error(
                     "table_not_replaceable", f"{problem} Ask the table's owner to run: {statement}"
                 )
             self.run(statement)
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        table, listed = self.named(name), ", ".join(map(self.quote, columns))
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+        table, listed = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         if staged[0] == "(" and not where:
-            self._replace_directly(table, listed, staged)
+            self._replace_without_staging(table, listed, staged)
             return
-        types, values = self.columns(staged), {column: self.quote(column) for column in columns}
+        types, values = (
+            self.get_column_types(staged),
+            {column: self.quote_identifier(column) for column in columns},
+        )
         for column, kind in self.run(
-            _OTHER_TYPES.format(table=self.literal(table), staged=self.literal(staged))
+            _OTHER_TYPES.format(table=self.quote_literal(table), staged=self.quote_literal(staged))
         ):
-            values[column] = f"cast({self.quote(column)} as {kind})"
-            is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote(column)}"
+            values[column] = f"cast({self.quote_identifier(column)} as {kind})"
+            is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote_identifier(column)}"
             if self.run(f"select 1 from {staged} where {is_changed} limit 1"):
                 problem = (
                     f"Column {column!r} in {table} has type {kind}, which would round or truncate the new"
                     " values."
                 )
-                raise unwritable(
+                raise build_unwritable_error(
                     "columns_changed", f"{problem} Change the column's type, or cast it in the query."
                 )
         self.allow_deletes(table)
@@ -613,7 +637,7 @@ class PostgreSQLEngine(Engine):
         )
 
 
-def _missing_key(keyless: Sequence[tuple[Any, ...]]) -> str:
+def _describe_replica_identity_problem(keyless: Sequence[tuple[Any, ...]]) -> str:
     """The refusal for the rows of `_WITHOUT_IDENTITY`; empty if `FULL` serves for all of them."""
     for table, _, why in keyless:
         if why:
@@ -625,12 +649,12 @@ def _missing_key(keyless: Sequence[tuple[Any, ...]]) -> str:
     return ""
 
 
-def _beyond_arrow(column: str, what: str) -> UnwritableError:
+def _build_out_of_range_error(column: str, what: str) -> UnwritableError:
     problem = (
         f"Cannot apply the permit's obligations to column {column!r}, because it contains {what}. Replace"
         " those values in the query."
     )
-    return unwritable("obligation_column_invalid", problem, column=column)
+    return build_unwritable_error("obligation_column_invalid", problem, column=column)
 
 
 ENGINE: Final = PostgreSQLEngine

@@ -27,10 +27,10 @@ from comity.steps.engines.engine_base import (
     EngineFailedError,
     EngineUnavailableError,
     TypeFamily,
-    new_name,
+    generate_temp_name,
 )
 from comity.steps.engines.table import TableName
-from comity.steps.storage.dataset_names import table_dataset
+from comity.steps.storage.dataset_names import build_table_dataset_name
 
 _TYPES: Final[dict[str, tuple[TypeFamily, str, str]]] = {
     "text": ("text", "string", "sha2({0}, 256)"),
@@ -74,10 +74,10 @@ class SnowflakeEngine(GenericDbApiEngine):
     _written: tuple[TableName, str] = ((), "")
     """The table that the transaction has written, and its new rows."""
 
-    def named(self, name: TableName) -> str:
+    def quote_table_name(self, name: TableName) -> str:
         """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
-        is_written = self._written[0] and self._written[0] == self._whole_name(name)
-        return self._written[1] if is_written else super().named(name)
+        is_written = self._written[0] and self._written[0] == self._qualify_table_name(name)
+        return self._written[1] if is_written else super().quote_table_name(name)
 
     def is_transient(self, error: Exception) -> bool:
         return getattr(error, "sqlstate", None) != _NO_ACTIVE_WAREHOUSE and super().is_transient(error)
@@ -86,141 +86,154 @@ class SnowflakeEngine(GenericDbApiEngine):
         self._written = ((), "")
         super().drop_temporaries()
 
-    def columns(self, rows: str) -> dict[str, str]:
+    def get_column_types(self, rows: str) -> dict[str, str]:
         with closing(self.connection.cursor()) as cursor:
-            return {col.name: _type_of(col) for col in cursor.describe(f"select * from {rows} comity_rows")}
+            return {
+                col.name: _get_type_name(col) for col in cursor.describe(f"select * from {rows} comity_rows")
+            }
 
-    def kind(self, name: str) -> TypeFamily:
-        return _type_entry(name)[0]
+    def get_type_family(self, name: str) -> TypeFamily:
+        return _get_type_info(name)[0]
 
-    def example(self, rows: str, column: str) -> Any:
-        return _array([], self.columns(rows)[column])
+    def build_empty_array(self, rows: str, column: str) -> Any:
+        return _to_arrow_array([], self.get_column_types(rows)[column])
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        kind = self.columns(rows)[column]
-        batches = self.batches(self._keys_query(rows, column, kind))
-        return (_array([value for _, value in batch], kind) for batch in batches)
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
+        kind = self.get_column_types(rows)[column]
+        batches = self.iter_row_batches(self._build_distinct_values_query(rows, column, kind))
+        return (_to_arrow_array([value for _, value in batch], kind) for batch in batches)
 
-    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
-        kind, results = self.columns(rows)[column], new_name()
-        keyed = self._keys_query(rows, column, kind)
-        keys = self.temporary(f"select row_number() over (order by k) as n, k, v from ({keyed})")
+    def apply_python_function(
+        self, rows: str, column: str, function: ColumnFunction, result: str
+    ) -> ComputedColumn:
+        kind, results = self.get_column_types(rows)[column], generate_temp_name()
+        keyed = self._build_distinct_values_query(rows, column, kind)
+        keys = self.create_temp_table(f"select row_number() over (order by k) as n, k, v from ({keyed})")
         self.run(f"create temporary table {results} (v variant)")
         self.temporaries.append(results)
         with tempfile.TemporaryDirectory() as folder:
-            for batch in self.batches(f"select n, v from {keys}"):
-                changed = function(_array([value for _, value in batch], kind)).cast("string").to_pylist()
+            for batch in self.iter_row_batches(f"select n, v from {keys}"):
+                changed = (
+                    function(_to_arrow_array([value for _, value in batch], kind)).cast("string").to_pylist()
+                )
                 lines = (json.dumps({"n": int(n), "c": c}) for (n, _), c in zip(batch, changed, strict=True))
                 file = Path(folder, f"{batch[0][0]}.json")
                 file.write_text("\n".join(lines), encoding="ascii")
-                self.run(f"put {self.literal(f'file://{file.as_posix()}')} @%{results}")
+                self.run(f"put {self.quote_literal(f'file://{file.as_posix()}')} @%{results}")
         self.run(f"copy into {results} from @%{results} file_format = (type = json) purge = true")
-        if self.count(results) != self.count(keys):
+        if self.count_rows(results) != self.count_rows(keys):
             raise EngineUnavailableError(
                 f"Snowflake did not load all of the new values for column {column!r}. Materialize the asset"
                 " again."
             )
-        join = f"join {keys} on {keys}.k = {self._cell(column, kind)}"
+        join = f"join {keys} on {keys}.k = {self._build_cell_expression(column, kind)}"
         join += f" join {results} on {results}.v:n::bigint = {keys}.n"
         return ComputedColumn(f"cast({results}.v:c::varchar as {result})", join)
 
-    def _cell(self, column: str, kind: str) -> str:
-        return f"coalesce({_type_entry(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
+    def _build_cell_expression(self, column: str, kind: str) -> str:
+        return (
+            f"coalesce({_get_type_info(kind)[2].format(f'comity_rows.{self.quote_identifier(column)}')}, '-')"
+        )
 
-    def _keys_query(self, rows: str, column: str, kind: str) -> str:
-        value = f"any_value(comity_rows.{self.quote(column)})"
-        return f"select {self._cell(column, kind)} as k, {value} as v from {rows} comity_rows group by 1"
+    def _build_distinct_values_query(self, rows: str, column: str, kind: str) -> str:
+        value = f"any_value(comity_rows.{self.quote_identifier(column)})"
+        return (
+            f"select {self._build_cell_expression(column, kind)} as k,"
+            f" {value} as v from {rows} comity_rows group by 1"
+        )
 
-    def is_pseudonym(self, text: str) -> str:
+    def build_pseudonym_test_sql(self, text: str) -> str:
         return f"regexp_like(collate({text}, ''), '{PSEUDONYM_FORM}')"
 
-    def as_text(self, value: str, type_name: str) -> str | None:
+    def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "binary":
             return f"try_hex_decode_string(hex_encode({value}))"
-        if self.kind(type_name) == "nested":
+        if self.get_type_family(type_name) == "nested":
             return f"to_json(cast({value} as variant))"
         return f"collate({value}, '')" if type_name == "text" else None
 
-    def matches(self, text: str, pattern: str) -> str:
+    def build_regex_match_sql(self, text: str, pattern: str) -> str:
         # This function compares the whole text. With `s`, a dot also matches a line break.
-        return f"regexp_like({text}, {self.literal(f'.*({pattern}).*')}, 's')"
+        return f"regexp_like({text}, {self.quote_literal(f'.*({pattern}).*')}, 's')"
 
-    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        cells = " || ',' || ".join(self._cell(*column) for column in types.items())
+    def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+        cells = " || ',' || ".join(self._build_cell_expression(*column) for column in types.items())
         hashes = f"select sha2({cells}, 256) as h, count(*) as n from {rows} comity_rows group by 1"
         joined = "listagg(h || cast(n as text), ',') within group (order by h)"
         groups = self.run(f"select sha2({joined}, 256), sum(n) from ({hashes}) group by left(h, 3)")
         return [(digest, int(count)) for digest, count in groups]
 
-    def loaded(self, rows: str) -> Any:
-        return super().loaded(rows).rename(columns=str.lower)
+    def load_rows(self, rows: str) -> Any:
+        return super().load_rows(rows).rename(columns=str.lower)
 
-    def _whole_name(self, name: TableName) -> TableName:
+    def _qualify_table_name(self, name: TableName) -> TableName:
         whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
         if not all(whole):
             raise EngineFailedError(
-                f"Cannot resolve {self.named(name)}, because the connection has no default database or"
+                f"Cannot resolve {self.quote_table_name(name)}, because the connection has no default database or"
                 " schema. Set both on the connection."
             )
         return whole
 
-    def _from_information_schema(self, what: str, view: str, name: TableName, also: str = "") -> list[str]:
+    def _query_information_schema(self, what: str, view: str, name: TableName, also: str = "") -> list[str]:
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
-        where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
-        return self.first_column(
-            f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
+        where = " and ".join(f"{column} = {self.quote_literal(part)}" for column, part in parts)
+        return self.fetch_first_column(
+            f"select {what} from {self.quote_identifier(name[0])}.information_schema.{view} where {where} {also}"
         )
 
     def find_table(self, name: TableName) -> TableName | None:
-        whole = self._whole_name(name)
+        whole = self._qualify_table_name(name)
         return (
             whole
-            if any(self._from_information_schema("1", view, whole) for view in ("tables", "views"))
+            if any(self._query_information_schema("1", view, whole) for view in ("tables", "views"))
             else None
         )
 
-    def beside(self, name: TableName) -> list[str]:
-        return self._from_information_schema("table_name", "tables", name[:2])
+    def list_sibling_tables(self, name: TableName) -> list[str]:
+        return self._query_information_schema("table_name", "tables", name[:2])
 
-    def obstacle(self, name: TableName) -> str:
+    def find_replace_blocker(self, name: TableName) -> str:
         plain = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
         return (
             ""
-            if self._from_information_schema("1", "tables", name, plain)
+            if self._query_information_schema("1", "tables", name, plain)
             else f"{IS_VIEW} or another kind of non-standard table"
         )
 
-    def required(self, name: TableName) -> set[str]:
-        return set(self._from_information_schema("column_name", "columns", name, "and is_nullable = 'NO'"))
+    def get_not_null_columns(self, name: TableName) -> set[str]:
+        return set(self._query_information_schema("column_name", "columns", name, "and is_nullable = 'NO'"))
 
-    def dataset(self, name: TableName) -> DatasetLocation | None:
-        return table_dataset(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
+    def get_dataset(self, name: TableName) -> DatasetLocation | None:
+        return build_table_dataset_name(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
 
-    def lacking(self, name: TableName) -> str:
+    def describe_missing_privileges(self, name: TableName) -> str:
         del name
         return ""
 
-    def create(self, name: TableName, query: str) -> None:
-        super().create(name, query)
-        self._written = self._whole_name(name), f"({query})"
+    def create_table(self, name: TableName, query: str) -> None:
+        super().create_table(name, query)
+        self._written = self._qualify_table_name(name), f"({query})"
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        super().replace(name, columns, staged, where)
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+        super().replace_rows(name, columns, staged, where)
         self._written = name, staged
 
-    def lock(self, name: TableName) -> None:
+    def lock_table(self, name: TableName) -> None:
         """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
-        whole, before = self._whole_name(name), (self.connection.database, self.connection.schema)
-        schemata = self.run(f"select schema_name from {self.quote(whole[0])}.information_schema.schemata")
+        whole, before = self._qualify_table_name(name), (self.connection.database, self.connection.schema)
+        schemata = self.run(
+            f"select schema_name from {self.quote_identifier(whole[0])}.information_schema.schemata"
+        )
         if (whole[1],) not in schemata:
             # This needs a right even if the schema exists, and it changes the schema of the session.
-            self.run(f"create schema if not exists {self.named(whole[:2])}")
+            self.run(f"create schema if not exists {self.quote_table_name(whole[:2])}")
         if (whole[1],) not in schemata or not all(before):
-            self.run(f"use schema {self.named(before if all(before) else whole[:2])}")
+            self.run(f"use schema {self.quote_table_name(before if all(before) else whole[:2])}")
 
 
-def _type_of(column: Any) -> str:
+def _get_type_name(column: Any) -> str:
     """The name of a column's type. All texts have one name, and so have all whole numbers."""
     kind: str = (
         importlib.import_module("snowflake.connector.constants").FIELD_ID_TO_NAME[column.type_code].lower()
@@ -230,14 +243,14 @@ def _type_of(column: Any) -> str:
     return f"{kind}({column.scale})" if kind.startswith("time") else kind.replace("real", "double")
 
 
-def _type_entry(kind: str) -> tuple[TypeFamily, str, str]:
+def _get_type_info(kind: str) -> tuple[TypeFamily, str, str]:
     return next(entry for form, entry in _TYPES.items() if re.fullmatch(form, kind))
 
 
-def _array(values: Sequence[Any], kind: str) -> Any:
+def _to_arrow_array(values: Sequence[Any], kind: str) -> Any:
     from comity.steps.tables.arrow import pa
 
-    family, alias, _ = _type_entry(kind)
+    family, alias, _ = _get_type_info(kind)
     is_large = family == "whole" and any(abs(int(value or 0)) >> 63 for value in values)
     if (number := re.fullmatch(r"number\((\d+),(\d+)\)", kind)) and (is_large or not alias):
         return pa.array(values, pa.decimal128(*map(int, number.groups())))

@@ -30,12 +30,12 @@ from comity.steps.engines.engine_base import (
     EngineFailedError,
     EngineUnavailableError,
     TypeFamily,
-    kind_among,
-    new_name,
+    generate_temp_name,
+    match_type_family,
 )
 from comity.steps.engines.table import TableName
-from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.storage.dataset_names import build_table_dataset_name
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 LEASE_SECONDS = 30.0
 """A staging table without a heartbeat for so long is a leftover. Its writer sends six heartbeats in that time."""
@@ -100,70 +100,74 @@ class SparkEngine(Engine):
         """The new rows of each table that the transaction has written, and the function that commits them."""
 
     @classmethod
-    def takes(cls, given: object) -> bool:
+    def accepts_connection(cls, given: object) -> bool:
         return any(base.__name__ == "SparkSession" for base in type(given).__mro__)
 
-    def quote(self, name: str) -> str:
+    def quote_identifier(self, name: str) -> str:
         if "${" in name:
-            raise unwritable(
+            raise build_unwritable_error(
                 "columns_not_named",
                 f"Spark would interpret part of the name {name!r} as a variable. Use a different name.",
             )
         return "`" + name.replace("`", "``") + "`"
 
-    def named(self, name: TableName) -> str:
+    def quote_table_name(self, name: TableName) -> str:
         """A transaction reads its own rows in place of a table that it has written."""
-        own = (rows for whole, (rows, _) in self._pending.items() if whole[-len(name) :] == self._lower(name))
-        return next(own, None) or super().named(name)
+        own = (
+            rows
+            for whole, (rows, _) in self._pending.items()
+            if whole[-len(name) :] == self._lowercase_name(name)
+        )
+        return next(own, None) or super().quote_table_name(name)
 
-    def _lower(self, name: TableName) -> TableName:
-        return tuple(map(self.folded, name))
+    def _lowercase_name(self, name: TableName) -> TableName:
+        return tuple(map(self.fold_case, name))
 
-    def literal(self, text: str) -> str:
+    def quote_literal(self, text: str) -> str:
         return "'" + re.sub(r"[\\'$]", lambda match: f"\\u{ord(match[0]):04x}", text) + "'"
 
-    def folded(self, name: str) -> str:
+    def fold_case(self, name: str) -> str:
         return name.lower()
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
-        with _executor_errors():
+        with _translate_executor_errors():
             return list(map(tuple, self.connection.sql(sql).collect()))
 
-    def error_text(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hides: bool) -> str:
         condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hides else None
-        return (condition[0] if condition else "") + super().error_text(error, hides=hides)
+        return (condition[0] if condition else "") + super().format_error(error, hides=hides)
 
-    def _release_at_end(self, release: Callable[..., object], *arguments: object) -> None:
+    def _register_cleanup(self, release: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
-        self._releases.callback(_ignoring_errors, release, *arguments)
+        self._releases.callback(_call_ignoring_errors, release, *arguments)
 
-    def frame(self, rows: str) -> Any:
+    def to_dataframe(self, rows: str) -> Any:
         return self.connection.sql(f"select * from {rows} comity_rows")
 
-    def view(self, frame: Any) -> str:
+    def create_temporary_view(self, frame: Any) -> str:
         """A name for a data frame, until the transaction ends."""
-        frame.createTempView(name := new_name())
+        frame.createTempView(name := generate_temp_name())
         # `DROP VIEW` would also take the project's own frame out of Spark's cache.
-        self._release_at_end(_drop_view, self.connection, name)
+        self._register_cleanup(_drop_view, self.connection, name)
         return name
 
-    def checkpoint(self, query: str, *, eager: bool) -> Any:
+    def checkpoint_query(self, query: str, *, eager: bool) -> Any:
         """The rows of a query, kept by the executors. Unlike a cache, they are never computed again."""
-        with _executor_errors():
+        with _translate_executor_errors():
             return self.connection.sql(query).localCheckpoint(eager=eager)
 
-    def temporary(self, query: str) -> str:
+    def create_temp_table(self, query: str) -> str:
         # The first job that reads it fills it.
-        frame = self.checkpoint(query, eager=False)
-        self._release_at_end(free, frame)
-        return self.view(frame)
+        frame = self.checkpoint_query(query, eager=False)
+        self._register_cleanup(free_checkpoint, frame)
+        return self.create_temporary_view(frame)
 
     def drop_temporaries(self) -> None:
         self._pending.clear()
         self._releases.close()
 
     @contextmanager
-    def transaction(self, *, writes: bool) -> Generator[None]:
+    def open_transaction(self, *, writes: bool) -> Generator[None]:
         """Only `create` and `replace` wait for the end of the block."""
         del writes
         try:
@@ -175,120 +179,137 @@ class SparkEngine(Engine):
         finally:
             self.drop_temporaries()
 
-    def columns(self, rows: str) -> dict[str, str]:
-        types: list[tuple[str, str]] = self.frame(rows).dtypes
-        if not types or len({self.folded(name) for name, _ in types}) < len(types):
-            raise unwritable(
+    def get_column_types(self, rows: str) -> dict[str, str]:
+        types: list[tuple[str, str]] = self.to_dataframe(rows).dtypes
+        if not types or len({self.fold_case(name) for name, _ in types}) < len(types):
+            raise build_unwritable_error(
                 "columns_not_named", "Every column must have a unique name. Rename the duplicate columns."
             )
         return dict(types)
 
-    def kind(self, name: str) -> TypeFamily:
-        return kind_among(_KINDS, name)
+    def get_type_family(self, name: str) -> TypeFamily:
+        return match_type_family(_KINDS, name)
 
-    def example(self, rows: str, column: str) -> Any:
+    def build_empty_array(self, rows: str, column: str) -> Any:
         from comity.steps.tables.arrow import pa
 
-        kind = self.columns(rows)[column]
+        kind = self.get_column_types(rows)[column]
         if digits := re.fullmatch(r"decimal\((\d+),(\d+)\)", kind):
             return pa.array([], pa.decimal128(*map(int, digits.groups())))
-        if self.kind(kind) == "zoned":
+        if self.get_type_family(kind) == "zoned":
             return pa.array([], pa.timestamp("us", "UTC"))
-        alias = "string" if self.kind(kind) == "text" else _IN_ARROW.get(kind)
+        alias = "string" if self.get_type_family(kind) == "text" else _IN_ARROW.get(kind)
         return None if alias is None else pa.array([], pa.type_for_alias(alias))
 
-    def _text(self, column: str, kind: str) -> str:
+    def _build_string_cast(self, column: str, kind: str) -> str:
         """Values travel as texts, which neither pandas nor the session's time zone changes."""
-        value = f"comity_rows.{self.quote(column)}"
-        return f"cast({f'unix_micros({value})' if self.kind(kind) == 'zoned' else value} as string)"
+        value = f"comity_rows.{self.quote_identifier(column)}"
+        return (
+            f"cast({f'unix_micros({value})' if self.get_type_family(kind) == 'zoned' else value} as string)"
+        )
 
-    def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        kind, text = self.example(rows, column).type, self._text(column, self.columns(rows)[column])
-        for records in self.batches(f"select distinct {text} from {rows} comity_rows"):
-            yield _parsed([value for (value,) in records], kind)
+    def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
+        kind, text = (
+            self.build_empty_array(rows, column).type,
+            self._build_string_cast(column, self.get_column_types(rows)[column]),
+        )
+        for records in self.iter_row_batches(f"select distinct {text} from {rows} comity_rows"):
+            yield _parse_strings([value for (value,) in records], kind)
 
-    def computed(self, rows: str, column: str, function: ColumnFunction, result: str) -> ComputedColumn:
-        from comity.steps.tables.arrow import pa, shows_no_value
+    def apply_python_function(
+        self, rows: str, column: str, function: ColumnFunction, result: str
+    ) -> ComputedColumn:
+        from comity.steps.tables.arrow import pa, redact_errors
 
-        kind, name = self.example(rows, column).type, new_name()
+        kind, name = self.build_empty_array(rows, column).type, generate_temp_name()
 
-        @shows_no_value
-        def of_texts(texts: Any) -> Any:
+        @redact_errors
+        def transform_strings(texts: Any) -> Any:
             encoded = pa.array(texts, pa.string()).dictionary_encode(null_encoding="encode")
-            changed = function(_parsed(encoded.dictionary, kind)).cast(pa.string())
+            changed = function(_parse_strings(encoded.dictionary, kind)).cast(pa.string())
             return changed.take(encoded.indices).to_pandas()
 
-        def call(texts):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # PySpark interprets type hints
+        def run_udf(texts):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # PySpark interprets type hints
             try:
-                return of_texts(texts)
+                return transform_strings(texts)
             except UnwritableError as exc:
                 cause = json.dumps([exc.cause.code, str(exc), dict(exc.cause.parameters)])
                 raise ValueError(f"comity_cause_{cause.encode().hex()}") from None
 
         # The optimizer must not call it before a filter, with rows that are left out.
-        udf = importlib.import_module("pyspark.sql.functions").pandas_udf(call, "string").asNondeterministic()
+        udf = (
+            importlib.import_module("pyspark.sql.functions")
+            .pandas_udf(run_udf, "string")
+            .asNondeterministic()
+        )
         self.connection.udf.register(name, udf)
-        self._release_at_end(self.run, f"drop temporary function if exists {name}")
-        return ComputedColumn(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
+        self._register_cleanup(self.run, f"drop temporary function if exists {name}")
+        return ComputedColumn(
+            f"cast({name}({self._build_string_cast(column, self.get_column_types(rows)[column])}) as {result})"
+        )
 
-    def is_pseudonym(self, text: str) -> str:
+    def build_pseudonym_test_sql(self, text: str) -> str:
         # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
         form = PSEUDONYM_FORM.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
-        return f"cast({text} as string) rlike {self.literal(form)}"
+        return f"cast({text} as string) rlike {self.quote_literal(form)}"
 
-    def as_text(self, value: str, type_name: str) -> str | None:
+    def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         # The way through bytes drops a collation.
         text = f"cast(cast(cast({value} as string) as binary) as string)"
         if type_name == "binary":
             # Only valid UTF-8 survives the round trip through a Java string.
             return f"case when cast(regexp_replace({text}, '^', '') as binary) = {value} then {text} end"
         if array := re.fullmatch("array<((array<)*binary>*)>", type_name):
-            item = new_name()
-            return f"array_join(transform({value}, {item} -> {self.as_text(item, array[1])}), chr(10))"
+            item = generate_temp_name()
+            return (
+                f"array_join(transform({value}, {item} -> {self.build_text_extraction_sql(item, array[1])}),"
+                " chr(10))"
+            )
         return text if re.search(_HOLDS_TEXT, type_name) else None
 
-    def matches(self, text: str, pattern: str) -> str:
-        return f"({text} rlike {self.literal(pattern)})"
+    def build_regex_match_sql(self, text: str, pattern: str) -> str:
+        return f"({text} rlike {self.quote_literal(pattern)})"
 
-    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        with _executor_errors():
+    def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        with _translate_executor_errors():
             stream: Iterator[Sequence[Any]] = self.connection.sql(sql).toLocalIterator()
             while records := list(map(tuple, islice(stream, BATCH_ROWS))):
                 yield records
 
-    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+    def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         texts, cells = list[str](), list[str]()
         for number, (name, kind) in enumerate(types.items()):
             is_short, cell = re.fullmatch(_SHORT, kind), f"c{number}"
-            is_cast = is_short or self.kind(kind) == "text"
+            is_cast = is_short or self.get_type_family(kind) == "text"
             texts.append(
-                f"{self._text(name, kind) if is_cast else _AS_JSON.format(self.quote(name))} as {cell}"
+                f"{self._build_string_cast(name, kind) if is_cast else _AS_JSON.format(self.quote_identifier(name))}"
+                f" as {cell}"
             )
             cell = cell if is_short else f"concat(octet_length({cell}), ':', {cell})"
             cells.append(f"coalesce({cell}, '-')")
         named, joined = ", ".join(texts), ", ',', ".join(cells)
         hashes = f"select sha2(concat({joined}), 256) as h from (select {named} from {rows} comity_rows)"
-        spread = f"select /*+ repartition({self._tasks(rows)}g) */ left(h, 3) as g, h from ({hashes})"
+        spread = f"select /*+ repartition({self._build_task_count_hint(rows)}g) */ left(h, 3) as g, h from ({hashes})"
         groups = self.run(
             "select sha2(concat_ws('', sort_array(collect_list(entry))), 256), sum(n) from"
             f" (select g, concat(h, count(*), ',') as entry, count(*) as n from ({spread}) group by h, g) group by g"
         )
         return [(digest, int(count)) for digest, count in groups]
 
-    def _tasks(self, rows: str) -> str:
+    def _build_task_count_hint(self, rows: str) -> str:
         """The number of tasks for the groups of a digest, with a comma. It is empty if Spark may choose."""
         ((plan,),) = self.run(f"explain cost select * from {rows} comity_rows")
         # A count is worth no job if the size is small, or unknown.
         if not re.search(r"sizeInBytes=[\d.]+ [MGT]iB", plan):
             return ""
-        needed = self.count(rows) // TASK_ROWS
+        needed = self.count_rows(rows) // TASK_ROWS
         return f"{min(max(needed, _TASKS_MIN), _GROUPS)}, " if needed >= _TASKS_WORTH else ""
 
-    def loaded(self, rows: str) -> object:
-        return self.frame(rows).toPandas()
+    def load_rows(self, rows: str) -> object:
+        return self.to_dataframe(rows).toPandas()
 
     def find_table(self, name: TableName) -> TableName | None:
-        catalog, table = self.connection.catalog, super().named(name)
+        catalog, table = self.connection.catalog, super().quote_table_name(name)
         if not catalog.tableExists(table):
             return None
         # The session may still know the files that another process has replaced.
@@ -296,20 +317,20 @@ class SparkEngine(Engine):
         entry = catalog.getTable(table)
         return (entry.name,) if entry.isTemporary else (entry.catalog, *entry.namespace, entry.name)
 
-    def beside(self, name: TableName) -> list[str]:
-        listed = self.run(f"show tables in {super().named(name[:-1])}") if name[:-1] else []
+    def list_sibling_tables(self, name: TableName) -> list[str]:
+        listed = self.run(f"show tables in {super().quote_table_name(name[:-1])}") if name[:-1] else []
         return [table for _, table, is_temporary in listed if not is_temporary]
 
-    def _about(self, table: str) -> dict[str, str]:
+    def _read_table_metadata(self, table: str) -> dict[str, str]:
         """The catalogue's entry for a table, without its columns."""
         lines = [(key, value) for key, value, _ in self.run(f"describe table extended {table}")]
         return dict(
             lines[next((n for n, (key, _) in enumerate(lines) if key[:1] in ("", "#")), len(lines)) :]
         )
 
-    def obstacle(self, name: TableName) -> str:
+    def find_replace_blocker(self, name: TableName) -> str:
         about, cure = (
-            self._about(self.named(name)),
+            self._read_table_metadata(self.quote_table_name(name)),
             "Use a Delta or Iceberg table, or let Comity create the table",
         )
         if about.get("Type", "VIEW") == "VIEW" and "Provider" not in about:
@@ -325,35 +346,42 @@ class SparkEngine(Engine):
                 return f"{why}, so Spark cannot replace its files atomically. {cure}"
         return ""
 
-    def required(self, name: TableName) -> set[str]:
-        return {field.name for field in self.connection.table(self.named(name)).schema if not field.nullable}
+    def get_not_null_columns(self, name: TableName) -> set[str]:
+        return {
+            field.name
+            for field in self.connection.table(self.quote_table_name(name)).schema
+            if not field.nullable
+        }
 
-    def dataset(self, name: TableName) -> DatasetLocation | None:
+    def get_dataset(self, name: TableName) -> DatasetLocation | None:
         # The address of a warehouse may hold a password.
         folder = re.sub(r"^\w+:(//)?(.*@)?", "", self.connection.conf.get("spark.sql.warehouse.dir", ""))
-        return table_dataset(f"spark://{folder}", *name)
+        return build_table_dataset_name(f"spark://{folder}", *name)
 
-    def create(self, name: TableName, query: str) -> None:
-        catalog, table = self.connection.catalog, self.named(name)
+    def create_table(self, name: TableName, query: str) -> None:
+        catalog, table = self.connection.catalog, self.quote_table_name(name)
         name = (catalog.currentCatalog(), catalog.currentDatabase(), *name)[: 3 - len(name)] + name
-        if not catalog.databaseExists(self.named(name[:-1])):
-            self.run(f"create schema if not exists {self.named(name[:-1])}")
+        if not catalog.databaseExists(self.quote_table_name(name[:-1])):
+            self.run(f"create schema if not exists {self.quote_table_name(name[:-1])}")
         provider = self.connection.conf.get("spark.sql.sources.default")
-        if provider.lower() in _LAKES or self.folded(name[0]) != "spark_catalog":
-            rows = self.temporary(query)
-            self._pending[self._lower(name)] = (
+        if provider.lower() in _LAKES or self.fold_case(name[0]) != "spark_catalog":
+            rows = self.create_temp_table(query)
+            self._pending[self._lowercase_name(name)] = (
                 rows,
                 lambda: self.run(f"create table {table} as select * from {rows}"),
             )
             return
-        listed = ", ".join(f"{self.quote(col)} {kind}" for col, kind in self.columns(f"({query})").items())
-        staging, confirm = self._acquire_staging(name, f"({listed}) using {provider}")
+        listed = ", ".join(
+            f"{self.quote_identifier(col)} {kind}"
+            for col, kind in self.get_column_types(f"({query})").items()
+        )
+        staging, confirm = self._acquire_staging_table(name, f"({listed}) using {provider}")
         self.run(f"insert into {staging} {query}")
 
         def commit() -> None:
             confirm()
             try:
-                self.run(f"alter table {staging} rename to {self.named(name[1:])}")
+                self.run(f"alter table {staging} rename to {self.quote_table_name(name[1:])}")
             except Exception as exc:
                 if "rename is not supported" not in str(exc):
                     raise
@@ -362,88 +390,98 @@ class SparkEngine(Engine):
                     f" atomically. Create it first by running: create table {table} ({listed}) using"
                     f" {provider}"
                 ) from None
-            _ignoring_errors(
+            _call_ignoring_errors(
                 self.run,
                 f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",
             )
 
-        self._pending[self._lower(name)] = staging, commit
+        self._pending[self._lowercase_name(name)] = staging, commit
 
-    def replace(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
+    def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         del columns
-        table = self.named(name)
-        listed = ", ".join(map(self.quote, types := self.columns(table)))
-        if self._about(table)["Provider"].lower() in _LAKES:
+        table = self.quote_table_name(name)
+        listed = ", ".join(map(self.quote_identifier, types := self.get_column_types(table)))
+        if self._read_table_metadata(table)["Provider"].lower() in _LAKES:
             cast = ", ".join(
-                f"cast({self.quote(n)} as {kind}) as {self.quote(n)}" for n, kind in types.items()
+                f"cast({self.quote_identifier(n)} as {kind}) as {self.quote_identifier(n)}"
+                for n, kind in types.items()
             )
-            rows = self.temporary(f"select {cast} from {staged} comity_rows")
+            rows = self.create_temp_table(f"select {cast} from {staged} comity_rows")
             replaced = importlib.import_module("pyspark.sql.functions").expr(where or "true")
-            self._pending[self._lower(name)] = (
+            self._pending[self._lowercase_name(name)] = (
                 rows,
-                lambda: self.frame(rows).writeTo(table).overwrite(replaced),
+                lambda: self.to_dataframe(rows).writeTo(table).overwrite(replaced),
             )
             return
-        staging, confirm = self._acquire_staging(name, f"like {table}", moves=True)
+        staging, confirm = self._acquire_staging_table(name, f"like {table}", moves=True)
         self.run(f"refresh table {table}")
         others = f" union all select {listed} from {table} where ({where}) is not true" if where else ""
         self.run(f"insert into {staging} select {listed} from {staged} comity_rows{others}")
 
         def commit() -> None:
             confirm()
-            old, new = (self.literal(self._about(holder)["Location"]) for holder in (table, staging))
+            old, new = (
+                self.quote_literal(self._read_table_metadata(holder)["Location"])
+                for holder in (table, staging)
+            )
             self.run(f"alter table {staging} set tblproperties ('comity.old' = {old})")
             self.run(f"alter table {table} set location {new}")
 
-        self._pending[self._lower(name)] = staging, commit
+        self._pending[self._lowercase_name(name)] = staging, commit
 
-    def _acquire_staging(
+    def _acquire_staging_table(
         self, name: TableName, form: str, *, moves: bool = False
     ) -> tuple[str, Callable[[], None]]:
         """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
-        hashed, writer = hashlib.sha256(self.folded(name[-1]).encode()).hexdigest()[:16], new_name()
-        staging = self.named((*name[:-1], f"comity_staging_{hashed}"))
+        hashed, writer = (
+            hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16],
+            generate_temp_name(),
+        )
+        staging = self.quote_table_name((*name[:-1], f"comity_staging_{hashed}"))
         seen, since = dict[str, str](), time.monotonic()
         while True:
-            if now := self._properties(staging):
+            if now := self._read_table_properties(staging):
                 if now != seen:
                     seen, since = now, time.monotonic()
                 elif time.monotonic() - since > LEASE_SECONDS:
-                    self._drop_staging(name, staging, now.get("comity.writer"))
+                    self._drop_staging_table(name, staging, now.get("comity.writer"))
                 time.sleep(LEASE_SECONDS / 60)
                 continue
             try:
                 self.run(f"create table {staging} {form} tblproperties ('comity.writer' = '{writer}')")
                 break
             except Exception:
-                if not self._properties(staging):
+                if not self._read_table_properties(staging):
                     raise
-        self._release_at_end(self._drop_staging, name, staging, writer)
+        self._register_cleanup(self._drop_staging_table, name, staging, writer)
         if moves:
-            folder = f"{self._about(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
-            self.run(f"alter table {staging} set location {self.literal(folder)}")
+            folder = (
+                f"{self._read_table_metadata(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
+            )
+            self.run(f"alter table {staging} set location {self.quote_literal(folder)}")
         ended = threading.Event()
 
-        def give_signs() -> None:
+        def send_heartbeats() -> None:
             while not ended.wait(LEASE_SECONDS / 6):
-                _ignoring_errors(
-                    self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')"
+                _call_ignoring_errors(
+                    self.run,
+                    f"alter table {staging} set tblproperties ('comity.sign' = '{generate_temp_name()}')",
                 )
 
-        def confirm() -> None:
+        def confirm_ownership() -> None:
             ended.set()
             signs.join()
-            if self._properties(staging).get("comity.writer") != writer:
+            if self._read_table_properties(staging).get("comity.writer") != writer:
                 raise EngineUnavailableError(
                     "Another run took over the write to this table. Materialize the asset again."
                 )
 
-        (signs := threading.Thread(target=give_signs, daemon=True)).start()
-        self._release_at_end(signs.join)
-        self._release_at_end(ended.set)
-        return staging, confirm
+        (signs := threading.Thread(target=send_heartbeats, daemon=True)).start()
+        self._register_cleanup(signs.join)
+        self._register_cleanup(ended.set)
+        return staging, confirm_ownership
 
-    def _properties(self, table: str) -> dict[str, str]:
+    def _read_table_properties(self, table: str) -> dict[str, str]:
         """The properties of a table; none if it does not exist."""
         exists = self.connection.catalog.tableExists
         try:
@@ -454,17 +492,24 @@ class SparkEngine(Engine):
                 raise
             return {}
 
-    def _drop_staging(self, name: TableName, staging: str, writer: str | None) -> None:
+    def _drop_staging_table(self, name: TableName, staging: str, writer: str | None) -> None:
         """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
-        if not (properties := self._properties(staging)) or properties.get("comity.writer") != writer:
+        if (
+            not (properties := self._read_table_properties(staging))
+            or properties.get("comity.writer") != writer
+        ):
             return
-        both = (staging, super().named(name)) if "comity.old" in properties and self.find_table(name) else ()
-        if len({self._about(table)["Location"] for table in both}) == 1:
-            self.run(f"alter table {staging} set location {self.literal(properties['comity.old'])}")
+        both = (
+            (staging, super().quote_table_name(name))
+            if "comity.old" in properties and self.find_table(name)
+            else ()
+        )
+        if len({self._read_table_metadata(table)["Location"] for table in both}) == 1:
+            self.run(f"alter table {staging} set location {self.quote_literal(properties['comity.old'])}")
         self.run(f"drop table if exists {staging}")
 
 
-def _parsed(texts: Any, kind: Any) -> Any:
+def _parse_strings(texts: Any, kind: Any) -> Any:
     """The values behind the texts of `Spark._text`."""
     from comity.steps.tables.arrow import pa
 
@@ -472,12 +517,12 @@ def _parsed(texts: Any, kind: Any) -> Any:
     return (values.cast(pa.int64()) if getattr(kind, "tz", None) else values).cast(kind)
 
 
-def _ignoring_errors(function: Callable[..., object], *arguments: object) -> None:
+def _call_ignoring_errors(function: Callable[..., object], *arguments: object) -> None:
     with suppress(Exception):
         function(*arguments)
 
 
-def free(frame: Any) -> None:
+def free_checkpoint(frame: Any) -> None:
     """Free the checkpoint that a frame reads. Spark Connect frees it with its last reference."""
     with suppress(Exception):
         frame._jdf.queryExecution().analyzed().collectLeaves().head().rdd().unpersist(False)  # noqa: SLF001
@@ -489,14 +534,14 @@ def _drop_view(session: Any, view: str) -> None:
 
 
 @contextmanager
-def _executor_errors() -> Generator[None]:
+def _translate_executor_errors() -> Generator[None]:
     """Raise the `UnwritableError` of a function as itself, and explain a package that executors lack."""
     try:
         yield
     except Exception as exc:
         if match := re.search(r"comity_cause_([0-9a-f]+)", str(exc)):
             code, message, parameters = json.loads(bytes.fromhex(match[1]))
-            raise unwritable(code, message, **parameters) from None
+            raise build_unwritable_error(code, message, **parameters) from None
         if match := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
             raise EngineFailedError(
                 f"The {match[1]} package is not installed on the Spark executors. Install pandas, pyarrow,"

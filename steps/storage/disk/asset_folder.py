@@ -45,46 +45,51 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     are_aliases,
-    checked_part,
+    encode_partition_path,
+    get_short_name,
     has_exact_name,
-    has_letters,
-    named_after,
-    partition_parts,
-    short_name,
+    is_case_sensitive_name,
+    list_numbered_files,
+    validate_key_segment,
 )
 from comity.steps.storage.disk.file_system import (
     GROUP,
     PRIVATE,
     SHARED,
     PermissionModes,
-    copy_rights,
+    copy_permissions,
     flush_folder,
-    replace,
+    inherit_folder_group,
+    replace_file,
     set_mode,
-    take_group,
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
     ContentWriter,
     InMemoryFile,
     LargeFile,
-    copy_of,
-    opened_large,
-    under_salt,
+    apply_salt,
+    create_copy_writer,
+    open_if_large,
 )
 from comity.steps.storage.disk.locks import (
     LOCK_ENDING,
     WriterLock,
     delete_staged,
-    folder_lock,
-    is_left,
-    lock_of,
-    part_of,
-    salt_of,
+    get_lock_path,
+    get_partial_path,
+    get_salt_path,
+    is_lock_abandoned,
+    lock_folder,
 )
-from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
-from comity.steps.storage.generations import Generation, actuation_in, generation_of, number_after
-from comity.steps.storage.interfaces import FileError, disk_errors, words_of
+from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, open_if_sealed
+from comity.steps.storage.generations import (
+    Generation,
+    compute_next_version_number,
+    parse_generation,
+    parse_materialization_record,
+)
+from comity.steps.storage.interfaces import FileError, describe_asset_partition, translate_disk_errors
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -139,15 +144,15 @@ class AssetFolder:
         return SHARED if self.shared else own
 
     @property
-    def _least_rights(self) -> int:
+    def _minimum_mode(self) -> int:
         """Rights that each file gets, whatever the one before had."""
         return GROUP.file if self.group else 0
 
-    def apart(self, way: str) -> AssetFolder:
+    def get_isolated_folder(self, way: str) -> AssetFolder:
         """The directory below this one for results of another way. It keeps no earlier versions."""
         return AssetFolder(self.root / APART_FOLDER / way, shared=False)
 
-    def path(self, asset: Sequence[str], partition: str, ending: str) -> Path:
+    def resolve_path(self, asset: Sequence[str], partition: str, ending: str) -> Path:
         """The file of one partition of an asset.
 
         On a case-insensitive disk, a new partition gets an escaped name if its plain name has capitals or is taken.
@@ -157,7 +162,7 @@ class AssetFolder:
             ConfigError: the names do not make a file below the root.
         """
         plain = self._build_path(asset, partition, ending, escape_case=False)
-        if self.shared or not has_letters(partition):
+        if self.shared or not is_case_sensitive_name(partition):
             return plain
         escaped = self._build_path(asset, partition, ending, escape_case=True)
         folder = self.root.joinpath(*asset)
@@ -166,7 +171,7 @@ class AssetFolder:
         ignores_case = os.path.lexists(folder / NEXT_FOLDER.upper())
         if not ignores_case:
             return plain
-        with disk_errors(f"Cannot read {folder}"):
+        with translate_disk_errors(f"Cannot read {folder}"):
             is_usable = (
                 has_exact_name(plain, folder) if os.path.lexists(plain) else partition == partition.lower()
             )
@@ -174,16 +179,16 @@ class AssetFolder:
 
     def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
         """Create the staging folder before a write, because `path` uses it to detect a case-insensitive disk."""
-        if has_letters(partition):
-            folder = self.root.joinpath(*map(checked_part, asset))
-            with disk_errors(f"Cannot write to {folder}"):
-                self._make_folder(folder / NEXT_FOLDER)
+        if is_case_sensitive_name(partition):
+            folder = self.root.joinpath(*map(validate_key_segment, asset))
+            with translate_disk_errors(f"Cannot write to {folder}"):
+                self._create_folder(folder / NEXT_FOLDER)
 
     def _build_path(self, asset: Sequence[str], partition: str, ending: str, *, escape_case: bool) -> Path:
-        parts = [checked_part(part) for part in asset]
+        parts = [validate_key_segment(part) for part in asset]
         longest = NAME_BYTES_MAX - len(f".{ending}{SIDECAR_ENDING}")
         if partition:
-            parts += partition_parts(partition, longest, escape_case=escape_case)
+            parts += encode_partition_path(partition, longest, escape_case=escape_case)
         for part, most in ((parts[-1], longest), *((folder, NAME_BYTES_MAX) for folder in parts[:-1])):
             if len(part.encode()) > most:
                 raise ConfigError(f"{part[:80]!r}... is too long for a file name. The limit is {most} bytes.")
@@ -196,8 +201,8 @@ class AssetFolder:
             through: the path that is written first; by default it has a random name.
         """
         beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
-        with disk_errors(f"Cannot write {path}"):
-            self._make_folder(path.parent)
+        with translate_disk_errors(f"Cannot write {path}"):
+            self._create_folder(path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             handle = os.open(beside, flags, self._modes.file)
             try:
@@ -210,137 +215,137 @@ class AssetFolder:
                     os.fsync(file.fileno())
                 if self.group:
                     set_mode(beside, GROUP.file)
-                copy_rights(beside, path, self._least_rights)
-                replace(beside, path)
+                copy_permissions(beside, path, self._minimum_mode)
+                replace_file(beside, path)
             except BaseException:
                 beside.unlink(missing_ok=True)
                 raise
             flush_folder(path.parent)
 
-    def write_beside(self, path: Path, data: bytes | Path) -> Path:
+    def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:
         """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged."""
-        beside = _new_staged_path(path)
+        beside = _generate_staged_path(path)
         if isinstance(data, bytes):
             self.write(beside, data)
         else:
-            self._link(data, beside)
+            self._link_or_copy(data, beside)
         return beside
 
-    def _make_folder(self, folder: Path) -> None:
+    def _create_folder(self, folder: Path) -> None:
         if folder.is_dir():
             return
         if folder != self.root:
-            self._make_folder(folder.parent)
+            self._create_folder(folder.parent)
         folder.mkdir(self._modes.folder, parents=True, exist_ok=True)
         if self.group:
             # The umask may have taken the group's rights.
             set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP.folder)
 
-    def _link(self, source: Path, target: Path) -> None:
+    def _link_or_copy(self, source: Path, target: Path) -> None:
         """Link a file to a second path. It is copied if the file system has no links, or no more of them."""
-        with disk_errors(f"Cannot write {target}"):
-            self._make_folder(target.parent)
+        with translate_disk_errors(f"Cannot write {target}"):
+            self._create_folder(target.parent)
             target.unlink(missing_ok=True)
             try:
                 os.link(source, target)
             except OSError:
                 # Each file system says so with another error. If the disk refuses, the copy fails as well.
-                self.write(target, copy_of(OpenFile(source)))
-                copy_rights(target, source)
+                self.write(target, create_copy_writer(OpenFile(source)))
+                copy_permissions(target, source)
 
     def stage(self, path: Path, data: bytes | ContentWriter, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
-        beside = _new_staged_path(path)
-        with disk_errors(f"Cannot write {path}"):
-            self._make_folder(beside.parent)
-            lock = WriterLock(lock_of(beside))
+        beside = _generate_staged_path(path)
+        with translate_disk_errors(f"Cannot write {path}"):
+            self._create_folder(beside.parent)
+            lock = WriterLock(get_lock_path(beside))
         try:
             if salt:
-                self.write(salt_of(beside), salt, through=part_of(beside))
-            self.write(beside, data, through=part_of(beside))
+                self.write(get_salt_path(beside), salt, through=get_partial_path(beside))
+            self.write(beside, data, through=get_partial_path(beside))
         except BaseException:
-            salt_of(beside).unlink(missing_ok=True)
+            get_salt_path(beside).unlink(missing_ok=True)
             lock.release()
             raise
         return beside, lock
 
-    def finish(self, path: Path) -> bool:
+    def commit_pending(self, path: Path) -> bool:
         """Put recorded versions in place: pairs of staged bytes and sidecar, the oldest first.
 
         Returns whether there were any.
         """
-        _delete_leftovers(path)
-        if not unfinished(path, sidecars=True):
+        _delete_abandoned_files(path)
+        if not list_staged_files(path, sidecars=True):
             return False
-        with _alone_at(path):
-            return self._finish(path)
+        with _lock_parent_folder(path):
+            return self._commit_pending_locked(path)
 
-    def promote(self, path: Path, beside: Path, sidecar: bytes) -> bool:
+    def commit_version(self, path: Path, beside: Path, sidecar: bytes) -> bool:
         """Put staged bytes in place, with the sidecar that proves their lineage.
 
         If a later version is already in place, this version joins the versions that are kept. Another process may have
         done all of this already. Returns whether the version, or a later one, is there.
         """
-        with _alone_at(path):
+        with _lock_parent_folder(path):
             if not beside.exists():
                 return self._has_version(path, sidecar)
-            self.write(sidecar_of(beside), sidecar)
-            self._finish(path)
+            self.write(get_sidecar_path(beside), sidecar)
+            self._commit_pending_locked(path)
             if not self.versions:
-                self._delete_oldest(path, is_writer=True)
+                self._delete_oldest_versions(path, is_writer=True)
             return True
 
-    def promote_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
+    def commit_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
         """Put a recorded version in place as a copy.
 
         The staged file with the same bytes stays for its writer, which may still be running.
         """
-        with _alone_at(path):
-            generation = generation_of(sidecar)
-            if generation is None or generation != _generation_at(path) or not _has_same_bytes(path, file):
-                self.write(sidecar_of(self.write_beside(path, file.kept)), sidecar)
-                self._finish(path)
+        with _lock_parent_folder(path):
+            generation = parse_generation(sidecar)
+            if generation is None or generation != _read_generation(path) or not _has_same_bytes(path, file):
+                self.write(get_sidecar_path(self.stage_without_lock(path, file.version_source)), sidecar)
+                self._commit_pending_locked(path)
 
-    def put_back(self, path: Path, digest: str) -> bool:
+    def restore_version(self, path: Path, digest: str) -> bool:
         """Put a kept version with a digest (hex) and its sidecar back in place. Returns whether it is kept.
 
         The versions after it are rolled back. They are kept as well, but do not count among the others.
         """
-        if not kept_versions(path):
+        if not list_earlier_versions(path):
             return False
-        with _alone_at(path):
-            known = sorted(kept_versions(path), reverse=True)
+        with _lock_parent_folder(path):
+            known = sorted(list_earlier_versions(path), reverse=True)
             # Several versions can have the same bytes: prefer one that was not rolled back.
             for version in sorted(known, key=is_rolled_back):
-                file, sidecar = _read_or_none(version), _sidecar_at(version)
+                file, sidecar = _read_or_none(version), _read_sidecar_or_none(version)
                 if file is None or sidecar is None or file.digest != digest:
                     continue
-                self._keep_current(path)
-                for other in kept_versions(path):
+                self._archive_current_version(path)
+                for other in list_earlier_versions(path):
                     if other.name > version.name:
-                        _rollback_mark(other).touch(PRIVATE.file)
-                _rollback_mark(version).unlink(missing_ok=True)
+                        _get_rollback_marker_path(other).touch(PRIVATE.file)
+                _get_rollback_marker_path(version).unlink(missing_ok=True)
                 # Use the same steps as for a new version, so that the next process can finish them after a crash.
-                beside = self.write_beside(path, file.kept)
-                self.write(sidecar_of(beside), sidecar)
-                self._move(path, beside)
-                self._delete_oldest(path)
+                beside = self.stage_without_lock(path, file.version_source)
+                self.write(get_sidecar_path(beside), sidecar)
+                self._move_into_place(path, beside)
+                self._delete_oldest_versions(path)
                 return True
         return False
 
-    def keep_result(self, path: Path, digest: str) -> None:
+    def retain_for_approval(self, path: Path, digest: str) -> None:
         """Keep the version of a file with a digest (hex) in `results_folder`, if the version is still there."""
-        kept = results_folder(path) / digest
-        with _alone_at(path):
-            newest, there = sealed_at(path), sealed_at(kept)
+        kept = get_results_folder(path) / digest
+        with _lock_parent_folder(path):
+            newest, there = open_if_sealed(path), open_if_sealed(kept)
             if newest and newest.digest == digest and (there is None or there.heading != newest.heading):
                 kept.unlink(missing_ok=True)
-            if not kept.exists() and (version := version_with(path, digest)) is not None:
-                self.keep_salt(kept, version.salt, like=version.path)
-                self._link(version.path, kept)
+            if not kept.exists() and (version := find_version_by_digest(path, digest)) is not None:
+                self.save_salt(kept, version.salt, like=version.path)
+                self._link_or_copy(version.path, kept)
                 flush_folder(kept.parent)
 
-    def keep_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
+    def save_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
         """Put the salt of a version beside its file, or remove it from there if `salt` is empty.
 
         Args:
@@ -349,107 +354,108 @@ class AssetFolder:
         Raises:
             FileError, OSError: the disk refuses.
         """
-        from comity.protocol.exchange.sidecar import salt_in, with_salt
+        from comity.protocol.exchange.sidecar import read_sidecar_salt, replace_sidecar_salt
 
-        if (sidecar := _sidecar_at(path)) is not None:
-            if salt_in(sidecar) != salt:
-                self.write(sidecar_of(path), with_salt(sidecar, salt))
+        if (sidecar := _read_sidecar_or_none(path)) is not None:
+            if read_sidecar_salt(sidecar) != salt:
+                self.write(get_sidecar_path(path), replace_sidecar_salt(sidecar, salt))
         elif salt:
-            self.write(salt_of(path), salt)
-            copy_rights(salt_of(path), like or path, self._least_rights)
+            self.write(get_salt_path(path), salt)
+            copy_permissions(get_salt_path(path), like or path, self._minimum_mode)
         if not salt:
-            salt_of(path).unlink(missing_ok=True)
+            get_salt_path(path).unlink(missing_ok=True)
 
-    def _finish(self, path: Path) -> bool:
+    def _commit_pending_locked(self, path: Path) -> bool:
         moved = False
         pairs = [
-            file.with_name(file.name.removesuffix(SIDECAR_ENDING)) for file in unfinished(path, sidecars=True)
+            file.with_name(file.name.removesuffix(SIDECAR_ENDING))
+            for file in list_staged_files(path, sidecars=True)
         ]
         # First finish interrupted moves: the new bytes are in place, but with the sidecar of the version before.
         for beside in sorted(pairs, key=Path.exists):
             if beside.exists():
-                staged = _generation_at(beside)
-                current = _generation_at(path)
-                if staged is not None and current is not None and current.follows(staged):
-                    self._keep_as_earlier(path, beside, staged.number)
+                staged = _read_generation(beside)
+                current = _read_generation(path)
+                if staged is not None and current is not None and current.is_later_than(staged):
+                    self._archive_superseded_version(path, beside, staged.number)
                     continue
                 if staged is None or current != staged:
                     # Otherwise the same version is in place, and somebody may have changed its bytes since.
-                    self._keep_current(path)
-            self._move(path, beside)
+                    self._archive_current_version(path)
+            self._move_into_place(path, beside)
             moved = True
-        self._delete_oldest(path)
+        self._delete_oldest_versions(path)
         return moved
 
-    def _move(self, path: Path, beside: Path) -> None:
-        pair = ((beside, path), (sidecar_of(beside), sidecar_of(path)))
+    def _move_into_place(self, path: Path, beside: Path) -> None:
+        pair = ((beside, path), (get_sidecar_path(beside), get_sidecar_path(path)))
         if not path.exists():
             # Only the sidecar was written with the rights of a new file.
-            take_group(sidecar_of(beside), path.parent)
-            copy_rights(beside, sidecar_of(beside))
+            inherit_folder_group(get_sidecar_path(beside), path.parent)
+            copy_permissions(beside, get_sidecar_path(beside))
         for source, target in pair:
-            copy_rights(source, path, self._least_rights)
+            copy_permissions(source, path, self._minimum_mode)
             with contextlib.suppress(FileNotFoundError):
-                replace(source, target)
+                replace_file(source, target)
         delete_staged(beside)
         flush_folder(path.parent)
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
         """Whether a version is in place or kept, or a later version is in place."""
-        current = _generation_at(path)
-        if current is not None and current.follows(generation_of(sidecar)):
+        current = _read_generation(path)
+        if current is not None and current.is_later_than(parse_generation(sidecar)):
             return True
-        return any(_sidecar_at(file) == sidecar for file in (path, *kept_versions(path)))
+        return any(_read_sidecar_or_none(file) == sidecar for file in (path, *list_earlier_versions(path)))
 
-    def _keep_current(self, path: Path) -> None:
+    def _archive_current_version(self, path: Path) -> None:
         """Keep the current version as a pair of links before it is replaced."""
-        sidecar = sidecar_of(path)
+        sidecar = get_sidecar_path(path)
         if not (self.versions and path.is_file() and sidecar.is_file()):
             # No versions are kept, or the file has no sidecar and so is not a version.
             return
-        known = kept_versions(path)
+        known = list_earlier_versions(path)
         standing = [version for version in known if not is_rolled_back(version)]
         if any(_has_same_sidecar(path, version) for version in (*known[-1:], *standing[-1:])):
             # It is kept already: it was put back, or a process ended between keeping it and replacing it.
             return
         last = int(known[-1].name.rpartition(".")[2], 16) if known else 0
-        kept = self._kept_path(path, number_after(last, _generation_at(path)))
+        kept = self._prepare_archive_path(path, compute_next_version_number(last, _read_generation(path)))
         # In this order, so that every kept file has its sidecar.
-        self._link(sidecar, sidecar_of(kept))
-        self._link(path, kept)
+        self._link_or_copy(sidecar, get_sidecar_path(kept))
+        self._link_or_copy(path, kept)
 
-    def _keep_as_earlier(self, path: Path, beside: Path, number: int) -> None:
+    def _archive_superseded_version(self, path: Path, beside: Path, number: int) -> None:
         """Keep a version that arrives when a later version is already in place."""
-        kept = self._kept_path(path, number)
+        kept = self._prepare_archive_path(path, number)
         if self.versions and not kept.exists():
-            replace(sidecar_of(beside), sidecar_of(kept))
-            replace(beside, kept)
+            replace_file(get_sidecar_path(beside), get_sidecar_path(kept))
+            replace_file(beside, kept)
         else:
-            sidecar_of(beside).unlink(missing_ok=True)
+            get_sidecar_path(beside).unlink(missing_ok=True)
             beside.unlink(missing_ok=True)
-        salt_of(beside).unlink(missing_ok=True)
+        get_salt_path(beside).unlink(missing_ok=True)
 
-    def _kept_path(self, path: Path, number: int) -> Path:
+    def _prepare_archive_path(self, path: Path, number: int) -> Path:
         folder = path.parent / VERSIONS_FOLDER
         folder.mkdir(self._modes.folder, exist_ok=True)
-        return folder / f"{short_name(path)}.{number:0{NUMBER_DIGITS}x}"
+        return folder / f"{get_short_name(path)}.{number:0{NUMBER_DIGITS}x}"
 
-    def _delete_oldest(self, path: Path, *, is_writer: bool = False) -> None:
+    def _delete_oldest_versions(self, path: Path, *, is_writer: bool = False) -> None:
         """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others.
 
         Only the writer knows that none are to be kept. Readers have the number 0, too.
         """
         if not self.versions and not is_writer:
             return
-        known = kept_versions(path)
+        known = list_earlier_versions(path)
         for rolled_back in (False, True):
             some = [version for version in known if is_rolled_back(version) is rolled_back]
             for old in some[: max(0, len(some) - self.versions)]:
-                for file in (old, sidecar_of(old), _rollback_mark(old)):
+                for file in (old, get_sidecar_path(old), _get_rollback_marker_path(old)):
                     file.unlink(missing_ok=True)
 
 
-def sidecar_of(path: Path) -> Path:
+def get_sidecar_path(path: Path) -> Path:
     return path.with_name(path.name + SIDECAR_ENDING)
 
 
@@ -458,111 +464,111 @@ def require_no_alias(path: Path, asset: str, partition: str) -> None:
 
     `asset` is the asset's path, without its member.
     """
-    stored = actuation_beside(path)
+    stored = read_materialization_record(path)
     if stored is None:
         return
-    other = words_of(AssetName.of_id(stored.asset).written_path, stored.partition)
-    if are_aliases(other, own := words_of(asset, partition)):
+    other = describe_asset_partition(AssetName.from_id(stored.asset).unescaped_path, stored.partition)
+    if are_aliases(other, own := describe_asset_partition(asset, partition)):
         raise FileError(
             f"Writing {own} would overwrite {other} at {path}, because this file system ignores case or"
             " Unicode normalization. Rename one of them, or use a case-sensitive file system. If the old"
-            f" data is obsolete, delete that file and {sidecar_of(path).name}."
+            f" data is obsolete, delete that file and {get_sidecar_path(path).name}."
         )
 
 
-def files_below(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
+def iter_files(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
     """The files below a folder, but not in folders with some names. Raises: FileError: a folder cannot be listed."""
 
-    def refuse(exc: OSError) -> None:
+    def raise_listing_error(exc: OSError) -> None:
         raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
 
-    for folder, folders, names in os.walk(root, onerror=refuse):
+    for folder, folders, names in os.walk(root, onerror=raise_listing_error):
         folders[:] = sorted(name for name in folders if name not in left_out)
         yield from (Path(folder, name) for name in sorted(names))
 
 
-def beside_sidecars(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
+def iter_files_with_sidecars(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
     """The paths below a folder that have a sidecar, as `files_below` finds them."""
-    sidecars = (file for file in files_below(root, left_out) if file.name.endswith(SIDECAR_ENDING))
+    sidecars = (file for file in iter_files(root, left_out) if file.name.endswith(SIDECAR_ENDING))
     return (file.with_name(file.name.removesuffix(SIDECAR_ENDING)) for file in sidecars)
 
 
-def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:
+def list_staged_files(path: Path, *, sidecars: bool = False) -> list[Path]:
     """The staged files that are to replace a file, the oldest first; with `sidecars`, their sidecars instead.
 
     Raises:
         FileError: the folder cannot be read.
     """
-    return _staged(path, SIDECAR_ENDING if sidecars else "")
+    return _list_staged_by_suffix(path, SIDECAR_ENDING if sidecars else "")
 
 
-def _new_staged_path(path: Path) -> Path:
-    return path.parent / NEXT_FOLDER / f"{short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
+def _generate_staged_path(path: Path) -> Path:
+    return path.parent / NEXT_FOLDER / f"{get_short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
 
 
-def _delete_leftovers(path: Path) -> None:
+def _delete_abandoned_files(path: Path) -> None:
     """Delete what writers left that ended before their bytes were complete, or after the bytes were in place."""
-    for lock in _staged(path, LOCK_ENDING):
+    for lock in _list_staged_by_suffix(path, LOCK_ENDING):
         beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
         with contextlib.suppress(OSError):
-            if not beside.exists() and writer_has_ended(beside, time.time(), lock):
+            if not beside.exists() and has_writer_exited(beside, time.time(), lock):
                 delete_staged(beside)
 
 
-def writer_has_ended(beside: Path, now: float, dated: Path | None = None) -> bool:
+def has_writer_exited(beside: Path, now: float, dated: Path | None = None) -> bool:
     """Whether the writer of a staged file has ended.
 
     If its lock does not tell, it has once `dated`, by default the staged file, is older than `LEFT_OVER_S`.
     """
-    left = is_left(lock_of(beside))
+    left = is_lock_abandoned(get_lock_path(beside))
     with contextlib.suppress(OSError):
         return (dated or beside).stat().st_mtime < now - LEFT_OVER_S if left is None else left
     return False
 
 
-def _staged(path: Path, ending: str) -> list[Path]:
+def _list_staged_by_suffix(path: Path, ending: str) -> list[Path]:
     dated: list[tuple[int, Path]] = []
-    with disk_errors(f"Cannot read {path.parent}"):
-        for file in named_after(path, NEXT_FOLDER, ending):
+    with translate_disk_errors(f"Cannot read {path.parent}"):
+        for file in list_numbered_files(path, NEXT_FOLDER, ending):
             with contextlib.suppress(FileNotFoundError):
                 dated.append((file.lstat().st_mtime_ns, file))
     return [beside for _, beside in sorted(dated)]
 
 
 @contextlib.contextmanager
-def _alone_at(path: Path) -> Generator[None]:
+def _lock_parent_folder(path: Path) -> Generator[None]:
     """Lock the folder of a file, so that no other process moves versions in it."""
-    with disk_errors(f"Cannot move {path} into place"), folder_lock(path.parent):
+    with translate_disk_errors(f"Cannot move {path} into place"), lock_folder(path.parent):
         yield
 
 
 def is_rolled_back(version: Path) -> bool:
-    return _rollback_mark(version).exists()
+    return _get_rollback_marker_path(version).exists()
 
 
-def _rollback_mark(version: Path) -> Path:
+def _get_rollback_marker_path(version: Path) -> Path:
     return version.with_name(version.name + _ROLLED_BACK_ENDING)
 
 
-def _generation_at(path: Path) -> Generation | None:
-    return generation_of(_sidecar_at(path) or b"")
+def _read_generation(path: Path) -> Generation | None:
+    return parse_generation(_read_sidecar_or_none(path) or b"")
 
 
 def _has_same_sidecar(path: Path, kept: Path) -> bool:
     """Whether both files have a sidecar, and it is the same."""
-    sidecar = _sidecar_at(path)
-    return sidecar is not None and sidecar == _sidecar_at(kept)
+    sidecar = _read_sidecar_or_none(path)
+    return sidecar is not None and sidecar == _read_sidecar_or_none(kept)
 
 
 def _read_or_none(path: Path) -> VersionFile | None:
     """Read a file. Returns None if it cannot be read, as if it did not exist."""
     try:
-        return read_own(path)
+        return read_own_version(path)
     except FileError:
         return None
 
 
-def _sidecar_at(path: Path) -> bytes | None:
+def _read_sidecar_or_none(path: Path) -> bytes | None:
     """The sidecar of a file; None if there is none, or if something else is in its place.
 
     Raises:
@@ -577,29 +583,31 @@ def _sidecar_at(path: Path) -> bytes | None:
 
 
 def _has_same_bytes(path: Path, file: VersionFile) -> bool:
-    if isinstance(file, InMemoryFile) and sealed_at(path) is None:
-        return holds(path, file.data)
+    if isinstance(file, InMemoryFile) and open_if_sealed(path) is None:
+        return has_exact_content(path, file.data)
     there = _read_or_none(path)
     return there is not None and there.digest == file.digest
 
 
-def kept_versions(path: Path) -> list[Path]:
+def list_earlier_versions(path: Path) -> list[Path]:
     """The versions before a file that are kept, the oldest first."""
-    return named_after(path, VERSIONS_FOLDER)
+    return list_numbered_files(path, VERSIONS_FOLDER)
 
 
-def results_folder(path: Path) -> Path:
+def get_results_folder(path: Path) -> Path:
     """The folder with the versions of a file that wait for an approval, and the last approved one, by digest."""
-    return path.parent / RESULTS_FOLDER / short_name(path)
+    return path.parent / RESULTS_FOLDER / get_short_name(path)
 
 
-def version_with(path: Path, digest: str) -> VersionFile | None:
+def find_version_by_digest(path: Path, digest: str) -> VersionFile | None:
     """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
-    files = map(_read_or_none, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
+    files = map(
+        _read_or_none, (get_results_folder(path) / digest, path, *reversed(list_earlier_versions(path)))
+    )
     return next((file for file in files if file is not None and file.digest == digest), None)
 
 
-def holds(path: Path, data: bytes) -> bool:
+def has_exact_content(path: Path, data: bytes) -> bool:
     """Whether a regular file has exactly these bytes. It is read in parts, and never in memory as a whole.
 
     Raises:
@@ -640,7 +648,7 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | Non
             else exc.strerror
         )
         raise FileError(f"Cannot read {path}: {why}") from exc
-    with disk_errors(f"Cannot read {path}"), os.fdopen(handle, "rb") as file:
+    with translate_disk_errors(f"Cannot read {path}"), os.fdopen(handle, "rb") as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
             raise FileError(f"{path} is not a regular file.")
@@ -652,45 +660,45 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | Non
     return InMemoryFile(path, data, hashlib.sha256(data).hexdigest())
 
 
-def read_whole(path: Path) -> InMemoryFile | SealedFile | None:
+def read_version_into_memory(path: Path) -> InMemoryFile | SealedFile | None:
     """Read a version into memory. A sealed one stays on disk until it is opened. Raises as `read_file`."""
-    if (sealed := sealed_at(path)) is not None:
+    if (sealed := open_if_sealed(path)) is not None:
         return sealed
     file = read_file(path)
-    return file and under_salt(file, salt_beside(path))
+    return file and apply_salt(file, read_salt(path))
 
 
-def salt_beside(path: Path) -> bytes:
+def read_salt(path: Path) -> bytes:
     """The salt of a version in clear; empty if it has none. Raises as `read_file`."""
-    from comity.protocol.exchange.sidecar import salt_in
+    from comity.protocol.exchange.sidecar import read_sidecar_salt
 
-    if (sidecar := _sidecar_at(path)) is not None:
-        return salt_in(sidecar)
-    file = read_file(salt_of(path), CONTENT_SALT_BYTES)
+    if (sidecar := _read_sidecar_or_none(path)) is not None:
+        return read_sidecar_salt(sidecar)
+    file = read_file(get_salt_path(path), CONTENT_SALT_BYTES)
     return file.data if file is not None else b""
 
 
 def read_sidecar(path: Path) -> bytes | None:
     """The sidecar of a file; None if it has none. Raises as `read_file`."""
-    file = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
+    file = read_file(get_sidecar_path(path), SIDECAR_BYTES_MAX)
     return file.data if file is not None else None
 
 
-def actuation_beside(path: Path) -> MaterializationRecord | None:
+def read_materialization_record(path: Path) -> MaterializationRecord | None:
     """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
     try:
-        record = actuation_in(read_sidecar(path) or b"")
+        record = parse_materialization_record(read_sidecar(path) or b"")
     except FileError:
         return None
     return record[1] if record is not None else None
 
 
-def read_own(path: Path) -> VersionFile | None:
+def read_own_version(path: Path) -> VersionFile | None:
     """As `read_whole`, for the organization's own folder: a large file is hashed, and stays on disk."""
-    if (sealed := sealed_at(path)) is not None:
+    if (sealed := open_if_sealed(path)) is not None:
         return sealed
     # If a large file cannot be read, `read_file` says why.
     with contextlib.suppress(OSError):
-        if (opened := opened_large(path)) is not None:
-            return under_salt(LargeFile(path, opened, opened.digest()), salt_beside(path))
-    return read_whole(path)
+        if (opened := open_if_large(path)) is not None:
+            return apply_salt(LargeFile(path, opened, opened.compute_digest()), read_salt(path))
+    return read_version_into_memory(path)

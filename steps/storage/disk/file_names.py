@@ -24,7 +24,7 @@ _PART: Final = 200
 _GOES_ON: Final = "="
 
 
-def checked_part(part: str) -> str:
+def validate_key_segment(part: str) -> str:
     """Check a part of an asset key as the name of a file or folder: it stays inside the root and is not hidden."""
     if not part or part.startswith(".") or any(char in part for char in "/\\") or not part.isprintable():
         raise ConfigError(f"The asset key segment {part!r} cannot be used as a file name.")
@@ -36,7 +36,7 @@ def checked_part(part: str) -> str:
     return part
 
 
-def partition_parts(partition: str, longest: int, *, escape_case: bool = False) -> list[str]:
+def encode_partition_path(partition: str, longest: int, *, escape_case: bool = False) -> list[str]:
     """The name of a partition's file, without its ending. Special characters are written as %XX.
 
     If the name is too long, folders have its first parts. They end with a character that no file's name has there.
@@ -56,7 +56,7 @@ def partition_parts(partition: str, longest: int, *, escape_case: bool = False) 
     return [*(f"{PARTITION_PREFIX}{folder}{_GOES_ON}" for folder in folders), f"{PARTITION_PREFIX}{last}"]
 
 
-def has_letters(partition: str) -> bool:
+def is_case_sensitive_name(partition: str) -> bool:
     """Check whether a partition's file name depends on case. Letters outside ASCII are always escaped."""
     return re.search("[A-Za-z]", partition) is not None
 
@@ -73,7 +73,7 @@ def are_aliases(first: str, second: str) -> bool:
     return first != second and len(folded) == 1
 
 
-def slot_of_file(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ...], str] | None:
+def parse_asset_file_path(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ...], str] | None:
     """The asset's path and the partition of a file below a root; None for any other file."""
     ending = next((ending for ending in endings if below.name.endswith(f".{ending}")), None)
     if ending is None:
@@ -84,19 +84,19 @@ def slot_of_file(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ..
     return asset, urllib.parse.unquote("".join(partition))
 
 
-def short_name(path: Path) -> str:
+def get_short_name(path: Path) -> str:
     """The beginning of the names of files that are named after another one: its own name, or a digest of a long one."""
     name = os.fsencode(path.name)
     return path.name if len(name) <= _BEGINNING_BYTES_MAX else hashlib.sha256(name).hexdigest()
 
 
-def named_after(path: Path, folder: str, ending: str = "") -> list[Path]:
+def list_numbered_files(path: Path, folder: str, ending: str = "") -> list[Path]:
     """The files in a folder beside a file that have its name, a number and an ending; sorted by name.
 
     Raises:
         OSError: the folder cannot be read.
     """
-    wanted = re.compile(rf"{re.escape(short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(ending)}")
+    wanted = re.compile(rf"{re.escape(get_short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(ending)}")
     try:
         return sorted(file for file in (path.parent / folder).iterdir() if wanted.fullmatch(file.name))
     except (FileNotFoundError, NotADirectoryError):

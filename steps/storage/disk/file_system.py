@@ -39,7 +39,7 @@ SHARED: Final = PermissionModes(0o644, 0o755)
 _ACCESS_LISTS: Final = ("system.posix_acl_access", "system.nfs4_acl")
 
 
-def replace(source: Path, target: Path) -> None:
+def replace_file(source: Path, target: Path) -> None:
     """Rename a file, over another one if that exists.
 
     Raises:
@@ -88,7 +88,7 @@ def set_mode(path: Path, mode: int) -> None:
             raise
 
 
-def copy_rights(file: Path, like: Path, least: int = 0) -> None:
+def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
     """Give a file the owner, group, mode and access list of another, as far as this user and the file system can.
 
     If the group cannot be given, its rights are not given either. A link, and the file of a stranger, give no rights.
@@ -117,7 +117,7 @@ def copy_rights(file: Path, like: Path, least: int = 0) -> None:
         set_mode(file, (mode if has_group else mode & ~stat.S_IRWXG) | least)
 
 
-def take_group(file: Path, folder: Path) -> None:
+def inherit_folder_group(file: Path, folder: Path) -> None:
     """Give a new file the group of a folder whose files belong to its group (`chmod g+s`)."""
     with contextlib.suppress(OSError):
         status = folder.stat()
@@ -125,7 +125,7 @@ def take_group(file: Path, folder: Path) -> None:
             os.chown(file, -1, status.st_gid)
 
 
-def make_private(folder: Path) -> None:
+def create_private_folder(folder: Path) -> None:
     """Make a folder that no other user can enter, whatever is written into it."""
     folder.parent.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
     folder.mkdir(PRIVATE.folder, exist_ok=True)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO, Final, Self, TypeAlias, TypeVar
 
-from comity.protocol.exchange.sealing import salted
+from comity.protocol.exchange.sealing import compute_salted_digest
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
 
 FILE_BYTES_MAX: Final = 4 * 1_073_741_824
@@ -41,7 +41,7 @@ class InMemoryFile:
         return len(self.data)
 
     @property
-    def kept(self) -> bytes | Path:
+    def version_source(self) -> bytes | Path:
         """Its content for another version: the bytes."""
         return self.data
 
@@ -65,17 +65,17 @@ class LargeFile:
         return self.opened.size
 
     @property
-    def kept(self) -> bytes | Path:
+    def version_source(self) -> bytes | Path:
         """Its content for another version: the file itself, which is linked and not copied."""
         return self.path
 
     @property
     def content(self) -> bytes | ContentWriter:
         """Its content for a copy."""
-        return copy_of(self.opened)
+        return create_copy_writer(self.opened)
 
     @property
-    def stands(self) -> bool:
+    def is_unchanged(self) -> bool:
         """Whether the file is still at its path, and nobody has changed it since it was opened."""
         try:
             there = self.path.stat(follow_symlinks=False)
@@ -90,18 +90,18 @@ class LargeFile:
         Raises:
             OSError: the file cannot be read, or was changed.
         """
-        return self.opened.view().read()
+        return self.opened.open_view().read()
 
 
 F = TypeVar("F", InMemoryFile, LargeFile)
 
 
-def under_salt(file: F, salt: bytes) -> F:
+def apply_salt(file: F, salt: bytes) -> F:
     """A file that was hashed without a salt, with the digest that it has as a version. The salt may be empty."""
-    return replace(file, digest=salted(file.digest, salt), salt=salt)
+    return replace(file, digest=compute_salted_digest(file.digest, salt), salt=salt)
 
 
-def opened_large(path: Path) -> OpenFile | None:
+def open_if_large(path: Path) -> OpenFile | None:
     """Open a large file. Returns None if it cannot be opened, is not a regular file, or is not large."""
     with contextlib.suppress(OSError):
         status = path.stat(follow_symlinks=False)
@@ -110,15 +110,15 @@ def opened_large(path: Path) -> OpenFile | None:
     return None
 
 
-def copy_of(source: OpenFile) -> ContentWriter:
+def create_copy_writer(source: OpenFile) -> ContentWriter:
     """Writes a copy of an open file."""
 
-    def write(file: BinaryIO) -> None:
-        view = source.view()
+    def write_copy(file: BinaryIO) -> None:
+        view = source.open_view()
         while part := view.read(PART_BYTES):
             file.write(part)
 
-    return write
+    return write_copy
 
 
 class HashingWriter:

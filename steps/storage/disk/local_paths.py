@@ -22,7 +22,7 @@ _FILE: Final = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE
 _WINDOWS: Final = re.compile(r"([a-z]):[\\/]|\\\\", re.IGNORECASE)
 
 
-def local_path(setting: str, value: Path | str) -> str:
+def parse_local_path(setting: str, value: Path | str) -> str:
     """The path that a setting names: `file:///data` is `/data`, and `~/data` is below the user's home.
 
     Raises:
@@ -56,16 +56,16 @@ def local_path(setting: str, value: Path | str) -> str:
     return named
 
 
-def local_setting(value: Any, info: Any) -> Any:
+def validate_local_path_setting(value: Any, info: Any) -> Any:
     """A validator of pydantic for such settings. A variable that is set is looked at now, and again in each run."""
     if hasattr(value, "get_value"):
         # Dagster's EnvVar is the name of a variable.
-        local_path(info.field_name, value.get_value("") or "")
+        parse_local_path(info.field_name, value.get_value("") or "")
         return value
-    return local_path(info.field_name, value) if isinstance(value, str) else value
+    return parse_local_path(info.field_name, value) if isinstance(value, str) else value
 
 
-def require_room(path: Path) -> None:
+def require_writable_path(path: Path) -> None:
     """Check that the paths of a file and its sidecar are free, or hold files that can be replaced.
 
     A folder would block the file forever. A device or a pipe would be replaced like a file. If root did this to
@@ -74,16 +74,16 @@ def require_room(path: Path) -> None:
     Raises:
         ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
     """
-    from comity.node.os_utils.local_files import is_special
-    from comity.steps.storage.disk.asset_folder import sidecar_of
+    from comity.node.os_utils.local_files import is_special_file
+    from comity.steps.storage.disk.asset_folder import get_sidecar_path
 
-    for place in (path, sidecar_of(path)):
+    for place in (path, get_sidecar_path(path)):
         if os.path.isdir(place) and not os.path.islink(place):  # noqa: PTH112, PTH114  # raise nothing
             raise ConfigError(
                 f"Cannot write the file {place}, because a directory with that name exists. Move or rename"
                 " the directory."
             )
-        if is_special(place):
+        if is_special_file(place):
             raise ConfigError(
                 f"{place} is a device or pipe, and writing to it would replace it with a regular file."
                 " Specify a different path."

@@ -40,7 +40,7 @@ _NAME_BYTES_MAX: Final = 256
 
 
 @contextlib.contextmanager
-def folder_lock(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None]:
+def lock_folder(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None]:
     """Lock a folder against all other processes and threads that use this lock, until the context ends.
 
     If the file system has no locks, the context begins at once.
@@ -50,7 +50,7 @@ def folder_lock(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None
     """
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        _lock(handle, wait_max_s)
+        _acquire_lock(handle, wait_max_s)
         yield
     finally:
         with contextlib.suppress(OSError):
@@ -59,7 +59,7 @@ def folder_lock(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None
         os.close(handle)
 
 
-def _lock(handle: int, wait_max_s: float) -> None:
+def _acquire_lock(handle: int, wait_max_s: float) -> None:
     deadline, pause = time.monotonic() + wait_max_s, _PAUSE_S
     while True:
         try:
@@ -98,9 +98,9 @@ class WriterLock:
                 os.close(handle)
                 self._path.unlink(missing_ok=True)
                 return
-            if _lies_at(handle, self._path):
+            if _is_same_file(handle, self._path):
                 self._handle = handle
-                os.write(handle, _machine())
+                os.write(handle, _get_hostname())
             else:
                 # Before it was locked, another process deleted the file as one that was left over.
                 os.close(handle)
@@ -108,19 +108,19 @@ class WriterLock:
     def release(self) -> None:
         """Delete the lock when the work is settled. Then no process has to look at it any more."""
         self._path.unlink(missing_ok=True)
-        self.leave()
+        self.abandon()
 
-    def leave(self) -> None:
+    def abandon(self) -> None:
         """Release the lock but keep its file, as when a process ends. Then other processes settle the work."""
         handle, self._handle = self._handle, -1
         if handle >= 0:
             os.close(handle)
 
     def __del__(self) -> None:
-        self.leave()
+        self.abandon()
 
 
-def is_left(lock: Path) -> bool | None:
+def is_lock_abandoned(lock: Path) -> bool | None:
     """Whether the writer that held a lock has ended; None if nobody can tell."""
     try:
         handle = os.open(lock, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -135,35 +135,35 @@ def is_left(lock: Path) -> bool | None:
     else:
         # The file is empty if its writer ended right after locking it, or is about to lock it. Then there are no staged
         # bytes yet.
-        return True if os.read(handle, _NAME_BYTES_MAX) in (_machine(), b"") else None
+        return True if os.read(handle, _NAME_BYTES_MAX) in (_get_hostname(), b"") else None
     finally:
         os.close(handle)
 
 
-def _machine() -> bytes:
+def _get_hostname() -> bytes:
     return os.uname().nodename.encode()
 
 
 def delete_staged(staged: Path) -> None:
     """Delete a staged file, and the files that its writer has put next to it."""
-    for path in (staged, part_of(staged), salt_of(staged), lock_of(staged)):
+    for path in (staged, get_partial_path(staged), get_salt_path(staged), get_lock_path(staged)):
         path.unlink(missing_ok=True)
 
 
-def lock_of(staged: Path) -> Path:
+def get_lock_path(staged: Path) -> Path:
     return staged.with_name(staged.name + LOCK_ENDING)
 
 
-def salt_of(path: Path) -> Path:
+def get_salt_path(path: Path) -> Path:
     """The file with the salt of a version in clear that has no sidecar: a staged one, or a result."""
     return path.with_name(f"{path.name}.salt")
 
 
-def part_of(staged: Path) -> Path:
+def get_partial_path(staged: Path) -> Path:
     return staged.with_name(f"{staged.name}.part")
 
 
-def _lies_at(handle: int, path: Path) -> bool:
+def _is_same_file(handle: int, path: Path) -> bool:
     with contextlib.suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(handle), path.lstat())
     return False

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
-from comity.node.client.key_transport import ciphers
+from comity.node.client.key_transport import import_crypto_module
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import (
     CONTENT_SALT_BYTES,
@@ -17,7 +17,7 @@ from comity.protocol.exchange.sealing import (
     HEADING_BYTES_MAX,
     MAGIC,
     SealedFileHeader,
-    heading_in,
+    parse_sealed_header,
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
@@ -25,8 +25,8 @@ from comity.steps.storage.disk.large_files import (
     HashingWriter,
     InMemoryFile,
     LargeFile,
-    copy_of,
-    under_salt,
+    apply_salt,
+    create_copy_writer,
 )
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.open_file import OpenFile
@@ -51,34 +51,35 @@ class SealedFile:
         return b""
 
     @property
-    def kept(self) -> bytes | Path:
+    def version_source(self) -> bytes | Path:
         """Its content for another version, still sealed."""
         return self.source if isinstance(self.source, bytes) else self.path
 
     @property
     def content(self) -> bytes | ContentWriter:
         """Its content for a copy, still sealed."""
-        return self.source if isinstance(self.source, bytes) else copy_of(self.source)
+        return self.source if isinstance(self.source, bytes) else create_copy_writer(self.source)
 
-    def opened(self, key: bytes) -> InMemoryFile:
+    def decrypt(self, key: bytes) -> InMemoryFile:
         """The plaintext, after its last chunk and its digest were verified.
 
         Raises:
             FileError: the file is cut or changed, the key is another one, or the plaintext is too large.
             ConfigError: as `ciphers`.
         """
-        require_sealable(self.path, self.size)
-        heading, end = self.heading.written(), _length(self.source) - ENDING.size
+        require_sealable_size(self.path, self.size)
+        heading, end = self.heading.to_bytes(), _get_size(self.source) - ENDING.size
         parts = (
-            _part(self.source, at, min(PART_BYTES, end - at)) for at in range(len(heading), end, PART_BYTES)
+            _read_range(self.source, at, min(PART_BYTES, end - at))
+            for at in range(len(heading), end, PART_BYTES)
         )
-        plain = decrypted(self.path, parts, key, heading, self.size)
+        plain = decrypt_chunks(self.path, parts, key, heading, self.size)
         if (plain.digest, plain.size) != (self.digest, self.size):
-            raise _damaged_error(self.path)
+            raise _build_corruption_error(self.path)
         return plain
 
 
-def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> InMemoryFile:
+def decrypt_chunks(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> InMemoryFile:
     """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`.
 
     The bytes after the first `size` are the salt of its digest.
@@ -87,40 +88,40 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
 
     plain, salt = io.BytesIO(), bytearray()
 
-    def take(data: bytes) -> None:
+    def append_plaintext(data: bytes) -> None:
         room = size - hashing.tell()
         hashing.write(data[:room])
         salt.extend(data[room:])
         if len(salt) > CONTENT_SALT_BYTES:
-            raise _damaged_error(path)
+            raise _build_corruption_error(path)
 
     try:
-        decryptor = ciphers().Cobblestone256Decryptor(key, context)
+        decryptor = import_crypto_module().Cobblestone256Decryptor(key, context)
         with HashingWriter(plain) as hashing:
             for part in parts:
-                take(decryptor.update(part))
-            take(decryptor.finalize())
+                append_plaintext(decryptor.update(part))
+            append_plaintext(decryptor.finalize())
     except (InvalidTag, ValueError):
-        raise _damaged_error(path) from None
+        raise _build_corruption_error(path) from None
     except OSError as exc:
         raise FileError(f"Cannot read {path}: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
-        raise _damaged_error(path)
-    return under_salt(InMemoryFile(path, plain.getvalue(), hashing.digest), bytes(salt))
+        raise _build_corruption_error(path)
+    return apply_salt(InMemoryFile(path, plain.getvalue(), hashing.digest), bytes(salt))
 
 
 VersionFile: TypeAlias = InMemoryFile | LargeFile | SealedFile
 """The file of a version, as it was found."""
 
 
-def _damaged_error(path: Path) -> FileError:
+def _build_corruption_error(path: Path) -> FileError:
     return FileError(
         f"The sealed file {path} has been truncated or modified. Restore the file, or materialize the asset"
         " again."
     )
 
 
-def require_sealable(path: Path, size: int) -> None:
+def require_sealable_size(path: Path, size: int) -> None:
     """Raises: FileError: a plaintext of this size could not be opened."""
     if size > FILE_BYTES_MAX:
         raise FileError(
@@ -129,61 +130,64 @@ def require_sealable(path: Path, size: int) -> None:
         )
 
 
-def _length(source: OpenFile | bytes) -> int:
+def _get_size(source: OpenFile | bytes) -> int:
     return len(source) if isinstance(source, bytes) else source.size
 
 
-def _part(source: OpenFile | bytes, at: int, size: int) -> bytes:
+def _read_range(source: OpenFile | bytes, at: int, size: int) -> bytes:
     if isinstance(source, bytes):
         return source[at : at + size]
-    view = source.view()
+    view = source.open_view()
     view.seek(at)
     return view.read(size)
 
 
-def sealed_in(path: Path, source: OpenFile | bytes) -> SealedFile | None:
+def parse_sealed_file(path: Path, source: OpenFile | bytes) -> SealedFile | None:
     """A file as a sealed one; None if it does not begin like one.
 
     Raises:
         FileError: it is cut or changed.
         OSError: it cannot be read.
     """
-    first, length = _part(source, 0, HEADING_BYTES_MAX), _length(source)
+    first, length = _read_range(source, 0, HEADING_BYTES_MAX), _get_size(source)
     if not first.startswith(MAGIC):
         return None
     try:
-        heading = heading_in(first)
+        heading = parse_sealed_header(first)
     except DecodeError:
-        raise _damaged_error(path) from None
-    digest, size = ENDING.unpack(_part(source, length - ENDING.size, ENDING.size))
+        raise _build_corruption_error(path) from None
+    digest, size = ENDING.unpack(_read_range(source, length - ENDING.size, ENDING.size))
     if size > length:
-        raise _damaged_error(path)
+        raise _build_corruption_error(path)
     return SealedFile(path, source, heading, digest.hex(), size)
 
 
-def sealed_at(path: Path) -> SealedFile | None:
+def open_if_sealed(path: Path) -> SealedFile | None:
     """Open a file if it is sealed. Raises: FileError: as `sealed_in`."""
     # If it cannot be read, the reader of plain files says why.
     with contextlib.suppress(OSError):
-        return sealed_in(path, OpenFile(path))
+        return parse_sealed_file(path, OpenFile(path))
     return None
 
 
-def sealing(
+def create_sealing_writer(
     data: bytes, digest: str, heading: SealedFileHeader, key: bytes, salt: bytes = b""
 ) -> ContentWriter:
     """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
 
-    def write(file: BinaryIO) -> None:
-        encryptor, whole = ciphers().Cobblestone256Encryptor(key, heading.written()), memoryview(data)
-        file.write(heading.written())
+    def write_sealed(file: BinaryIO) -> None:
+        encryptor, whole = (
+            import_crypto_module().Cobblestone256Encryptor(key, heading.to_bytes()),
+            memoryview(data),
+        )
+        file.write(heading.to_bytes())
         file.writelines(
             encryptor.update(whole[at : at + PART_BYTES]) for at in range(0, len(whole), PART_BYTES)
         )
         file.write(encryptor.update(salt) + encryptor.finalize())
         file.write(ENDING.pack(bytes.fromhex(digest), len(data)))
 
-    return write
+    return write_sealed
 
 
 class PlaintextBuffer(io.BytesIO):
@@ -195,5 +199,5 @@ class PlaintextBuffer(io.BytesIO):
 
     def write(self, data: Any, /) -> int:
         written = super().write(data)
-        require_sealable(self._path, self.tell())
+        require_sealable_size(self._path, self.tell())
         return written

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 IDLE_MAX: Final = 4
 """Most idle engines. Each takes some megabytes, and a step seldom uses more than two databases."""
@@ -29,12 +29,12 @@ _inherited: Final[list[Any]] = []
 """The engines of the parent process. A forked process neither uses nor ends them."""
 
 
-def _forget() -> None:
+def _reset_engines_after_fork() -> None:
     _inherited.extend(_idle.values())
     _idle.clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_reset_engines_after_fork)
 
 
 class _AttachedConnection:
@@ -84,8 +84,8 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
     if version < _OLDEST or catalog.casefold() in (_ENGINE_CATALOG, ""):
         config = {**settings, "enable_external_access": "false"}
         return duckdb.connect(str(path), read_only=not writes, config=config)
-    name = quoted(catalog)
-    attach = f"ATTACH {literal(path)} AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
+    name = quote_identifier(catalog)
+    attach = f"ATTACH {quote_literal(path)} AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
     engine = _idle.pop(path, None)
     if engine is not None:
         # A new engine says what is wrong, or follows a link that has changed.

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.file_system import GROUP, PRIVATE, PermissionModes, copy_rights, set_mode
+from comity.steps.storage.disk.file_system import GROUP, PRIVATE, PermissionModes, copy_permissions, set_mode
 from comity.steps.storage.duckdb.attaching import connect
-from comity.steps.storage.interfaces import FileError, disk_errors
+from comity.steps.storage.interfaces import FileError, translate_disk_errors
 
 Connection: TypeAlias = Any
 """A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""
@@ -77,7 +77,7 @@ def require_duckdb() -> Any:
 
 
 @contextlib.contextmanager
-def opened(
+def open_duckdb(
     path: Path, *, writes: bool, busy_max_s: float = BUSY_MAX_S, group: bool = False
 ) -> Generator[Connection]:
     """Open a database file until the context ends. For writing, a missing file is created.
@@ -93,27 +93,27 @@ def opened(
     duckdb = require_duckdb()
     deadline = time.monotonic() + busy_max_s
     path = path.absolute()
-    with _turn(path, busy_max_s), translated(path):
+    with _acquire_database_lock(path, busy_max_s), translate_duckdb_errors(path):
         modes = GROUP if group else PRIVATE
         connection = _connect_when_free(duckdb, path, deadline, busy_max_s, modes, writes=writes)
         try:
             yield connection
         finally:
             if writes:
-                _remove_unused_log(path)
+                _remove_empty_wal(path)
             connection.close()
 
 
 @contextlib.contextmanager
-def translated(path: Path) -> Generator[None]:
+def translate_duckdb_errors(path: Path) -> Generator[None]:
     """Turn DuckDB's errors within the context into a `FileError` that names the database."""
     try:
         yield
     except require_duckdb().Error as exc:
-        raise FileError(f"{path}: {_message_without_values(exc)}") from None
+        raise FileError(f"{path}: {_format_redacted_error(exc)}") from None
 
 
-def catalog_of(path: Path) -> str:
+def get_catalog_name(path: Path) -> str:
     """DuckDB's name for the database in a file: the first part of the file's name.
 
     If DuckDB itself uses this name, it appends `_db`.
@@ -122,14 +122,14 @@ def catalog_of(path: Path) -> str:
     return f"{name}_db" if name.casefold() in _OWN_CATALOGS else name
 
 
-def asked(connection: Connection, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
+def fetch_all_rows(connection: Connection, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
     """Return all rows of a query. An unfinished result would block the connection."""
     answer: list[tuple[Any, ...]] = connection.execute(sql, list(parameters)).fetchall()
     return answer
 
 
 @contextlib.contextmanager
-def transaction(connection: Connection) -> Generator[None]:
+def run_in_transaction(connection: Connection) -> Generator[None]:
     """Run the context as one transaction. At its end, all changes are on disk, or none."""
     connection.execute("BEGIN TRANSACTION")
     try:
@@ -171,39 +171,39 @@ def _connect_when_free(
 def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -> Connection:
     is_new = writes and not path.exists()
     if is_new:
-        with disk_errors(f"Cannot create {path}"):
+        with translate_disk_errors(f"Cannot create {path}"):
             path.parent.mkdir(modes.folder, parents=True, exist_ok=True)
-    log = _log_of(path)
-    with disk_errors(f"Cannot set the permissions of {path}"):
+    log = _get_wal_path(path)
+    with translate_disk_errors(f"Cannot set the permissions of {path}"):
         if log.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
-            copy_rights(log, path)
-        connection = connect(duckdb, path, catalog_of(path), _SETTINGS, writes=writes)
+            copy_permissions(log, path)
+        connection = connect(duckdb, path, get_catalog_name(path), _SETTINGS, writes=writes)
         if writes:
             if is_new:
                 set_mode(path, modes.file)
             elif modes is GROUP:
-                copy_rights(path, path, least=GROUP.file)
+                copy_permissions(path, path, least=GROUP.file)
             # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
             log.touch(PRIVATE.file)
-            copy_rights(log, path)
+            copy_permissions(log, path)
     return connection
 
 
-def _log_of(path: Path) -> Path:
+def _get_wal_path(path: Path) -> Path:
     return path.with_name(path.name + _LOG_ENDING)
 
 
-def _remove_unused_log(path: Path) -> None:
+def _remove_empty_wal(path: Path) -> None:
     """Delete an empty log while no other process can have the database open."""
-    log = _log_of(path)
+    log = _get_wal_path(path)
     with contextlib.suppress(OSError):
         if log.stat().st_size == 0:
             log.unlink()
 
 
 @contextlib.contextmanager
-def _turn(path: Path, busy_max_s: float) -> Generator[None]:
+def _acquire_database_lock(path: Path, busy_max_s: float) -> Generator[None]:
     with _turns_guard:
         turn = _turns.setdefault(path, threading.Lock())
     if not turn.acquire(timeout=busy_max_s):
@@ -217,7 +217,7 @@ def _turn(path: Path, busy_max_s: float) -> Generator[None]:
         turn.release()
 
 
-def _message_without_values(exc: Exception) -> str:
+def _format_redacted_error(exc: Exception) -> str:
     """DuckDB's error message in one line, without text that may hold values."""
     kind = type(exc).__name__
     if _DISK_FULL in str(exc):

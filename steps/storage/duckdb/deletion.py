@@ -21,10 +21,15 @@ from comity.node.client.governance_schemas import DeletionRequest, OutOfDateVers
 from comity.steps.storage.disk.asset_folder import APART_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE, flush_folder
 from comity.steps.storage.duckdb import versions
-from comity.steps.storage.duckdb.connection import Connection, catalog_of, opened, transaction
-from comity.steps.storage.generations import generation_of
-from comity.steps.storage.interfaces import AssetPartition, FileError, disk_errors
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.storage.duckdb.connection import (
+    Connection,
+    get_catalog_name,
+    open_duckdb,
+    run_in_transaction,
+)
+from comity.steps.storage.generations import parse_generation
+from comity.steps.storage.interfaces import AssetPartition, FileError, translate_disk_errors
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 
 @dataclass(slots=True)
@@ -42,11 +47,13 @@ class OutOfDateTables:
     slot: AssetPartition = field(default=AssetPartition((), ""))
     doubt: str = ""
 
-    def places(self) -> list[str]:
+    def list_locations(self) -> list[str]:
         return [f"{name} in {database}" for database, names in self.tables.items() for name in names]
 
 
-def old_tables(store: Path, old: Mapping[tuple[str, str, int], OutOfDateVersion]) -> list[OutOfDateTables]:
+def find_out_of_date_tables(
+    store: Path, old: Mapping[tuple[str, str, int], OutOfDateVersion]
+) -> list[OutOfDateTables]:
     """The old versions of those partitions that a store has records of. A version may have no table left.
 
     Args:
@@ -60,23 +67,23 @@ def old_tables(store: Path, old: Mapping[tuple[str, str, int], OutOfDateVersion]
         of_slot[key[:2]].append(OutOfDateTables(old[key]))
     apart = (path for path in sorted((store.parent / APART_FOLDER).rglob("*")) if path.name == store.name)
     for database in (store, *apart):
-        with opened(database, writes=False) as connection:
-            if versions.are_here(connection):
-                _add_tables(connection, database, of_slot)
+        with open_duckdb(database, writes=False) as connection:
+            if versions.has_version_tables(connection):
+                _collect_out_of_date_tables(connection, database, of_slot)
     return [version for of_partition in of_slot.values() for version in of_partition if version.tables]
 
 
-def _add_tables(
+def _collect_out_of_date_tables(
     connection: Connection, database: Path, old: Mapping[tuple[str, str], Sequence[OutOfDateTables]]
 ) -> None:
-    existing, staged, placed = versions.table_names(connection), dict[str, AssetPartition](), set[str]()
-    for entry in versions.every_entry(connection):
-        slot = AssetPartition.named(entry.asset, entry.partition)
+    existing, staged, placed = versions.list_table_names(connection), dict[str, AssetPartition](), set[str]()
+    for entry in versions.iter_all_entries(connection):
+        slot = AssetPartition.from_name(entry.asset, entry.partition)
         if entry.number:
             placed.add(entry.name)
         else:
             staged[entry.name] = slot
-        if (generation := generation_of(entry.sidecar)) is None:
+        if (generation := parse_generation(entry.sidecar)) is None:
             continue
         for version in old.get((generation.asset, generation.partition), ()):
             version.slot, tables = slot, version.tables.setdefault(database, [])
@@ -86,7 +93,7 @@ def _add_tables(
     for version in (version for of_partition in old.values() for version in of_partition):
         if version.slot in unfinished:
             version.doubt = (
-                f"{database} contains a staged table for {version.slot.words()}. Wait for its step to"
+                f"{database} contains a staged table for {version.slot.describe()}. Wait for its step to"
                 " finish, or read the asset in a step to complete the interrupted write."
             )
 
@@ -100,14 +107,16 @@ def delete_tables(client: NodeClient, old: Sequence[OutOfDateTables]) -> int:
     """
     for database in sorted({database for version in old for database in version.tables}):
         here = [version for version in old if database in version.tables]
-        with disk_errors(f"Cannot rewrite {database}"):
-            _write_without(database, here)
+        with translate_disk_errors(f"Cannot rewrite {database}"):
+            _rewrite_without_versions(database, here)
     for version in old:
-        client.deleted(DeletionRequest(version.version.actuation, "store", len(version.places())))
-    return sum(len(version.places()) for version in old)
+        client.record_deletion(
+            DeletionRequest(version.version.actuation, "store", len(version.list_locations()))
+        )
+    return sum(len(version.list_locations()) for version in old)
 
 
-def _write_without(database: Path, old: Sequence[OutOfDateTables]) -> None:
+def _rewrite_without_versions(database: Path, old: Sequence[OutOfDateTables]) -> None:
     # A connection reaches other files only in this folder.
     file, draft = database.resolve(), Path(f"{database}.tmp", "anew")
     before = file.stat()
@@ -117,21 +126,21 @@ def _write_without(database: Path, old: Sequence[OutOfDateTables]) -> None:
             " that link first."
         )
     # To close any descriptor of a file ends this process's lock on it, so both are closed after the connection.
-    with ExitStack() as descriptors, opened(database, writes=True) as connection:
-        with transaction(connection):
+    with ExitStack() as descriptors, open_duckdb(database, writes=True) as connection:
+        with run_in_transaction(connection):
             for name in (name for version in old for name in version.tables[database]):
-                connection.execute(f"DROP TABLE IF EXISTS {versions.table_of(name)}")
+                connection.execute(f"DROP TABLE IF EXISTS {versions.quote_version_table(name)}")
             for slot in {
                 (version.slot.path, not version.slot.partition): version.slot for version in old
             }.values():
-                versions.show(connection, slot)
+                versions.recreate_view(connection, slot)
         connection.execute("CHECKPOINT")
         shutil.rmtree(draft.parent, ignore_errors=True)
         draft.parent.mkdir(PRIVATE.folder)
         descriptors.callback(shutil.rmtree, draft.parent, ignore_errors=True)
-        copy = f"COPY FROM DATABASE {quoted(catalog_of(database))} TO comity_anew"
+        copy = f"COPY FROM DATABASE {quote_identifier(get_catalog_name(database))} TO comity_anew"
         connection.execute(
-            f"ATTACH {literal(draft)} AS comity_anew; {copy}; CHECKPOINT comity_anew; DETACH comity_anew"
+            f"ATTACH {quote_literal(draft)} AS comity_anew; {copy}; CHECKPOINT comity_anew; DETACH comity_anew"
         )
         replaced, new = (descriptors.enter_context(path.open("r+b")) for path in (file, draft))
         fcntl.lockf(new, fcntl.LOCK_EX)

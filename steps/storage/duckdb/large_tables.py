@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from comity.steps.storage.duckdb.attaching import use_all_cores
-from comity.steps.storage.duckdb.connection import Connection, asked
-from comity.steps.storage.duckdb.versions import LARGE, keep_types, table_of, write_rows
+from comity.steps.storage.duckdb.connection import Connection, fetch_all_rows
+from comity.steps.storage.duckdb.versions import LARGE, quote_version_table, save_original_types, write_rows
 from comity.steps.storage.interfaces import FileError
-from comity.steps.tables.duckdb_types import quoted, reader_of
+from comity.steps.tables.duckdb_types import open_relation_reader, quote_identifier
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -45,42 +45,42 @@ class StoredTable:
 
     @property
     def schema(self) -> Any:
-        from comity.steps.tables.original_types import in_utc
+        from comity.steps.tables.original_types import convert_timestamps_to_utc
 
-        return in_utc(self._reader("*", "LIMIT 0").schema.empty_table()).schema
+        return convert_timestamps_to_utc(self._open_reader("*", "LIMIT 0").schema.empty_table()).schema
 
     def __len__(self) -> int:
-        return int(asked(self.connection, f"SELECT count(*) FROM {self.source}")[0][0])  # noqa: S608  # a quoted name
+        return int(fetch_all_rows(self.connection, f"SELECT count(*) FROM {self.source}")[0][0])  # noqa: S608  # a quoted name
 
-    def tables(self, names: Sequence[str] | None = None) -> Generator[Table]:
+    def iter_batches(self, names: Sequence[str] | None = None) -> Generator[Table]:
         """The rows of some columns, or of all, in batches."""
         from comity.steps.tables.arrow import pa
-        from comity.steps.tables.original_types import in_utc
+        from comity.steps.tables.original_types import convert_timestamps_to_utc
 
-        for batch in self._reader("*" if names is None else ", ".join(map(quoted, names))):
-            yield in_utc(pa.Table.from_batches([batch]))
+        for batch in self._open_reader("*" if names is None else ", ".join(map(quote_identifier, names))):
+            yield convert_timestamps_to_utc(pa.Table.from_batches([batch]))
 
-    def _reader(self, columns: str, more: str = "") -> Any:
+    def _open_reader(self, columns: str, more: str = "") -> Any:
         relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # quoted names
-        _use_little_memory(self.connection, len(relation.columns))
-        return reader_of(relation, _READ_ROWS)
+        _limit_memory(self.connection, len(relation.columns))
+        return open_relation_reader(relation, _READ_ROWS)
 
 
-def write(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest]:
+def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest]:
     """Write a large table into a table that no view shows. Returns the name of the new table, and its digest.
 
     Raises:
         UnwritableError: the rows cannot be had, or the database cannot hold one of them.
     """
     from comity.steps.tables.arrow import pa
-    from comity.steps.tables.digest import LargeTableHasher, plain_table
+    from comity.steps.tables.digest import LargeTableHasher, cast_to_canonical_types
     from comity.steps.tables.original_types import ColumnTypeCollector
 
     failed: list[BaseException] = []
     types = ColumnTypeCollector(table.schema)
-    schema = plain_table(table.schema.empty_table()).schema
+    schema = cast_to_canonical_types(table.schema.empty_table()).schema
 
-    def batches(groups: Iterator[Table]) -> Iterator[Any]:
+    def iter_record_batches(groups: Iterator[Table]) -> Iterator[Any]:
         try:
             for group in groups:
                 yield from group.to_batches()
@@ -90,31 +90,31 @@ def write(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest
             raise
 
     with LargeTableHasher(table.schema) as digest:
-        groups = digest.through(map(types.seen, table.tables))
+        groups = digest.hash_batches(map(types.collect_categories, table.tables))
         first = next(groups, schema.empty_table())
-        _use_little_memory(connection, len(schema), first.nbytes // max(1, first.num_rows))
+        _limit_memory(connection, len(schema), first.nbytes // max(1, first.num_rows))
         try:
-            reader = pa.RecordBatchReader.from_batches(schema, batches(chain([first], groups)))
+            reader = pa.RecordBatchReader.from_batches(schema, iter_record_batches(chain([first], groups)))
             name = write_rows(connection, reader, LARGE)
         except Exception:
             if failed:
                 raise failed[0] from None
             raise
-        keep_types(connection, name, types.text())
-        return name, digest.result()
+        save_original_types(connection, name, types.serialize())
+        return name, digest.compute_digest()
 
 
-def digest_of(table: BatchedTable) -> TableDigest:
+def compute_large_digest(table: BatchedTable) -> TableDigest:
     """The digest of a large table that is not written."""
     from comity.steps.tables.digest import LargeTableHasher
 
     with LargeTableHasher(table.schema) as digest:
-        for _ in digest.through(table.tables):
+        for _ in digest.hash_batches(table.tables):
             pass
-        return digest.result()
+        return digest.compute_digest()
 
 
-def read(
+def read_large_table(
     connection: Connection, name: str, folder: Path | None, types: str
 ) -> tuple[ParquetTable | None, TableDigest]:
     """Read the table of a large version once: a copy of exactly the rows that were hashed, and their digest.
@@ -132,30 +132,31 @@ def read(
     """
     from comity.steps.tables.batches import BatchedTable
     from comity.steps.tables.digest import LargeTableHasher
-    from comity.steps.tables.original_types import TypesChangedError, typed_batches
-    from comity.steps.tables.parquet_batches import ParquetTable, write_copy
+    from comity.steps.tables.original_types import TypesChangedError, restore_batch_types
+    from comity.steps.tables.parquet_batches import ParquetTable, write_scratch_parquet
 
-    table = StoredTable(connection, table_of(name))
+    table = StoredTable(connection, quote_version_table(name))
     if folder is None:
-        return None, digest_of(BatchedTable(table.schema, table.tables()))
+        return None, compute_large_digest(BatchedTable(table.schema, table.iter_batches()))
     try:
         with (
             tempfile.TemporaryFile(dir=folder if os.access(folder, os.W_OK) else None) as file,
             LargeTableHasher(table.schema) as digest,
         ):
-            write_copy(
-                typed_batches(table.schema, digest.through(table.tables()), types), cast("BinaryIO", file)
+            write_scratch_parquet(
+                restore_batch_types(table.schema, digest.hash_batches(table.iter_batches()), types),
+                cast("BinaryIO", file),
             )
             file.flush()
-            return ParquetTable(OpenFile(file.fileno())), digest.result()
+            return ParquetTable(OpenFile(file.fileno())), digest.compute_digest()
     except TypesChangedError:
         # Somebody else has changed the text. The values are verified, and have the types of the database.
-        return read(connection, name, folder, "")
+        return read_large_table(connection, name, folder, "")
     except OSError as exc:
         raise FileError(f"Cannot create a temporary copy of {name} for reading: {exc.strerror}") from exc
 
 
-def _use_little_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
+def _limit_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
     """Bound the memory of DuckDB, which otherwise keeps all that it has read or written."""
     megabytes = _MEMORY_MB + _COLUMN_MB * columns + _ROWS_TOGETHER * row_bytes // 1_000_000
     use_all_cores(connection)

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
-from comity.steps.enforcement.checking import TableToCheck, require_within, result_in
-from comity.steps.enforcement.nested_fields import require_flat
-from comity.steps.enforcement.obligations import as_met, withholds
-from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
+from comity.steps.enforcement.checking import TableToCheck, require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
+from comity.steps.enforcement.obligations import is_withholding_data, with_obligations_satisfied
+from comity.steps.storage.dataset_names import build_table_dataset_name
+from comity.steps.storage.declared_columns import DeclaredColumns, validate_declared_columns
 from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
 from comity.steps.storage.duckdb import large_tables as duckdb_large
 from comity.steps.storage.duckdb import versions as duckdb_versions
 from comity.steps.storage.duckdb.connection import (
     BUSY_MAX_S,
     Connection,
-    catalog_of,
-    opened,
-    transaction,
-    translated,
+    get_catalog_name,
+    open_duckdb,
+    run_in_transaction,
+    translate_duckdb_errors,
 )
 from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.versions import (
@@ -39,12 +39,12 @@ from comity.steps.storage.duckdb.versions import (
     PARTITION_COLUMN,
     VERSIONS_SCHEMA,
     VersionEntry,
-    rows_of,
-    table_of,
-    versions_of,
-    view_of,
+    get_asset_view,
+    list_partition_versions,
+    quote_version_table,
+    read_all_rows,
 )
-from comity.steps.storage.generations import generation_of
+from comity.steps.storage.generations import parse_generation
 from comity.steps.storage.interfaces import (
     TOGETHER_BYTES,
     TOGETHER_MAX,
@@ -55,8 +55,12 @@ from comity.steps.storage.interfaces import (
     Storage,
     StoredVersion,
 )
-from comity.steps.tables.duckdb_types import marked_as, quoted, require_whole_in_arrow
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.duckdb_types import (
+    quote_identifier,
+    require_lossless_arrow_types,
+    with_relation_type_markers,
+)
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
@@ -133,11 +137,11 @@ class LoadedTable:
     digest: TableDigest
     types: str
 
-    def parsed(self) -> object:
+    def to_typed_table(self) -> object:
         """The table with the types that it had before the database kept it."""
-        from comity.steps.tables.original_types import typed
+        from comity.steps.tables.original_types import restore_original_types
 
-        return self.table if self.version.is_large else typed(self.table, self.types)
+        return self.table if self.version.is_large else restore_original_types(self.table, self.types)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,54 +186,58 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     change: _Transaction | None = field(default=None, repr=False, compare=False)
     ahead: _ReadAheadBuffer | None = field(default=None, repr=False, compare=False)
 
-    def apart(self, way: str) -> DuckDBStorage:
+    def with_isolated_storage(self, way: str) -> DuckDBStorage:
         path = self.path.parent / APART_FOLDER / way / self.path.name
         return replace(self, path=path, versions=0, group=False, ahead=None)
 
-    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
-        view = view_of(slot.path)
-        return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
+    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+        view = get_asset_view(slot.path)
+        return build_table_dataset_name(
+            f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name
+        )
 
-    def expecting(self, slots: Sequence[AssetPartition]) -> DuckDBStorage:
+    def with_expected_reads(self, slots: Sequence[AssetPartition]) -> DuckDBStorage:
         return replace(self, ahead=_ReadAheadBuffer(list(slots)))
 
     @contextmanager
-    def together(self) -> Generator[DuckDBStorage]:
-        with self._transaction() as change:
+    def open_batch(self) -> Generator[DuckDBStorage]:
+        with self._open_transaction() as change:
             yield replace(self, change=change)
 
-    def require_place(self, *slots: AssetPartition) -> None:
+    def require_valid_names(self, *slots: AssetPartition) -> None:
         for slot in slots:
             if not slot.partition.isprintable():
                 raise ConfigError(
                     f"The partition key {slot.partition[:80]!r} contains non-printable characters, which"
                     " cannot be used in a view."
                 )
-            self._require_catalog(slot)
+            self._require_distinct_catalog_name(slot)
         if self.path.exists():
-            with self._opened(writes=False) as connection:
+            with self._open_connection(writes=False) as connection:
                 for slot in {slot.path: slot for slot in slots}.values():
-                    duckdb_versions.require_place(connection, slot, _now_ms() - _LEFT_OVER_MS)
+                    duckdb_versions.require_view_name_available(
+                        connection, slot, _get_current_time_ms() - _LEFT_OVER_MS
+                    )
 
-    def unsettled(self, slots: Sequence[AssetPartition]) -> list[AssetPartition]:
+    def filter_possibly_staged(self, slots: Sequence[AssetPartition]) -> list[AssetPartition]:
         if not self.path.exists():
             return []
-        with self._opened(writes=False) as connection:
-            if not duckdb_versions.are_here(connection):
+        with self._open_connection(writes=False) as connection:
+            if not duckdb_versions.has_version_tables(connection):
                 return []
             staged = {
-                name: duckdb_versions.staged_partitions(connection, name)
+                name: duckdb_versions.list_staged_partitions(connection, name)
                 for name in {slot.name for slot in slots}
             }
         return [slot for slot in slots if slot.partition in staged[slot.name]]
 
     def prepare(self, table: Table | BatchedTable) -> PreparedTable:
-        from comity.steps.tables.batches import in_batches
-        from comity.steps.tables.digest import plain_table
-        from comity.steps.tables.original_types import types_of
+        from comity.steps.tables.batches import to_batches_if_large
+        from comity.steps.tables.digest import cast_to_canonical_types
+        from comity.steps.tables.original_types import serialize_column_types
 
-        large = in_batches(table)
-        plain = plain_table(table if large is None else large.schema.empty_table())
+        large = to_batches_if_large(table)
+        plain = cast_to_canonical_types(table if large is None else large.schema.empty_table())
         names = [str(name) for name in plain.column_names]
         folded = {name.casefold() for name in names}
         if not names or len(folded) != len(names) or not all(names) or PARTITION_COLUMN in folded:
@@ -237,185 +245,208 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 "A database table needs at least one column. Column names must be non-empty, unique"
                 f" regardless of case, and different from {PARTITION_COLUMN}."
             )
-            raise unwritable("columns_not_named", message)
-        return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
+            raise build_unwritable_error("columns_not_named", message)
+        return PreparedTable(plain, serialize_column_types(table)) if large is None else PreparedTable(large)
 
-    def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
-        from comity.steps.enforcement.restriction import nested_columns, restricted
-        from comity.steps.tables.batches import BatchedTable, first_batches, whole
+    def import_written_table(
+        self, written: WrittenTable, permitted: PermittedOutput | None = None
+    ) -> PreparedTable:
+        from comity.steps.enforcement.restriction import iter_nested_columns, restrict_table
+        from comity.steps.tables.batches import BatchedTable, collect_table, read_first_batches
 
         path = Path(written.path)
         if not path.exists():
             raise FileError(
                 f"{path} does not exist. A function that returns this path must write the file first."
             )
-        source = f"{quoted(written.schema)}.{quoted(written.table)}"
-        with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
+        source = f"{quote_identifier(written.schema)}.{quote_identifier(written.table)}"
+        with open_duckdb(path, writes=False, busy_max_s=self.busy_max_s) as connection:
             relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
-            require_whole_in_arrow(relation)
+            require_lossless_arrow_types(relation)
             table = StoredTable(connection, source)
-            schema, rows = table.schema, table.tables()
-            first, rest = first_batches(rows)
+            schema, rows = table.schema, table.iter_batches()
+            first, rest = read_first_batches(rows)
             if rest is None or path.resolve() == self.path.resolve():
-                cells = whole(BatchedTable(schema, chain(first, rows)))
+                cells = collect_table(BatchedTable(schema, chain(first, rows)))
             else:
                 # The connection has to be free for the next query.
                 rows.close()
-                cells = BatchedTable(schema, self._rows_written(path, source))
+                cells = BatchedTable(schema, self._iter_written_batches(path, source))
             if permitted is None:
                 return self.prepare(cells)
             try:
-                require_within(TableToCheck(schema.names, table.tables, "written"), permitted)
+                require_within_permit(TableToCheck(schema.names, table.iter_batches, "written"), permitted)
             except UnwritableError as exc:
                 # Rows stay in a database file even after their table is dropped. So this table is never written.
                 return replace(self.prepare(cells), beyond=exc)
-            require_flat(nested_columns(marked_as(schema.empty_table(), relation).schema), permitted)
+            require_no_unrestrictable_columns(
+                iter_nested_columns(with_relation_type_markers(schema.empty_table(), relation).schema),
+                permitted,
+            )
         # The type of an enum also lists values that no row has.
-        return self.prepare(restricted(cells, as_met(permitted)).table if withholds(permitted) else cells)
+        return self.prepare(
+            restrict_table(cells, with_obligations_satisfied(permitted)).table
+            if is_withholding_data(permitted)
+            else cells
+        )
 
-    def _rows_written(self, path: Path, source: str) -> Iterator[Table]:
+    def _iter_written_batches(self, path: Path, source: str) -> Iterator[Table]:
         """The rows of a table in another database, which is open while they are read."""
-        with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
-            yield from StoredTable(connection, source).tables()
+        with open_duckdb(path, writes=False, busy_max_s=self.busy_max_s) as connection:
+            yield from StoredTable(connection, source).iter_batches()
 
     def stage(self, slot: AssetPartition, prepared: PreparedTable) -> StagedTable:
-        self._require_catalog(slot)
+        self._require_distinct_catalog_name(slot)
         if prepared.beyond is not None:
-            return StagedTable(slot, "", _digest_of(prepared.table), prepared.beyond)
-        now_ms = _now_ms()
-        with self._transaction() as change:
+            return StagedTable(slot, "", _compute_digest(prepared.table), prepared.beyond)
+        now_ms = _get_current_time_ms()
+        with self._open_transaction() as change:
             if slot.path not in change.placed:
-                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, exist=True)
+                duckdb_versions.require_view_name_available(
+                    change.connection, slot, now_ms - _LEFT_OVER_MS, exist=True
+                )
                 change.placed.add(slot.path)
             name, digest = _write_table(change.connection, prepared)
-            duckdb_versions.add_staged(change.connection, slot, name, digest.digest, now_ms)
+            duckdb_versions.add_staged_entry(change.connection, slot, name, digest.digest, now_ms)
         return StagedTable(slot, name, digest)
 
     def verify(
         self, staged: StagedTable, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
+        from comity.steps.tables.digest import TABLE_MEDIA_TYPE, compute_table_digest
 
         if staged.beyond is not None:
             raise staged.beyond
-        with self._opened(writes=False) as connection:
+        with self._open_connection(writes=False) as connection:
             if staged.digest.media_type != TABLE_MEDIA_TYPE:
                 # The next reader finds out whether somebody else has changed the table since it was written.
-                stored = StoredTable(connection, table_of(staged.name))
-                result = TableToCheck(stored.schema.names, stored.tables)
-                return _verified(staged, result, stored, permitted, declared)
-            table = rows_of(connection, table_of(staged.name))
-        if table_digest(table) != staged.digest:
+                stored = StoredTable(connection, quote_version_table(staged.name))
+                result = TableToCheck(stored.schema.names, stored.iter_batches)
+                return _verify_and_measure(staged, result, stored, permitted, declared)
+            table = read_all_rows(connection, quote_version_table(staged.name))
+        if compute_table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
-            raise unwritable("staged_bytes_changed", "The staged data was modified after it was written.")
-        return _verified(staged, result_in(table), table, permitted, declared)
+            raise build_unwritable_error(
+                "staged_bytes_changed", "The staged data was modified after it was written."
+            )
+        return _verify_and_measure(staged, wrap_arrow_table(table), table, permitted, declared)
 
-    def describe(self, staged: StagedTable) -> MeasuredVersion:
+    def measure_staged(self, staged: StagedTable) -> MeasuredVersion:
         return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, 0, [])
 
-    def shared_file(self, staged: StagedTable, prepared: PreparedTable) -> ContentWriter:
+    def create_shared_file_writer(self, staged: StagedTable, prepared: PreparedTable) -> ContentWriter:
         from comity.steps.tables.batches import BatchedTable
-        from comity.steps.tables.original_types import typed
-        from comity.steps.tables.parquet_batches import write_table
+        from comity.steps.tables.original_types import restore_original_types
+        from comity.steps.tables.parquet_batches import write_parquet_table
 
         def write(file: BinaryIO) -> None:
             if not isinstance(prepared.table, BatchedTable):
-                write_table(typed(prepared.table, prepared.types), file)
+                write_parquet_table(restore_original_types(prepared.table, prepared.types), file)
                 return
-            with self._opened(writes=False) as connection:
-                stored = StoredTable(connection, table_of(staged.name))
-                write_table(BatchedTable(stored.schema, stored.tables()), file)
+            with self._open_connection(writes=False) as connection:
+                stored = StoredTable(connection, quote_version_table(staged.name))
+                write_parquet_table(BatchedTable(stored.schema, stored.iter_batches()), file)
 
         return write
 
-    def promote(self, slot: AssetPartition, staged: StagedTable, sidecar: bytes) -> None:
-        with self._transaction() as change:
-            is_there = self._put_in_place(change, slot, staged.name, sidecar)
-            duckdb_versions.take_away(change.connection, staged.name)
+    def commit_version(self, slot: AssetPartition, staged: StagedTable, sidecar: bytes) -> None:
+        with self._open_transaction() as change:
+            is_there = self._commit_version(change, slot, staged.name, sidecar)
+            duckdb_versions.delete_entry(change.connection, staged.name)
         if not is_there:
-            raise FileError(f"The staged data for {slot.words()} is no longer in {self.path}.")
+            raise FileError(f"The staged data for {slot.describe()} is no longer in {self.path}.")
 
-    def put(self, slot: AssetPartition, prepared: PreparedTable) -> None:
+    def put_ungoverned(self, slot: AssetPartition, prepared: PreparedTable) -> None:
         # Without a policy, no record covers the staged versions, so old ones can be deleted.
-        self._sweep(slot, "")
-        self.promote(slot, self.stage(slot, prepared), b"")
+        self._delete_abandoned(slot, "")
+        self.commit_version(slot, self.stage(slot, prepared), b"")
 
-    def finish(self, slot: AssetPartition, staged: StoredVersion[LoadedTable], sidecar: bytes) -> None:
+    def commit_recovered_version(
+        self, slot: AssetPartition, staged: StoredVersion[LoadedTable], sidecar: bytes
+    ) -> None:
         name = staged.content.version.name
-        with self._transaction() as change:
-            self._put_in_place(change, slot, name, sidecar)
-            duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
+        with self._open_transaction() as change:
+            self._commit_version(change, slot, name, sidecar)
+            duckdb_versions.delete_abandoned_entries(
+                change.connection, slot, name, _get_current_time_ms() - _LEFT_OVER_MS
+            )
 
-    def _put_in_place(self, change: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
+    def _commit_version(self, change: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
         """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
-        new = generation_of(sidecar)
-        versions = versions_of(change.connection, slot, sidecars=False)
+        new = parse_generation(sidecar)
+        versions = list_partition_versions(change.connection, slot, sidecars=False)
         last = max((entry.number for entry in versions), default=0)
         if [entry.number for entry in versions if entry.name == name] != [0] or (new and new.number <= last):
             # The version may be in place already, or a later one may be. The sidecars of the other versions tell.
-            versions = versions_of(change.connection, slot)
+            versions = list_partition_versions(change.connection, slot)
         if any(entry.number and (entry.name, entry.sidecar) == (name, sidecar) for entry in versions):
             return True
         staged = next((entry for entry in versions if entry.name == name and not entry.number), None)
         if staged is None:
-            placed = (generation_of(entry.sidecar) for entry in versions if entry.number)
-            return new is not None and any(old and (old == new or old.follows(new)) for old in placed)
+            placed = (parse_generation(entry.sidecar) for entry in versions if entry.number)
+            return new is not None and any(old and (old == new or old.is_later_than(new)) for old in placed)
         numbered, version = [entry for entry in versions if entry.number], replace(staged, sidecar=sidecar)
-        duckdb_versions.put_in_place(change.connection, slot, numbered, version, self.versions, _now_ms())
+        duckdb_versions.commit_version(
+            change.connection, slot, numbered, version, self.versions, _get_current_time_ms()
+        )
         change.moved[slot.path] = slot
         return True
 
-    def put_back(self, slot: AssetPartition, digest: str) -> bool:
+    def restore_version(self, slot: AssetPartition, digest: str) -> bool:
         if not self.path.exists():
             return False
-        with self._opened(writes=True) as connection:
-            versions = [version for version in _versions(connection, slot) if version.number]
+        with self._open_connection(writes=True) as connection:
+            versions = [
+                version for version in _list_versions_if_initialized(connection, slot) if version.number
+            ]
             later_first = versions[::-1]
             # Several versions can have the same rows: prefer one that was not rolled back.
             for version in sorted(later_first, key=lambda version: version.rolled_back):
                 if version.digest != digest or not version.sidecar:
                     continue
                 # A version whose table was dropped or changed since cannot be put back.
-                kept = self._read_or_none(connection, version)
+                kept = self._try_read_version(connection, version)
                 if kept is None or kept.digest.digest != digest:
                     continue
-                if version is not _current_among(versions):
-                    with transaction(connection):
-                        duckdb_versions.put_back(connection, slot, version, self.versions)
+                if version is not _find_current_version(versions):
+                    with run_in_transaction(connection):
+                        duckdb_versions.restore_version(connection, slot, version, self.versions)
                 return True
         return False
 
-    def sweep(self, slot: AssetPartition, staged: StoredVersion[LoadedTable]) -> None:
-        self._sweep(slot, staged.content.version.name)
+    def delete_if_abandoned(self, slot: AssetPartition, staged: StoredVersion[LoadedTable]) -> None:
+        self._delete_abandoned(slot, staged.content.version.name)
 
-    def _sweep(self, slot: AssetPartition, name: str) -> None:
+    def _delete_abandoned(self, slot: AssetPartition, name: str) -> None:
         """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
-        with self._transaction() as change:
-            duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
+        with self._open_transaction() as change:
+            duckdb_versions.delete_abandoned_entries(
+                change.connection, slot, name, _get_current_time_ms() - _LEFT_OVER_MS
+            )
 
     def discard(self, staged: StagedTable) -> None:
         if staged.beyond is not None:
             return
-        with self._transaction() as change:
-            duckdb_versions.take_away(change.connection, staged.name)
+        with self._open_transaction() as change:
+            duckdb_versions.delete_entry(change.connection, staged.name)
 
-    def leave(self, staged: StagedTable) -> None:
+    def release_staged(self, staged: StagedTable) -> None:
         """Do nothing: the database does not record whether the writer of a staged version still runs."""
 
-    def find(self, slot: AssetPartition, words: str) -> StoredVersion[LoadedTable]:
-        kept = self.current(slot)
+    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[LoadedTable]:
+        kept = self.load_current_table(slot)
         if kept is None:
             raise FileMissingError(
                 f"There is no version of {words} in {self.path} yet. Materialize it, or wait for its step to"
                 " finish."
             )
-        return self._stored_version(kept)
+        return self._to_stored_version(kept)
 
-    def _stored_version(self, kept: LoadedTable) -> StoredVersion[LoadedTable]:
+    def _to_stored_version(self, kept: LoadedTable) -> StoredVersion[LoadedTable]:
         digest, where = kept.digest, f"{kept.version.name} in {self.path}"
         return StoredVersion(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
 
-    def current(self, slot: AssetPartition) -> LoadedTable | None:
+    def load_current_table(self, slot: AssetPartition) -> LoadedTable | None:
         """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
 
         Raises:
@@ -426,7 +457,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             return self.ahead.read.pop(slot)
         if not self.path.exists():
             return None
-        with self._opened(writes=False) as connection:
+        with self._open_connection(writes=False) as connection:
             kept = _read_current(connection, slot, self.path.parent)
             if self.ahead is not None:
                 self._read_ahead(connection, self.ahead, slot)
@@ -439,7 +470,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         while ahead.wanted and len(ahead.read) < TOGETHER_MAX and size < TOGETHER_BYTES:
             slot = ahead.wanted.pop(0)
             try:
-                with translated(self.path):
+                with translate_duckdb_errors(self.path):
                     kept = _read_current(connection, slot, self.path.parent)
             except (FileError, UnwritableError):
                 # The error is raised again when this slot itself is read.
@@ -447,7 +478,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             ahead.read[slot] = kept
             size += kept.digest.size if kept is not None else 0
 
-    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[LoadedTable]]:
+    def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[LoadedTable]]:
         """Small versions are read together, because opening the database takes longer than reading them.
 
         Versions that are gone or cannot be read are skipped.
@@ -455,26 +486,26 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         left: list[VersionEntry] | None = None
         while self.path.exists() and left != []:
             tables, size = list[LoadedTable](), 0
-            with self._opened(writes=False) as connection:
-                staged = _only_staged(_versions(connection, slot))
+            with self._open_connection(writes=False) as connection:
+                staged = _filter_uncommitted(_list_versions_if_initialized(connection, slot))
                 left = staged[-NEXT_MAX:] if left is None else [entry for entry in left if entry in staged]
                 while left and size < TOGETHER_BYTES:
-                    kept = self._read_or_none(connection, left.pop(0))
+                    kept = self._try_read_version(connection, left.pop(0))
                     if kept is not None:
                         tables.append(kept)
                         size += kept.digest.size
-            yield from map(self._stored_version, tables)
+            yield from map(self._to_stored_version, tables)
 
-    def _read_or_none(self, connection: Connection, version: VersionEntry) -> LoadedTable | None:
+    def _try_read_version(self, connection: Connection, version: VersionEntry) -> LoadedTable | None:
         try:
-            with translated(self.path):
+            with translate_duckdb_errors(self.path):
                 return _read_version(connection, version, None)
         except (FileError, UnwritableError):
             return None
 
-    def _require_catalog(self, slot: AssetPartition) -> None:
+    def _require_distinct_catalog_name(self, slot: AssetPartition) -> None:
         """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
-        schema, catalog = view_of(slot.path).schema, catalog_of(self.path)
+        schema, catalog = get_asset_view(slot.path).schema, get_catalog_name(self.path)
         for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
                 raise ConfigError(
@@ -482,30 +513,34 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                     f" after its file, which conflicts with the schema {name}. Rename the file."
                 )
 
-    def _opened(self, *, writes: bool) -> Any:
+    def _open_connection(self, *, writes: bool) -> Any:
         if self.change is not None:
             return nullcontext(self.change.connection)
-        return opened(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
+        return open_duckdb(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
 
     @contextmanager
-    def _transaction(self) -> Generator[_Transaction]:
+    def _open_transaction(self) -> Generator[_Transaction]:
         """Open a transaction for one change, or use the transaction of `together`."""
         if self.change is not None:
             yield self.change
             return
-        with self._opened(writes=True) as connection, transaction(connection):
-            duckdb_versions.make(connection)
+        with self._open_connection(writes=True) as connection, run_in_transaction(connection):
+            duckdb_versions.create_version_tables(connection)
             change = _Transaction(connection)
             yield change
             for slot in change.moved.values():
-                duckdb_versions.show(connection, slot)
+                duckdb_versions.recreate_view(connection, slot)
 
 
-def _digest_of(table: Table | BatchedTable) -> TableDigest:
+def _compute_digest(table: Table | BatchedTable) -> TableDigest:
     from comity.steps.tables.batches import BatchedTable
-    from comity.steps.tables.digest import table_digest
+    from comity.steps.tables.digest import compute_table_digest
 
-    return duckdb_large.digest_of(table) if isinstance(table, BatchedTable) else table_digest(table)
+    return (
+        duckdb_large.compute_large_digest(table)
+        if isinstance(table, BatchedTable)
+        else compute_table_digest(table)
+    )
 
 
 def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
@@ -513,58 +548,58 @@ def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, 
     from comity.steps.tables.batches import BatchedTable
 
     if isinstance(prepared.table, BatchedTable):
-        return duckdb_large.write(connection, prepared.table)
+        return duckdb_large.write_large_table(connection, prepared.table)
     with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
-        hashing = beside_the_disk.submit(_digest_of, prepared.table)
+        hashing = beside_the_disk.submit(_compute_digest, prepared.table)
         name = duckdb_versions.write_rows(connection, prepared.table)
-        duckdb_versions.keep_types(connection, name, prepared.types)
+        duckdb_versions.save_original_types(connection, name, prepared.types)
         return name, hashing.result()
 
 
-def _versions(connection: Connection, slot: AssetPartition) -> list[VersionEntry]:
+def _list_versions_if_initialized(connection: Connection, slot: AssetPartition) -> list[VersionEntry]:
     """All versions of a slot; empty if the database has no tables for versions."""
-    return versions_of(connection, slot) if duckdb_versions.are_here(connection) else []
+    return list_partition_versions(connection, slot) if duckdb_versions.has_version_tables(connection) else []
 
 
 def _read_current(connection: Connection, slot: AssetPartition, folder: Path) -> LoadedTable | None:
-    version = _current_among(_versions(connection, slot))
+    version = _find_current_version(_list_versions_if_initialized(connection, slot))
     return _read_version(connection, version, folder) if version is not None else None
 
 
 def _read_version(connection: Connection, version: VersionEntry, folder: Path | None) -> LoadedTable:
     """Read a version. Without a folder for the copy, only the digest of a large version is read."""
-    from comity.steps.tables.digest import table_digest
+    from comity.steps.tables.digest import compute_table_digest
 
-    types = duckdb_versions.types_of(connection, version.name)
+    types = duckdb_versions.read_original_types(connection, version.name)
     if version.is_large:
-        table, digest = duckdb_large.read(connection, version.name, folder, types)
+        table, digest = duckdb_large.read_large_table(connection, version.name, folder, types)
         return LoadedTable(version, table, digest, types)
-    table = rows_of(connection, table_of(version.name))
-    return LoadedTable(version, table, table_digest(table), types)
+    table = read_all_rows(connection, quote_version_table(version.name))
+    return LoadedTable(version, table, compute_table_digest(table), types)
 
 
-def _current_among(versions: list[VersionEntry]) -> VersionEntry | None:
+def _find_current_version(versions: list[VersionEntry]) -> VersionEntry | None:
     return next((entry for entry in reversed(versions) if entry.number and not entry.rolled_back), None)
 
 
-def _only_staged(versions: list[VersionEntry]) -> list[VersionEntry]:
+def _filter_uncommitted(versions: list[VersionEntry]) -> list[VersionEntry]:
     """Those of all versions of a slot that are staged and not in place."""
     placed = {version.name for version in versions if version.number}
     return [version for version in versions if version.name not in placed]
 
 
-def _verified(
+def _verify_and_measure(
     staged: StagedTable,
     result: TableToCheck,
     table: Table,
     permitted: PermittedOutput,
     declared: DeclaredColumns,
 ) -> MeasuredVersion:
-    names = require_within(result, permitted)
+    names = require_within_permit(result, permitted)
     digest, rows = staged.digest, len(table)
-    subjects = require_declared(result, table.schema, declared)
+    subjects = validate_declared_columns(result, table.schema, declared)
     return MeasuredVersion(digest.digest, digest.size, digest.media_type, rows, names, subjects=subjects)
 
 
-def _now_ms() -> int:
+def _get_current_time_ms() -> int:
     return time.time_ns() // 1_000_000

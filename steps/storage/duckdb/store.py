@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
 from comity.steps.storage.duckdb.storage import DuckDBStorage, LoadedTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
-from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
+from comity.steps.storage.store import VERSIONS_KEPT, Store, validate_retained_versions
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,30 +41,36 @@ class DuckDB(Store):
     written_kind: ClassVar[type] = WrittenTable
 
     def __post_init__(self) -> None:
-        require_versions(self.versions)
+        validate_retained_versions(self.versions)
         if not 0 < self.busy_max_s <= BUSY_MOST_S:
             raise ConfigError(
                 f"busy_max_s must be greater than 0 and at most {BUSY_MOST_S:g}, got {self.busy_max_s:g}."
             )
         # A step may change its working directory.
-        object.__setattr__(self, "database", Path(local_path("database", self.database)).absolute())
+        object.__setattr__(self, "database", Path(parse_local_path("database", self.database)).absolute())
 
     @property
-    def in_place(self) -> DuckDBStorage:
+    def primary_storage(self) -> DuckDBStorage:
         return DuckDBStorage(Path(self.database), self.versions, self.busy_max_s, self.group_readable)
 
-    def of_partner(self, name: str) -> InputAsset[Any]:
+    def get_partner_asset(self, name: str) -> InputAsset[Any]:
         raise ConfigError(
             f"{name} is a partner's asset, which is exchanged as files and cannot be read from a DuckDB"
             " store. Read it with GovernedFilesIOManager by setting partner_assets(io_manager_key=...), or"
             " use comity.Files with an `exchange`."
         )
 
-    def parsed(self, found: StoredVersion[LoadedTable], *, partners: bool) -> object:
+    def parse_version(self, found: StoredVersion[LoadedTable], *, partners: bool) -> object:
         del partners
-        return found.content.parsed()
+        return found.content.to_typed_table()
 
-    def table_written(self, written: WrittenTable) -> object:
-        from comity.steps.tables.batches import whole
+    def read_written_table(self, written: WrittenTable) -> object:
+        from comity.steps.tables.batches import collect_table
 
-        return whole(self.in_place.adopt(written).table)
+        return collect_table(self.primary_storage.import_written_table(written).table)
+
+    # Aliases for the names in earlier releases.
+    in_place = primary_storage
+    of_partner = get_partner_asset
+    parsed = parse_version
+    table_written = read_written_table

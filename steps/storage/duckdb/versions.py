@@ -25,14 +25,14 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import parts_of
+from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_BYTES_MAX
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.duckdb.attaching import use_all_cores
-from comity.steps.storage.duckdb.connection import Connection, asked
-from comity.steps.storage.generations import generation_of, number_after
+from comity.steps.storage.duckdb.connection import Connection, fetch_all_rows
+from comity.steps.storage.generations import compute_next_version_number, parse_generation
 from comity.steps.storage.interfaces import AssetPartition, FileError
-from comity.steps.tables.duckdb_types import literal, quoted
+from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 OWN_SCHEMA: Final = "comity"
 VERSIONS_SCHEMA: Final = "comity_versions"
@@ -97,15 +97,15 @@ class AssetView:
 
     @property
     def sql(self) -> str:
-        return f"{quoted(self.schema)}.{quoted(self.name)}"
+        return f"{quote_identifier(self.schema)}.{quote_identifier(self.name)}"
 
     @property
-    def folded(self) -> tuple[str, str]:
+    def casefolded_name(self) -> tuple[str, str]:
         """The name as DuckDB compares it: without a difference between upper and lower case."""
         return self.schema.casefold(), self.name.casefold()
 
 
-def view_of(path: Sequence[str]) -> AssetView:
+def get_asset_view(path: Sequence[str]) -> AssetView:
     """The schema and name of an asset's view. Two assets have different names, perhaps only in upper and lower case.
 
     Raises:
@@ -127,26 +127,26 @@ def view_of(path: Sequence[str]) -> AssetView:
     return AssetView(schema, path[-1])
 
 
-def table_of(name: str) -> str:
+def quote_version_table(name: str) -> str:
     """The table of a version, in SQL."""
-    return f"{quoted(VERSIONS_SCHEMA)}.{quoted(name)}"
+    return f"{quote_identifier(VERSIONS_SCHEMA)}.{quote_identifier(name)}"
 
 
-def table_names(connection: Connection) -> set[str]:
+def list_table_names(connection: Connection) -> set[str]:
     """The names of the tables of versions. An entry in the list of versions may have lost its table."""
     sql = (
         "SELECT table_name FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
     )
-    return {str(name) for (name,) in asked(connection, sql, VERSIONS_SCHEMA)}
+    return {str(name) for (name,) in fetch_all_rows(connection, sql, VERSIONS_SCHEMA)}
 
 
-def are_here(connection: Connection) -> bool:
+def has_version_tables(connection: Connection) -> bool:
     """Whether the database has versions.
 
     Raises:
         FileError: a newer program has made them.
     """
-    count = asked(
+    count = fetch_all_rows(
         connection,
         "SELECT count(*) FROM duckdb_tables() WHERE database_name = current_database()"
         " AND schema_name = ? AND table_name IN ('form', 'versions')",
@@ -154,7 +154,7 @@ def are_here(connection: Connection) -> bool:
     )
     if count != [(2,)]:
         return False
-    form = asked(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
+    form = fetch_all_rows(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
     if form != [(FORM,)]:
         raise FileError(
             f"The database uses format version {form[0][0]}, but this version of Comity supports only format"
@@ -163,15 +163,17 @@ def are_here(connection: Connection) -> bool:
     return True
 
 
-def make(connection: Connection) -> None:
+def create_version_tables(connection: Connection) -> None:
     """Make the tables for versions if they do not exist. Raises as `are_here`."""
-    if are_here(connection):
+    if has_version_tables(connection):
         return
     connection.execute(_MADE)
     connection.execute(f"INSERT INTO {OWN_SCHEMA}.form VALUES (?)", [FORM])  # noqa: S608  # our own name
 
 
-def versions_of(connection: Connection, slot: AssetPartition, *, sidecars: bool = True) -> list[VersionEntry]:
+def list_partition_versions(
+    connection: Connection, slot: AssetPartition, *, sidecars: bool = True
+) -> list[VersionEntry]:
     """All versions of a slot: first the staged versions, the oldest first, then the others by number.
 
     The tables for versions have to exist (`are_here`, `make`).
@@ -182,7 +184,7 @@ def versions_of(connection: Connection, slot: AssetPartition, *, sidecars: bool 
     Raises:
         FileError: the table has a row that this program did not write.
     """
-    rows = asked(
+    rows = fetch_all_rows(
         connection,
         f"SELECT {_COLUMNS}, {_SIDECAR if sidecars else _NO_SIDECAR} FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own names
         " WHERE asset = ? AND partition = ? ORDER BY number, staged_at, name",
@@ -193,20 +195,20 @@ def versions_of(connection: Connection, slot: AssetPartition, *, sidecars: bool 
         return [VersionEntry(*row) for row in msgspec.convert(rows, list[_Row])]
     except msgspec.ValidationError as exc:
         raise FileError(
-            f"{OWN_SCHEMA}.versions contains a row for {slot.words()} that Comity did not write: {exc}"
+            f"{OWN_SCHEMA}.versions contains a row for {slot.describe()} that Comity did not write: {exc}"
         ) from None
 
 
-def every_entry(connection: Connection) -> Iterator[VersionEntry]:
+def iter_all_entries(connection: Connection) -> Iterator[VersionEntry]:
     """The entries of all slots, one by one. The connection serves nothing else meanwhile."""
     columns = f"{_COLUMNS}, coalesce({_SIDECAR}, {_NO_SIDECAR})"
     rows = connection.execute(f"SELECT {columns} FROM {OWN_SCHEMA}.versions")  # noqa: S608  # our own names
     return (VersionEntry(*row) for row in iter(rows.fetchone, None))
 
 
-def staged_partitions(connection: Connection, asset: str) -> set[str]:
+def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
     """The partitions of an asset that have staged versions which are not in place."""
-    rows = asked(
+    rows = fetch_all_rows(
         connection,
         f"SELECT partition FROM {OWN_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
         asset,
@@ -214,7 +216,7 @@ def staged_partitions(connection: Connection, asset: str) -> set[str]:
     return {str(partition) for (partition,) in rows}
 
 
-def require_place(
+def require_view_name_available(
     connection: Connection, slot: AssetPartition, staged_after_ms: int, *, exist: bool = False
 ) -> None:
     """Check that an asset can be shown under its name.
@@ -226,10 +228,10 @@ def require_place(
     Raises:
         ConfigError: another asset has that name, or a table or view that Comity did not make.
     """
-    shown = view_of(slot.path)
+    shown = get_asset_view(slot.path)
     promoted: dict[str, bool] = {}
-    if exist or are_here(connection):
-        rows = asked(
+    if exist or has_version_tables(connection):
+        rows = fetch_all_rows(
             connection,
             f"SELECT asset, max(number) > 0 FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
             " WHERE number > 0 OR staged_at >= ? GROUP BY asset",
@@ -237,28 +239,30 @@ def require_place(
         )
         promoted = {str(asset): bool(is_promoted) for asset, is_promoted in rows}
     for other in sorted(promoted.keys() - {slot.name}):
-        if view_of(parts_of(other)).folded == shown.folded:
+        if get_asset_view(split_asset_name(other)).casefolded_name == shown.casefolded_name:
             raise ConfigError(
                 f"{slot.name} and {other} cannot be stored in the same database, because DuckDB treats their"
                 " names as identical. Change the key of one asset, or store it in a separate database."
             )
-    if _is_taken(connection, shown, by_views=not promoted.get(slot.name, False)):
+    if _is_view_name_taken(connection, shown, by_views=not promoted.get(slot.name, False)):
         raise ConfigError(
             f"{shown.sql} already exists and was not created by Comity. Drop or rename it, or store"
             f" {slot.name} in a different database."
         )
 
 
-def _is_taken(connection: Connection, shown: AssetView, *, by_views: bool) -> bool:
+def _is_view_name_taken(connection: Connection, shown: AssetView, *, by_views: bool) -> bool:
     """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
-    names = asked(
+    names = fetch_all_rows(
         connection,
         "SELECT schema_name, table_name FROM duckdb_tables() WHERE database_name = current_database()"
         " UNION ALL SELECT schema_name, view_name FROM duckdb_views()"
         " WHERE database_name = current_database() AND NOT internal AND ?",
         by_views,
     )
-    return any(AssetView(str(schema), str(name)).folded == shown.folded for schema, name in names)
+    return any(
+        AssetView(str(schema), str(name)).casefolded_name == shown.casefolded_name for schema, name in names
+    )
 
 
 def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
@@ -267,20 +271,20 @@ def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
     if getattr(table, "num_rows", 0) > _GROUP_ROWS:
         use_all_cores(connection)
     connection.register("comity_incoming", table)
-    connection.execute(f"CREATE TABLE {table_of(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
+    connection.execute(f"CREATE TABLE {quote_version_table(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
     # Not in a `finally`: if the statement fails, the connection ends, and a second error would hide the first one.
     connection.unregister("comity_incoming")
     return name
 
 
-def keep_types(connection: Connection, name: str, types: str) -> None:
+def save_original_types(connection: Connection, name: str, types: str) -> None:
     """Keep the original types of a version's columns as the comment of its table."""
-    connection.execute(f"COMMENT ON TABLE {table_of(name)} IS {literal(types)}")
+    connection.execute(f"COMMENT ON TABLE {quote_version_table(name)} IS {quote_literal(types)}")
 
 
-def types_of(connection: Connection, name: str) -> str:
+def read_original_types(connection: Connection, name: str) -> str:
     """The text that `keep_types` has kept; empty if there is none."""
-    rows = asked(
+    rows = fetch_all_rows(
         connection,
         "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
         " AND table_name = ?",
@@ -290,7 +294,9 @@ def types_of(connection: Connection, name: str) -> str:
     return str(rows[0][0] or "") if rows else ""
 
 
-def add_staged(connection: Connection, slot: AssetPartition, name: str, digest: str, now_ms: int) -> None:
+def add_staged_entry(
+    connection: Connection, slot: AssetPartition, name: str, digest: str, now_ms: int
+) -> None:
     """Record the slot that a staged table belongs to."""
     connection.execute(
         f"INSERT INTO {OWN_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
@@ -298,14 +304,14 @@ def add_staged(connection: Connection, slot: AssetPartition, name: str, digest: 
     )
 
 
-def rows_of(connection: Connection, source: str) -> Any:
+def read_all_rows(connection: Connection, source: str) -> Any:
     """All rows of a table in SQL, as an Arrow table, in the order in which they were written.
 
     Raises:
         FileError: it is too large to be held in memory.
     """
     relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
-    ((rows,),) = asked(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
+    ((rows,),) = fetch_all_rows(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
     # A cell takes one byte at least. So this shows before reading that a table is too large.
     if rows * len(relation.columns) > FILE_BYTES_MAX:
         raise FileError(
@@ -317,7 +323,7 @@ def rows_of(connection: Connection, source: str) -> Any:
     return relation.to_arrow_table()
 
 
-def put_in_place(
+def commit_version(
     connection: Connection,
     slot: AssetPartition,
     versions: Sequence[VersionEntry],
@@ -333,55 +339,57 @@ def put_in_place(
     Args:
         versions: the numbered versions of the slot.
     """
-    staged = generation_of(version.sidecar)
-    newest = generation_of(versions[-1].sidecar) if versions else None
-    number, rolled_back = number_after(versions[-1].number if versions else 0, staged), False
-    if staged is not None and newest is not None and (newest == staged or newest.follows(staged)):
+    staged = parse_generation(version.sidecar)
+    newest = parse_generation(versions[-1].sidecar) if versions else None
+    number, rolled_back = compute_next_version_number(versions[-1].number if versions else 0, staged), False
+    if staged is not None and newest is not None and (newest == staged or newest.is_later_than(staged)):
         number = staged.number
-        for same in (entry for entry in versions if generation_of(entry.sidecar) == staged):
+        for same in (entry for entry in versions if parse_generation(entry.sidecar) == staged):
             # The same version is already there, and somebody may have changed its rows since.
             number, rolled_back = same.number, same.rolled_back
-            take_away(connection, same.name, same.number)
+            delete_entry(connection, same.name, same.number)
     connection.execute(
         f"INSERT INTO {OWN_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # our own name
         f" FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = 0",
         [number, rolled_back, version.sidecar, now_ms, version.name],
     )
     if versions:
-        _delete_oldest(connection, slot, kept)
+        _prune_old_versions(connection, slot, kept)
 
 
-def put_back(connection: Connection, slot: AssetPartition, version: VersionEntry, kept: int) -> None:
+def restore_version(connection: Connection, slot: AssetPartition, version: VersionEntry, kept: int) -> None:
     """Make an earlier version the current one again. The versions after it are rolled back."""
     connection.execute(
         f"UPDATE {OWN_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
         [version.number, slot.name, slot.partition, version.number],
     )
-    show(connection, slot)
-    _delete_oldest(connection, slot, kept)
+    recreate_view(connection, slot)
+    _prune_old_versions(connection, slot, kept)
 
 
-def _delete_oldest(connection: Connection, slot: AssetPartition, kept: int) -> None:
+def _prune_old_versions(connection: Connection, slot: AssetPartition, kept: int) -> None:
     """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
-    versions = [entry for entry in versions_of(connection, slot, sidecars=False) if entry.number]
+    versions = [entry for entry in list_partition_versions(connection, slot, sidecars=False) if entry.number]
     before = [entry for entry in versions if not entry.rolled_back][:-1]
     for some in (before, [entry for entry in versions if entry.rolled_back]):
         for version in some[: max(0, len(some) - kept)]:
             # It is also still staged if its writer was killed and another process has put it in place.
             for number in (version.number, 0):
-                take_away(connection, version.name, number)
+                delete_entry(connection, version.name, number)
 
 
-def take_away(connection: Connection, name: str, number: int = 0) -> None:
+def delete_entry(connection: Connection, name: str, number: int = 0) -> None:
     """Delete an entry of a version, and its table with the last entry that uses it. A missing entry is no error."""
     connection.execute(f"DELETE FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # our own name
-    if not asked(connection, f"SELECT 1 FROM {OWN_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
-        connection.execute(f"DROP TABLE IF EXISTS {table_of(name)}")
+    if not fetch_all_rows(connection, f"SELECT 1 FROM {OWN_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
+        connection.execute(f"DROP TABLE IF EXISTS {quote_version_table(name)}")
 
 
-def sweep(connection: Connection, slot: AssetPartition, name: str, staged_before_ms: int) -> None:
+def delete_abandoned_entries(
+    connection: Connection, slot: AssetPartition, name: str, staged_before_ms: int
+) -> None:
     """Delete versions of a slot that were staged before a time: the one with this name, or all if the name is empty."""
-    old = asked(
+    old = fetch_all_rows(
         connection,
         f"SELECT name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
         " WHERE ? IN ('', name) AND asset = ? AND partition = ? AND number = 0 AND staged_at < ?",
@@ -391,22 +399,22 @@ def sweep(connection: Connection, slot: AssetPartition, name: str, staged_before
         staged_before_ms,
     )
     for (old_name,) in old:
-        take_away(connection, str(old_name))
+        delete_entry(connection, str(old_name))
 
 
-def show(connection: Connection, slot: AssetPartition) -> None:
+def recreate_view(connection: Connection, slot: AssetPartition) -> None:
     """Make the view of an asset again."""
-    shown = view_of(slot.path)
-    if _is_taken(connection, shown, by_views=False):
+    shown = get_asset_view(slot.path)
+    if _is_view_name_taken(connection, shown, by_views=False):
         # Somebody has made a table with this name since the version was staged. The version still counts for all
         # readers except users of the view. The next write reports the conflict.
         return
-    connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted(shown.schema)}")
-    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_view_query(connection, slot)}")
+    connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_identifier(shown.schema)}")
+    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_build_view_query(connection, slot)}")
 
 
-def _view_query(connection: Connection, slot: AssetPartition) -> str:
-    counted = asked(
+def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
+    counted = fetch_all_rows(
         connection,
         f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
         " WHERE asset = ? AND number > 0 AND NOT rolled_back AND (partition = '') = ? GROUP BY partition)"
@@ -420,15 +428,15 @@ def _view_query(connection: Connection, slot: AssetPartition) -> str:
     )
     names = [str(name) for _, name in counted]
     if not names:
-        return _error_query(f"The data for {slot.name} no longer exists. Materialize the asset again.")
+        return _build_error_query(f"The data for {slot.name} no longer exists. Materialize the asset again.")
     if not slot.partition:
-        return f"SELECT * FROM {table_of(names[0])}"  # noqa: S608  # a quoted name
+        return f"SELECT * FROM {quote_version_table(names[0])}"  # noqa: S608  # a quoted name
     if len(names) > PARTITIONS_SHOWN:
-        return _error_query(
+        return _build_error_query(
             f"{slot.name} has more than {PARTITIONS_SHOWN} partitions, which is too many for one view. To"
             " find the table for each partition, query comity.versions."
         )
-    differs = asked(
+    differs = fetch_all_rows(
         connection,
         "SELECT min(column_name) FROM duckdb_columns() WHERE database_name = current_database() AND schema_name = ?"
         " AND table_name IN (SELECT unnest(?::VARCHAR[])) GROUP BY lower(column_name)"
@@ -437,15 +445,15 @@ def _view_query(connection: Connection, slot: AssetPartition) -> str:
         names,
     )
     if differs:
-        return _error_query(
+        return _build_error_query(
             f"Column {differs[0][0]} has different types in different partitions of {slot.name}. To find the"
             " table for each partition, query comity.versions."
         )
     return " UNION ALL BY NAME ".join(
-        f"SELECT {literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {table_of(str(name))}"  # noqa: S608  # quoted
+        f"SELECT {quote_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {quote_version_table(str(name))}"  # noqa: S608  # quoted
         for partition, name in counted
     )
 
 
-def _error_query(words: str) -> str:
-    return f"SELECT error({literal(words)}) AS {PARTITION_COLUMN}"
+def _build_error_query(words: str) -> str:
+    return f"SELECT error({quote_literal(words)}) AS {PARTITION_COLUMN}"

@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sidecar import salt_in
+from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
-from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, under_salt
-from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
-from comity.steps.storage.exchange.location import copies_among
-from comity.steps.storage.generations import digest_in
+from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, apply_salt
+from comity.steps.storage.disk.sealed_files import SealedFile, parse_sealed_file
+from comity.steps.storage.exchange.location import extract_copy_names
+from comity.steps.storage.generations import parse_sidecar_digest
 from comity.steps.storage.interfaces import FileError
 
 PIECE_BYTES: Final = 16 * 1_048_576
@@ -69,29 +69,35 @@ class BucketExchange:
     address: str
     options: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False)
 
-    def where(self, name: str) -> str:
+    def format_location(self, name: str) -> str:
         return f"{self.address}/{name}"
 
     def require_reachable(self, name: str) -> None:
         # A writer that may not read has still got an answer.
-        with self._translated(f"Cannot write {self.where(name)}"), contextlib.suppress(PermissionError):
-            files, root = self._opened()
+        with (
+            self._translate_errors(f"Cannot write {self.format_location(name)}"),
+            contextlib.suppress(PermissionError),
+        ):
+            files, root = self._open_filesystem()
             _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
-        digest = digest_in(sidecar)
+        digest = parse_sidecar_digest(sidecar)
         if digest is None:
             raise FileError(
-                f"Cannot write {self.where(name)}, because the version's records contain no content hash."
+                f"Cannot write {self.format_location(name)}, because the version's records contain no content hash."
             )
-        with self._translated(f"Cannot write {self.where(name)}"):
-            files, root = self._opened()
+        with self._translate_errors(f"Cannot write {self.format_location(name)}"):
+            files, root = self._open_filesystem()
             folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
             old: set[str] = set()
             # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
             with contextlib.suppress(Exception):
-                before = digest_in(_fetch_sidecar(files, pointer) or b"")
-                old = {path.rpartition("/")[2] for path, _ in _listed(files, folder)} - {before, digest}
+                before = parse_sidecar_digest(_fetch_sidecar(files, pointer) or b"")
+                old = {path.rpartition("/")[2] for path, _ in _list_directory(files, folder)} - {
+                    before,
+                    digest,
+                }
             _upload(files, f"{folder}/{digest}", data)
             files.pipe_file(pointer, sidecar)
             with contextlib.suppress(Exception):
@@ -107,14 +113,14 @@ class BucketExchange:
         from comity.steps.storage.exchange.object_versions import (
             REMEDY,
             abort_uploads,
-            delete_versions,
+            delete_object_versions,
             is_s3,
         )
 
-        with self._translated(f"Cannot delete the out-of-date copy {self.where(name)}"):
-            files, root = self._opened()
+        with self._translate_errors(f"Cannot delete the out-of-date copy {self.format_location(name)}"):
+            files, root = self._open_filesystem()
             folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
-            listed = {path for path, _ in _listed(files, folder)}
+            listed = {path for path, _ in _list_directory(files, folder)}
             if not listed and not _has_bucket(files, root):
                 raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
             paths = {f"{folder}/{digest}" for digest in digests}
@@ -127,8 +133,10 @@ class BucketExchange:
             )
             if is_s3(files):
                 # After a failure the sidecar stays, so that a store without the own file also tries again.
-                with self._translated(problem, REMEDY):
-                    deleted |= delete_versions(files, f"{folder}/", lambda version: version.path in paths)
+                with self._translate_errors(problem, REMEDY):
+                    deleted |= delete_object_versions(
+                        files, f"{folder}/", lambda version: version.path in paths
+                    )
                     for path in paths:
                         abort_uploads(files, path)
             if with_sidecar:
@@ -144,70 +152,73 @@ class BucketExchange:
                 )
             return sorted(path.rpartition("/")[2] for path in deleted)
 
-    def delete_earlier(self, name: str, digest: str, *, unless_first: bytes) -> None:
+    def delete_earlier_versions(self, name: str, digest: str, *, unless_first: bytes) -> None:
         """Delete a copy's other versions, and its earlier object versions, unless they begin in a certain way."""
-        from comity.steps.storage.exchange.object_versions import REMEDY, delete_versions, is_s3
+        from comity.steps.storage.exchange.object_versions import REMEDY, delete_object_versions, is_s3
 
-        def differs(path: str, **version: str) -> bool:
+        def lacks_prefix(path: str, **version: str) -> bool:
             return bytes(files.cat_file(path, start=0, end=len(unless_first), **version)) != unless_first
 
-        with self._translated(f"Cannot delete the earlier versions of {self.where(name)}"):
-            files, root = self._opened()
-            for version_path, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
-                if not version_path.endswith(digest) and differs(version_path):
+        with self._translate_errors(f"Cannot delete the earlier versions of {self.format_location(name)}"):
+            files, root = self._open_filesystem()
+            for version_path, _ in _list_directory(files, f"{root}/{name}{_VERSIONS}"):
+                if not version_path.endswith(digest) and lacks_prefix(version_path):
                     files.rm_file(version_path)
         if is_s3(files):
-            with self._translated(
-                f"Noncurrent object versions of {self.where(name)} may still exist", REMEDY
+            with self._translate_errors(
+                f"Noncurrent object versions of {self.format_location(name)} may still exist", REMEDY
             ):
-                delete_versions(
+                delete_object_versions(
                     files,
                     f"{root}/{name}{_VERSIONS}/",
-                    lambda version: not version.is_current and differs(version.path, version_id=version.id),
+                    lambda version: (
+                        not version.is_current and lacks_prefix(version.path, version_id=version.id)
+                    ),
                 )
                 _delete_earlier_sidecars(files, f"{root}/{name}{SIDECAR_ENDING}")
 
-    def sidecar(self, name: str) -> bytes | None:
-        with self._translated(f"Cannot read {self.where(name)}"):
-            files, root = self._opened()
+    def read_sidecar(self, name: str) -> bytes | None:
+        with self._translate_errors(f"Cannot read {self.format_location(name)}"):
+            files, root = self._open_filesystem()
             return _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
-        where = self.where(name)
+        where = self.format_location(name)
         for _ in range(READS_MAX):
-            beside = self.sidecar(name)
+            beside = self.read_sidecar(name)
             if beside is None:
                 return None
-            digest = digest_in(beside)
+            digest = parse_sidecar_digest(beside)
             if digest is None:
                 raise FileError(
                     f"Cannot read the sidecar file for {where}, which contains the version's signed records."
                     " Ask the partner to materialize the asset again."
                 )
-            with self._translated(f"Cannot read {where}"), contextlib.suppress(FileNotFoundError):
-                files, root = self._opened()
-                data = _received(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
-                sealed = sealed_in(Path(name), data)
+            with self._translate_errors(f"Cannot read {where}"), contextlib.suppress(FileNotFoundError):
+                files, root = self._open_filesystem()
+                data = _download(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
+                sealed = parse_sealed_file(Path(name), data)
                 if sealed is not None:
                     return sealed, beside
-                return under_salt(
-                    InMemoryFile(Path(name), data, hashlib.sha256(data).hexdigest()), salt_in(beside)
+                return apply_salt(
+                    InMemoryFile(Path(name), data, hashlib.sha256(data).hexdigest()),
+                    read_sidecar_salt(beside),
                 ), beside
         raise FileError(
             f"The data for {where} is missing, or was replaced during each of {READS_MAX} attempts to read"
             " it."
         )
 
-    def names(self) -> Iterator[str]:
-        return copies_among(self._files(), self.address)
+    def iter_copy_names(self) -> Iterator[str]:
+        return extract_copy_names(self._iter_paths(), self.address)
 
-    def _files(self) -> Iterator[str]:
-        with self._translated(f"Cannot list {self.address}"):
-            files, root = self._opened()
+    def _iter_paths(self) -> Iterator[str]:
+        with self._translate_errors(f"Cannot list {self.address}"):
+            files, root = self._open_filesystem()
             folders = [root]
             while folders:
                 folder = folders.pop()
-                listed = _listed(files, folder)
+                listed = _list_directory(files, folder)
                 if folder == root and not (listed or _has_bucket(files, root)):
                     raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
                 for name, is_folder in listed:
@@ -218,7 +229,7 @@ class BucketExchange:
                         folders.append(name)
                         yield f"{below}/"
 
-    def _opened(self) -> tuple[Any, str]:
+    def _open_filesystem(self) -> tuple[Any, str]:
         """The file system, and the location in it."""
         try:
             # It has no types, and is only needed for stores.
@@ -227,29 +238,31 @@ class BucketExchange:
             files, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
         except ImportError as exc:
             raise ConfigError(
-                f"{self.address} requires a package that is not installed ({self._redacted(exc)}). Install"
+                f"{self.address} requires a package that is not installed ({self._redact_error(exc)}). Install"
                 " the package for this type of storage, such as s3fs, and install the `buckets` extra from"
                 " the same source as Comity: pip install '/path/to/comity[buckets]'"
             ) from None
         return files, str(root).rstrip("/")
 
     @contextlib.contextmanager
-    def _translated(self, what: str, remedy: str = "") -> Generator[None]:
+    def _translate_errors(self, what: str, remedy: str = "") -> Generator[None]:
         """Turn an exception of the file system into a `FileError` whose text and causes hold no keys."""
         try:
             yield
         except (FileError, ConfigError):
             raise
         except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
-            problem = f"{what}: {type(exc).__name__}: {self._redacted(exc)}"
+            problem = f"{what}: {type(exc).__name__}: {self._redact_error(exc)}"
             if _is_outage(exc):
                 raise BucketUnavailableError(problem) from None
             raise FileError(f"{problem.rstrip('.')}. {remedy}" if remedy else problem) from None
 
-    def _redacted(self, exc: Exception) -> str:
+    def _redact_error(self, exc: Exception) -> str:
         """The text of an exception without the values of the options, one of which may be a key."""
         text = str(exc)
-        for value in sorted(set(_texts(self.options)) - _endpoints(self.options), key=len, reverse=True):
+        for value in sorted(
+            set(_iter_strings(self.options)) - _find_safe_endpoints(self.options), key=len, reverse=True
+        ):
             if len(value) > _SHORT:
                 text = text.replace(value, "***")
         return text[:REASON_CHARS]
@@ -273,24 +286,24 @@ def _is_outage(error: BaseException) -> bool:
 
 def _delete_earlier_sidecars(files: Any, path: str) -> None:
     """An earlier sidecar may have the salt with which a guess of the rows can be confirmed."""
-    from comity.steps.storage.exchange.object_versions import delete_versions
+    from comity.steps.storage.exchange.object_versions import delete_object_versions
 
-    delete_versions(files, path, lambda version: (version.path, version.is_current) == (path, False))
+    delete_object_versions(files, path, lambda version: (version.path, version.is_current) == (path, False))
 
 
-def _endpoints(options: Mapping[str, Any]) -> set[str]:
+def _find_safe_endpoints(options: Mapping[str, Any]) -> set[str]:
     """The address of the store, which helps if it is wrong. An address with a user or a query may hold a key."""
     endpoint = options.get("endpoint_url")
     return {endpoint} if isinstance(endpoint, str) and _PLAIN_ENDPOINT.fullmatch(endpoint) else set()
 
 
-def _texts(value: object) -> Iterator[str]:
+def _iter_strings(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping):
         entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
         for entry in entries.values():
-            yield from _texts(entry)
+            yield from _iter_strings(entry)
 
 
 def _upload(files: Any, path: str, data: bytes | ContentWriter) -> None:
@@ -313,7 +326,7 @@ def _upload(files: Any, path: str, data: bytes | ContentWriter) -> None:
         raise
 
 
-def _received(files: Any, path: str, where: str, bytes_max: int) -> bytes:
+def _download(files: Any, path: str, where: str, bytes_max: int) -> bytes:
     """Download bytes in pieces, if they are not too many."""
     size = int(files.info(path)["size"])
     if size > bytes_max:
@@ -347,7 +360,7 @@ def _has_bucket(files: Any, root: str) -> bool:
     return not (is_missing(files.info) and is_missing(files.ls))
 
 
-def _listed(files: Any, folder: str) -> list[tuple[str, bool]]:
+def _list_directory(files: Any, folder: str) -> list[tuple[str, bool]]:
     """The names directly below a folder, each with whether it is a folder. They are sorted, and each is given once.
 
     Stores also name the folder itself, if an object has its name with a slash at the end, or if a key has `//`. Some

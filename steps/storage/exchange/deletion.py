@@ -13,13 +13,13 @@ from pathlib import Path
 from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import EVERYBODY, DeletionRequest, OutOfDateVersion
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.storage.disk.asset_folder import sidecar_of
+from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
-from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
+from comity.steps.storage.exchange.location import Exchange, FolderExchange, acquire_copy_lock
 from comity.steps.storage.exchange.settings import SharedLocations
-from comity.steps.storage.generations import actuation_in
-from comity.steps.storage.interfaces import FileError, disk_errors
+from comity.steps.storage.generations import parse_materialization_record
+from comity.steps.storage.interfaces import FileError, translate_disk_errors
 
 
 def delete_copies(
@@ -42,12 +42,12 @@ def delete_copies(
     for member in {member for version in old for member in version.copied_to} & shared.locations.keys():
         _require_mounted(shared.locations[member], old[0].asset)
     # A store that has lost its folder writes no copy of it.
-    with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
-        deleted = _delete_everywhere(shared, names, old)
+    with acquire_copy_lock(own) if own.parent.is_dir() else contextlib.nullcontext():
+        deleted = _delete_from_all_locations(shared, names, old)
     for old_version in old:
         # The record says that no copy is left anywhere.
         if shared.locations.keys() >= set(old_version.copied_to):
-            client.deleted(DeletionRequest(old_version.actuation, "exchange", deleted[old_version]))
+            client.record_deletion(DeletionRequest(old_version.actuation, "exchange", deleted[old_version]))
     if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
         whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
         raise FileError(
@@ -58,7 +58,7 @@ def delete_copies(
     return deleted.total()
 
 
-def _delete_everywhere(
+def _delete_from_all_locations(
     shared: SharedLocations, names: Sequence[str], old: Sequence[OutOfDateVersion]
 ) -> Counter[OutOfDateVersion]:
     """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
@@ -66,7 +66,7 @@ def _delete_everywhere(
     for exchange in shared.locations.values():
         for name in names:
             try:
-                deleted.update(_delete(exchange, name, old))
+                deleted.update(_delete_out_of_date_copy(exchange, name, old))
             except BucketUnavailableError as outage:
                 refusals.append(outage)
                 break
@@ -83,13 +83,15 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
     if root is not None and root.is_dir() and not any(root.glob("*")):
         raise FileError(
             f"{root} is empty, but Comity has a record of copying {asset} there. Check that it is mounted."
-            f" If the copies really are gone, create the directory {root / AssetName.of_id(asset).member}"
+            f" If the copies really are gone, create the directory {root / AssetName.from_id(asset).member}"
         )
 
 
-def _delete(exchange: Exchange, name: str, old: Sequence[OutOfDateVersion]) -> Iterator[OutOfDateVersion]:
+def _delete_out_of_date_copy(
+    exchange: Exchange, name: str, old: Sequence[OutOfDateVersion]
+) -> Iterator[OutOfDateVersion]:
     """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
-    record = actuation_in(exchange.sidecar(name) or b"")
+    record = parse_materialization_record(exchange.read_sidecar(name) or b"")
     slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
     current = next((copy for copy in old if (copy.asset, copy.partition, copy.generation) == slot), None)
     if isinstance(exchange, BucketExchange):
@@ -100,20 +102,20 @@ def _delete(exchange: Exchange, name: str, old: Sequence[OutOfDateVersion]) -> I
             versions.__getitem__, exchange.delete(name, versions, with_sidecar=current is not None)
         )
     elif isinstance(exchange, FolderExchange):
-        if record is None and exchange.has(name):
+        if record is None and exchange.has_copy(name):
             raise FileError(
-                f"{exchange.where(name)} may be out of date, but it has no valid sidecar file to identify"
+                f"{exchange.format_location(name)} may be out of date, but it has no valid sidecar file to identify"
                 " its version. Delete it manually."
             )
         if not exchange.root.is_dir():
             raise FileError(
                 f"{exchange.address} does not exist, so the out-of-date copies in it were not deleted."
             )
-        if current is not None and _unlink(exchange.root, exchange.root / name):
+        if current is not None and _unlink_copy_and_sidecar(exchange.root, exchange.root / name):
             yield current
 
 
-def _unlink(root: Path, path: Path) -> bool:
+def _unlink_copy_and_sidecar(root: Path, path: Path) -> bool:
     """Delete a copy, and then its sidecar. Returns whether the copy was there."""
     was_there = False
     # A link in a shared folder could lead to the organization's own files.
@@ -122,10 +124,10 @@ def _unlink(root: Path, path: Path) -> bool:
             f"The out-of-date copy {path} was not deleted, because its path contains a symbolic link that"
             f" points outside {root}."
         )
-    with disk_errors(f"Cannot delete the out-of-date copy {path}"):
+    with translate_disk_errors(f"Cannot delete the out-of-date copy {path}"):
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
             was_there = True
-        sidecar_of(path).unlink(missing_ok=True)
+        get_sidecar_path(path).unlink(missing_ok=True)
         flush_folder(path.parent)
     return was_there

@@ -20,25 +20,25 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from comity.protocol.exchange.sidecar import salt_in
+from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     NEXT_MAX,
     SIDECAR_BYTES_MAX,
     SIDECAR_ENDING,
     AssetFolder,
+    get_sidecar_path,
     read_file,
     read_sidecar,
     require_no_alias,
-    sidecar_of,
 )
-from comity.steps.storage.disk.file_names import slot_of_file
+from comity.steps.storage.disk.file_names import parse_asset_file_path
 from comity.steps.storage.disk.file_system import PRIVATE
-from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, copy_of, under_salt
-from comity.steps.storage.disk.locks import folder_lock
-from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
-from comity.steps.storage.generations import digest_in, generation_of
-from comity.steps.storage.interfaces import FileError, disk_errors
+from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, apply_salt, create_copy_writer
+from comity.steps.storage.disk.locks import lock_folder
+from comity.steps.storage.disk.sealed_files import SealedFile, open_if_sealed
+from comity.steps.storage.generations import parse_generation, parse_sidecar_digest
+from comity.steps.storage.interfaces import FileError, translate_disk_errors
 from comity.steps.tables.formats import FORMATS
 from comity.steps.tables.open_file import OpenFile
 
@@ -61,7 +61,7 @@ class Exchange(Protocol):
         """The location, for people. It holds no keys."""
         ...
 
-    def where(self, name: str) -> str:
+    def format_location(self, name: str) -> str:
         """The place of a copy, for people."""
         ...
 
@@ -73,7 +73,7 @@ class Exchange(Protocol):
         """Replace a copy and its sidecar. Readers get the old version or the new one."""
         ...
 
-    def sidecar(self, name: str) -> bytes | None:
+    def read_sidecar(self, name: str) -> bytes | None:
         """The sidecar of a copy; None if there is none."""
         ...
 
@@ -85,7 +85,7 @@ class Exchange(Protocol):
         """
         ...
 
-    def names(self) -> Iterator[str]:
+    def iter_copy_names(self) -> Iterator[str]:
         """The names of the copies that have a sidecar, without those in hidden folders.
 
         If there are more than `LISTED_MAX` files and folders, the others are left out, with a warning in the log.
@@ -93,41 +93,43 @@ class Exchange(Protocol):
         ...
 
 
-def name_of(path: Sequence[str], partition: str, ending: str) -> str:
+def build_copy_name(path: Sequence[str], partition: str, ending: str) -> str:
     """The name of a partition's copy. `path` is the member and the asset's path. Raises as `AssetFolder.path`."""
-    return AssetFolder(Path(), shared=True).path(path, partition, ending).as_posix()
+    return AssetFolder(Path(), shared=True).resolve_path(path, partition, ending).as_posix()
 
 
 @contextlib.contextmanager
-def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | ContentWriter | None]:
+def lock_content_for_copy(
+    own: Path, sidecar: bytes, data: bytes | None
+) -> Generator[bytes | ContentWriter | None]:
     """As `copying_alone`. Yields the file's content; None if a later version has replaced it meanwhile.
 
     Args:
         data: its bytes; None if it is large or sealed. Then it is read from its place.
     """
-    with copying_alone(own):
-        there = generation_of(read_sidecar(own) or b"")
-        if there is not None and there.follows(generation_of(sidecar)):
+    with acquire_copy_lock(own):
+        there = parse_generation(read_sidecar(own) or b"")
+        if there is not None and there.is_later_than(parse_generation(sidecar)):
             yield None
         else:
-            yield _large_content(own, sidecar) if data is None else data
+            yield _open_content_writer(own, sidecar) if data is None else data
 
 
 @contextlib.contextmanager
-def copying_alone(own: Path) -> Generator[None]:
+def acquire_copy_lock(own: Path) -> Generator[None]:
     """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
     # Use a separate lock. A slow network must not block the organization's own versions.
     turn = own.parent / NEXT_FOLDER
-    with disk_errors(f"Cannot copy {own}"):
+    with translate_disk_errors(f"Cannot copy {own}"):
         turn.mkdir(PRIVATE.folder, exist_ok=True)
-        with folder_lock(turn):
+        with lock_folder(turn):
             yield
 
 
-def _large_content(own: Path, sidecar: bytes) -> ContentWriter | None:
+def _open_content_writer(own: Path, sidecar: bytes) -> ContentWriter | None:
     """Writes a copy of the large file in a place; None if another version is there."""
-    with folder_lock(own.parent):
-        return copy_of(OpenFile(own)) if read_sidecar(own) == sidecar else None
+    with lock_folder(own.parent):
+        return create_copy_writer(OpenFile(own)) if read_sidecar(own) == sidecar else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,10 +142,10 @@ class FolderExchange:
     def address(self) -> str:
         return str(self.root.absolute())
 
-    def where(self, name: str) -> str:
+    def format_location(self, name: str) -> str:
         return str((self.root / name).absolute())
 
-    def has(self, name: str) -> bool:
+    def has_copy(self, name: str) -> bool:
         """Whether there is a copy, with or without a sidecar."""
         return (self.root / name).exists()
 
@@ -158,22 +160,26 @@ class FolderExchange:
             )
 
     def _require_no_alias(self, name: str) -> None:
-        if slot := slot_of_file(Path(name), FORMATS):
+        if slot := parse_asset_file_path(Path(name), FORMATS):
             require_no_alias(self.root / name, "/".join(slot[0][1:]), slot[1])
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         self._require_no_alias(name)
-        place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
-        coming = _next_sidecar_path(path, digest) if digest is not None else None
+        place, path, digest = (
+            AssetFolder(self.root, shared=True),
+            self.root / name,
+            parse_sidecar_digest(sidecar),
+        )
+        coming = _get_pending_sidecar_path(path, digest) if digest is not None else None
         if coming is not None:
             place.write(coming, sidecar)
         place.write(path, data)
-        place.write(sidecar_of(path), sidecar)
+        place.write(get_sidecar_path(path), sidecar)
         if coming is not None:
             with contextlib.suppress(OSError):
                 coming.unlink()
 
-    def sidecar(self, name: str) -> bytes | None:
+    def read_sidecar(self, name: str) -> bytes | None:
         return read_sidecar(self.root / name)
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
@@ -181,23 +187,23 @@ class FolderExchange:
         del bytes_max
         path = self.root / name
         # A partner can change its file at any time, so its bytes, or its plaintext, are held in memory.
-        file = sealed_at(path) or read_file(path)
+        file = open_if_sealed(path) or read_file(path)
         if file is None:
             return None
-        beside = self.sidecar(name) or b""
-        if digest_in(beside) not in (None, _salted(file, beside).digest):
+        beside = self.read_sidecar(name) or b""
+        if parse_sidecar_digest(beside) not in (None, _apply_sidecar_salt(file, beside).digest):
             fitting = (
                 new
-                for new in _next_sidecars(path, file.digest)
-                if digest_in(new) == _salted(file, new).digest
+                for new in _iter_pending_sidecars(path, file.digest)
+                if parse_sidecar_digest(new) == _apply_sidecar_salt(file, new).digest
             )
             beside = next(fitting, beside)
-        return _salted(file, beside), beside
+        return _apply_sidecar_salt(file, beside), beside
 
-    def names(self) -> Iterator[str]:
-        return copies_among(self._files(), self.address)
+    def iter_copy_names(self) -> Iterator[str]:
+        return extract_copy_names(self._iter_paths(), self.address)
 
-    def _files(self) -> Iterator[str]:
+    def _iter_paths(self) -> Iterator[str]:
         for folder, folders, files in os.walk(self.root, onerror=self._on_listing_error):
             folders[:] = sorted(name for name in folders if not name.startswith("."))
             for name in (*sorted(files), ""):
@@ -211,7 +217,7 @@ class FolderExchange:
             raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
 
 
-def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
+def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
     """The names of the copies whose sidecars are among the first `LISTED_MAX` names of a location.
 
     The names of folders end with a slash.
@@ -225,19 +231,19 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
         )
 
 
-def _salted(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMemoryFile | SealedFile:
+def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMemoryFile | SealedFile:
     """A copy whose digest has the sidecar's salt. A sealed copy has its salt inside."""
-    return under_salt(file, salt_in(sidecar)) if isinstance(file, InMemoryFile) else file
+    return apply_salt(file, read_sidecar_salt(sidecar)) if isinstance(file, InMemoryFile) else file
 
 
-def _next_sidecars(path: Path, digest: str) -> Iterator[bytes]:
+def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
     """The sidecars of copies that are being replaced. The bytes do not tell the name of a salted one."""
-    first = _next_sidecar_path(path, digest)
+    first = _get_pending_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_ENDING}"), NEXT_MAX)):
         if (coming := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
             yield coming.data
 
 
-def _next_sidecar_path(path: Path, digest: str) -> Path:
+def _get_pending_sidecar_path(path: Path, digest: str) -> Path:
     """The sidecar of a copy that is being replaced, under the digest of the new bytes."""
     return path.parent / NEXT_FOLDER / f"{digest}{SIDECAR_ENDING}"

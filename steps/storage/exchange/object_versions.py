@@ -33,14 +33,14 @@ def is_s3(files: Any) -> bool:
     return hasattr(files, "call_s3")
 
 
-def delete_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]) -> set[str]:
+def delete_object_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]) -> set[str]:
     """Delete some object versions, and see that they are gone. Returns the paths of their objects."""
-    unwanted = list(filter(is_unwanted, versions_in(files, prefix)))
+    unwanted = list(filter(is_unwanted, list_object_versions(files, prefix)))
     # The oldest come first, because their locks end first.
     for version in reversed(unwanted):
         bucket, _, key = version.path.partition("/")
         files.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
-    if any(map(is_unwanted, versions_in(files, prefix) if unwanted else ())):
+    if any(map(is_unwanted, list_object_versions(files, prefix) if unwanted else ())):
         raise OSError("an object version is still listed after it was deleted")
     return {version.path for version in unwanted}
 
@@ -49,16 +49,20 @@ def abort_uploads(files: Any, path: str) -> None:
     """Delete the parts that killed writers have left of one object. MinIO lists them only by the whole key."""
     bucket, _, key = path.partition("/")
     prefix = f"{path.rpartition('/')[0]}/" if bucket.endswith(_DIRECTORY_BUCKET) else path
-    for upload in list(_entries(files, "list_multipart_uploads", prefix, "Uploads", "UploadIdMarker")):
+    for upload in list(
+        _iter_paginated_entries(files, "list_multipart_uploads", prefix, "Uploads", "UploadIdMarker")
+    ):
         if upload["Key"] == key:
             files.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
 
 
-def versions_in(files: Any, prefix: str) -> list[ObjectVersion]:
+def list_object_versions(files: Any, prefix: str) -> list[ObjectVersion]:
     """The object versions below a prefix; none if the bucket has never had versions, or cannot have any."""
     bucket = prefix.partition("/")[0]
     try:
-        entries = list(_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker"))
+        entries = list(
+            _iter_paginated_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker")
+        )
     except OSError as exc:
         if _is_unversioned(files, bucket, exc):
             return []
@@ -82,7 +86,7 @@ def _is_unsupported(error: OSError) -> bool:
     return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _UNSUPPORTED
 
 
-def _entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Iterator[Any]:
+def _iter_paginated_entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Iterator[Any]:
     """The entries on all pages of a listing."""
     bucket, _, key = prefix.partition("/")
     after: dict[str, str] = {}

@@ -33,25 +33,31 @@ from comity.node.client import (
     ReleaseRequest,
     ReleaseResponse,
 )
-from comity.node.client.governance_schemas import OutOfDateVersion, RetainedVersions, copy_codes
+from comity.node.client.governance_schemas import OutOfDateVersion, RetainedVersions, list_copy_refusal_codes
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.exchange.sidecar import decode_sidecar, read_sidecar_salt, replace_sidecar_salt
+from comity.protocol.serialization.identifiers import matches_pattern
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     AssetFolder,
-    holds,
+    find_version_by_digest,
+    get_results_folder,
+    has_exact_content,
     read_file,
-    results_folder,
-    version_with,
 )
 from comity.steps.storage.disk.large_files import ContentWriter
 from comity.steps.storage.disk.locks import delete_staged
-from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
+from comity.steps.storage.disk.sealed_files import SealedFile, open_if_sealed
 from comity.steps.storage.exchange.deletion import delete_copies
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
+from comity.steps.storage.exchange.location import (
+    EVERYBODY,
+    Exchange,
+    FolderExchange,
+    acquire_copy_lock,
+    lock_content_for_copy,
+)
 from comity.steps.storage.exchange.settings import SharedLocations
-from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.input_asset import decode_base64_sidecar
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import as_sentence
 
@@ -70,7 +76,7 @@ class WildcardCopy:
     copy: str
     data_classes: Sequence[str]
 
-    def in_words(self) -> str:
+    def format_warning(self) -> str:
         """The warning for the people who run the work."""
         classes = f" (data class: {', '.join(self.data_classes)})" if self.data_classes else ""
         return (
@@ -121,7 +127,9 @@ class PartnerCopies:
     shared: SharedLocations
     group: bool = False
 
-    def make(self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes) -> CopyOutcome:
+    def write_copies(
+        self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes
+    ) -> CopyOutcome:
         """Make the copies that are released. Each release is on record before its copy is made.
 
         Args:
@@ -132,28 +140,28 @@ class PartnerCopies:
         """
         local = all(isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values())
         if not local:
-            self.note_due()
+            self.mark_pending()
         wildcard: WildcardCopy | None = None
         refused: list[CodedReason] = []
         old: set[OutOfDateVersion] = set()
         # A file is copied from its place only while it has this sidecar.
-        is_sealed = data is None and sealed_at(self.own) is not None
+        is_sealed = data is None and open_if_sealed(self.own) is not None
         for member, exchange in self.shared.locations.items():
             # The node is asked under the lock, because another copy may hold it for long.
-            with in_turn(self.own, sidecar, data) as content:
+            with lock_content_for_copy(self.own, sidecar, data) as content:
                 if content is None:
                     continue
                 self._require_reachable(client, actuation, member)
-                beside, lacking = self._ask_and_keep_results(
+                beside, lacking = self._request_release_and_sync_results(
                     client, actuation, member, sealed=is_sealed, old=old
                 )
                 refused += lacking
                 if not lacking:
-                    wildcard = wildcard or self._tell_published(client, actuation, exchange)
-                    salt = b"" if is_sealed else salt_in(sidecar)
-                    self._write(exchange, content, with_salt(beside or sidecar, salt))
-                    self._note_result(member, actuation)
-        self._note(b"" if refused else None if local else _digest(sidecar))
+                    wildcard = wildcard or self._report_publication(client, actuation, exchange)
+                    salt = b"" if is_sealed else read_sidecar_salt(sidecar)
+                    self._write_copy(exchange, content, replace_sidecar_salt(beside or sidecar, salt))
+                    self._write_delivery_marker(member, actuation)
+        self._set_marker(b"" if refused else None if local else _hash_sidecar(sidecar))
         try:
             if old:
                 delete_copies(client, self.shared, [self.name], self.own, list(old))
@@ -161,11 +169,13 @@ class PartnerCopies:
             log.warning("An out-of-date copy of %s may not have been deleted: %s", self.asset, exc)
         return CopyOutcome(wildcard, refused)
 
-    def note_due(self) -> None:
+    def mark_pending(self) -> None:
         """Have the next read of the asset make its copies again."""
-        self._note(b"")
+        self._set_marker(b"")
 
-    def make_approved(self, client: NodeClient, kept: RetainedVersions) -> tuple[bool, list[CodedReason]]:
+    def write_approved_copies(
+        self, client: NodeClient, kept: RetainedVersions
+    ) -> tuple[bool, list[CodedReason]]:
         """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
 
         Raises:
@@ -176,11 +186,11 @@ class PartnerCopies:
             for actuation, digest in (
                 (approval.version, approval.digest) for approval in kept.approved if approval.to == member
             ):
-                if holds(self._result_note(member), actuation.encode()):
+                if has_exact_content(self._get_delivery_marker_path(member), actuation.encode()):
                     break
                 # The node is asked under the lock. So a newer version is either known to it, or is written later.
-                with copying_alone(self.own):
-                    file = version_with(self.own, digest)
+                with acquire_copy_lock(self.own):
+                    file = find_version_by_digest(self.own, digest)
                     gone = (
                         f"the approved version {actuation[:16]} is no longer stored here, so the asset must"
                         " be materialized again"
@@ -188,22 +198,24 @@ class PartnerCopies:
                     lacking: Sequence[CodedReason] = [CodedReason("copy_outdated", message=gone)]
                     if file is not None:
                         self._require_reachable(client, actuation, member)
-                        sidecar, lacking = self._ask_and_keep_results(
+                        sidecar, lacking = self._request_release_and_sync_results(
                             client, actuation, member, sealed=isinstance(file, SealedFile)
                         )
                         if not lacking:
-                            self._tell_published(client, actuation, exchange)
-                            self._write(exchange, file.content, with_salt(sidecar, file.salt))
-                            self._note_result(member, actuation)
+                            self._report_publication(client, actuation, exchange)
+                            self._write_copy(exchange, file.content, replace_sidecar_salt(sidecar, file.salt))
+                            self._write_delivery_marker(member, actuation)
                             copied = True
                             break
                 refused += lacking
-        if self._result_digests() != set(kept.digests):
+        if self._list_retained_digests() != set(kept.digests):
             # The list may be older than a version that a step has just kept, so the node is asked again.
-            self._ask_and_keep_results(client, kept.version, next(iter(self.shared.locations)), copying=False)
+            self._request_release_and_sync_results(
+                client, kept.version, next(iter(self.shared.locations)), copying=False
+            )
         return copied, refused
 
-    def _ask_and_keep_results(
+    def _request_release_and_sync_results(
         self,
         client: NodeClient,
         actuation: str,
@@ -218,33 +230,33 @@ class PartnerCopies:
         Args:
             old: gets the version before, if its copy is to be deleted.
         """
-        before = self._result_digests()
-        answer = _ask_release(client, ReleaseRequest(actuation, member, copying, sealed))
+        before = self._list_retained_digests()
+        answer = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))
         if answer.old is not None and old is not None:
             old.add(answer.old)
         if answer.kept is not None:
             # The key of the newest file lasts longest, so a sealed one replaces a result with the same plaintext.
-            newest = sealed_at(self.own)
+            newest = open_if_sealed(self.own)
             for digest in set(answer.kept) - (before - {newest.digest if newest else ""}):
-                self._folder().keep_result(self.own, digest)
+                self._get_source_folder().retain_for_approval(self.own, digest)
             for digest in before.difference(answer.kept):
                 with contextlib.suppress(OSError):
-                    delete_staged(results_folder(self.own) / digest)
+                    delete_staged(get_results_folder(self.own) / digest)
         if answer.allowed:
-            return decoded_sidecar(answer.sidecar), ()
+            return decode_base64_sidecar(answer.sidecar), ()
         return b"", answer.causes or [CodedReason("copy_undecided", {"member": member})]
 
-    def _result_digests(self) -> set[str]:
-        return {file.name for file in results_folder(self.own).glob("[0-9a-f]" * 64)}
+    def _list_retained_digests(self) -> set[str]:
+        return {file.name for file in get_results_folder(self.own).glob("[0-9a-f]" * 64)}
 
-    def _result_note(self, member: str) -> Path:
-        return results_folder(self.own) / f"{quote(member, safe='')}{_NOTE_ENDING}"
+    def _get_delivery_marker_path(self, member: str) -> Path:
+        return get_results_folder(self.own) / f"{quote(member, safe='')}{_NOTE_ENDING}"
 
-    def _note_result(self, member: str, actuation: str) -> None:
-        if results_folder(self.own).is_dir():
-            self._folder().write(self._result_note(member), actuation.encode())
+    def _write_delivery_marker(self, member: str, actuation: str) -> None:
+        if get_results_folder(self.own).is_dir():
+            self._get_source_folder().write(self._get_delivery_marker_path(member), actuation.encode())
 
-    def _folder(self) -> AssetFolder:
+    def _get_source_folder(self) -> AssetFolder:
         return AssetFolder(self.own.parent, shared=False, group=self.group)
 
     def _require_reachable(self, client: NodeClient, actuation: str, member: str) -> None:
@@ -252,48 +264,50 @@ class PartnerCopies:
         try:
             self.shared.locations[member].require_reachable(self.name)
         except FileError as exc:
-            if _ask_release(client, ReleaseRequest(actuation, member)).allowed:
-                raise self._note_failure(exc) from exc
+            if _request_release(client, ReleaseRequest(actuation, member)).allowed:
+                raise self._mark_pending_and_wrap_error(exc) from exc
 
-    def _write(self, exchange: Exchange, content: bytes | ContentWriter, sidecar: bytes) -> None:
+    def _write_copy(self, exchange: Exchange, content: bytes | ContentWriter, sidecar: bytes) -> None:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
-            raise self._note_failure(exc) from exc
+            raise self._mark_pending_and_wrap_error(exc) from exc
 
-    def _note_failure(self, error: FileError) -> CopyFailedError:
-        self.note_due()
+    def _mark_pending_and_wrap_error(self, error: FileError) -> CopyFailedError:
+        self.mark_pending()
         return CopyFailedError(
             f"{as_sentence(error)} The next run that writes or reads the asset will retry the copy."
         )
 
-    def are_due(self, sidecar: bytes, *, recovered: bool) -> bool:
+    def needs_copying(self, sidecar: bytes, *, recovered: bool) -> bool:
         """Whether a read has to make the copies. Reading an asset that was never published does not publish it.
 
         With a note, they are due unless it has this sidecar's digest. Without one, they are due if a folder has a copy
         without this version's sidecar. If this read has put the version in place (`recovered`), a folder without a
         copy and any bucket count too.
         """
-        note = read_file(self._note_path(), NOTE_BYTES_MAX)
+        note = read_file(self._get_marker_path(), NOTE_BYTES_MAX)
         if note is not None:
-            return note.data != _digest(sidecar)
+            return note.data != _hash_sidecar(sidecar)
         for exchange in self.shared.locations.values():
             if isinstance(exchange, FolderExchange):
-                there = exchange.sidecar(self.name)
-                if _actuation_id(there) == _actuation_id(sidecar):
+                there = exchange.read_sidecar(self.name)
+                if _parse_materialization_id(there) == _parse_materialization_id(sidecar):
                     continue
-                if there is not None or recovered or exchange.has(self.name):
+                if there is not None or recovered or exchange.has_copy(self.name):
                     return True
             elif recovered:
                 return True
         return False
 
-    def _tell_published(self, client: NodeClient, actuation: str, exchange: Exchange) -> WildcardCopy | None:
+    def _report_publication(
+        self, client: NodeClient, actuation: str, exchange: Exchange
+    ) -> WildcardCopy | None:
         """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
-        wildcard, copy = self.pattern if "*" in self.pattern else "", exchange.where(self.listed)
+        wildcard, copy = self.pattern if "*" in self.pattern else "", exchange.format_location(self.listed)
         classes: Sequence[str] = ()
         try:
-            classes = client.published(
+            classes = client.record_publication(
                 PublicationRequest(actuation, copy, exchange.address, wildcard)
             ).data_classes
         except NodeError as exc:
@@ -306,11 +320,11 @@ class PartnerCopies:
                 )
         return WildcardCopy(self.asset, wildcard, copy, classes) if wildcard else None
 
-    def _note_path(self) -> Path:
+    def _get_marker_path(self) -> Path:
         return self.own.parent / NEXT_FOLDER / f"{self.own.name}{_NOTE_ENDING}"
 
-    def _note(self, note: bytes | None) -> None:
-        path = self._note_path()
+    def _set_marker(self, note: bytes | None) -> None:
+        path = self._get_marker_path()
         if note is None:
             with contextlib.suppress(OSError):
                 path.unlink()
@@ -318,18 +332,18 @@ class PartnerCopies:
         AssetFolder(self.own.parent, shared=False).write(path, note)
 
 
-def published_by(patterns: Sequence[str], name: str) -> str | None:
+def find_publish_pattern(patterns: Sequence[str], name: str) -> str | None:
     """The entry of `publish` that matches an asset's path: the name itself if it is listed. None if nothing matches."""
     if name in patterns:
         return name
-    return next((pattern for pattern in patterns if pattern_matches(f"*/{pattern}", f"*/{name}")), None)
+    return next((pattern for pattern in patterns if matches_pattern(f"*/{pattern}", f"*/{name}")), None)
 
 
-def _ask_release(client: NodeClient, form: ReleaseRequest) -> ReleaseResponse:
+def _request_release(client: NodeClient, form: ReleaseRequest) -> ReleaseResponse:
     """Whether a member may get a copy of a version. Without an answer it may not."""
     member = form.member
     try:
-        return client.releasable(form)
+        return client.check_release(form)
     except NodeError as exc:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
@@ -345,7 +359,7 @@ def _ask_release(client: NodeClient, form: ReleaseRequest) -> ReleaseResponse:
         )
 
 
-def _actuation_id(sidecar: bytes | None) -> bytes | None:
+def _parse_materialization_id(sidecar: bytes | None) -> bytes | None:
     """The actuation that a sidecar points at; None if there is none. Bytes that are no sidecar stand for themselves."""
     try:
         return decode_sidecar(sidecar or b"").actuation
@@ -353,11 +367,11 @@ def _actuation_id(sidecar: bytes | None) -> bytes | None:
         return sidecar
 
 
-def _digest(sidecar: bytes) -> bytes:
+def _hash_sidecar(sidecar: bytes) -> bytes:
     return hashlib.sha256(sidecar).hexdigest().encode()
 
 
-def tell_not_copied(
+def report_refused_copies(
     client: NodeClient, form: RefusalRequest, copies: Iterable[CopyOutcome]
 ) -> tuple[str, list[CodedReason]]:
     """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
@@ -373,5 +387,5 @@ def tell_not_copied(
     reasons = "; ".join(cause.message or cause.code for cause in causes)
     message = f"{form.assets[0]} was materialized, but was not copied to some or all partners: {reasons}"
     with contextlib.suppress(NodeError):
-        client.refused(replace(form, message=message, codes=copy_codes(causes)))
+        client.report_refusal(replace(form, message=message, codes=list_copy_refusal_codes(causes)))
     return message, causes

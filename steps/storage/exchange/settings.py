@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange
 
@@ -39,7 +39,7 @@ class SharedLocations:
 
     locations: Mapping[str, Exchange]
 
-    def of(self, member: str) -> Exchange:
+    def get_for_member(self, member: str) -> Exchange:
         """The member's own location, or else the one that all share. Raises: ConfigError: there is neither."""
         exchange = self.locations.get(member) or self.locations.get(EVERYBODY)
         if exchange is None:
@@ -50,7 +50,7 @@ class SharedLocations:
         return exchange
 
 
-def location(setting: str, value: object) -> str:
+def validate_location(setting: str, value: object) -> str:
     """Check a location: the path of a folder, or an address such as `s3://bucket/study`.
 
     Raises:
@@ -59,9 +59,9 @@ def location(setting: str, value: object) -> str:
     text = str(value).strip()
     address = _ADDRESS.fullmatch(text)
     if address is None:
-        return local_path(setting, str(value))
+        return parse_local_path(setting, str(value))
     protocol, place, rest = address[1].lower(), address[2], address[3].rstrip("/")
-    if protocol in _NO_STORES or protocol not in _protocols():
+    if protocol in _NO_STORES or protocol not in _list_fsspec_protocols():
         raise ConfigError(
             f"{setting} uses {address[1]}://, which is not a storage protocol that can be shared with"
             " partners. Specify a URL such as s3://BUCKET/FOLDER, or a directory path."
@@ -75,7 +75,7 @@ def location(setting: str, value: object) -> str:
     return f"{protocol}://{place}{rest}"
 
 
-def _protocols() -> frozenset[str]:
+def _list_fsspec_protocols() -> frozenset[str]:
     """The protocols that `fsspec` knows, whether or not the package of each is installed."""
     try:
         from fsspec import available_protocols
@@ -87,15 +87,15 @@ def _protocols() -> frozenset[str]:
     return frozenset(available_protocols())
 
 
-def locations_setting(value: Any, info: Any) -> Any:
+def validate_locations_setting(value: Any, info: Any) -> Any:
     """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
     with contextlib.suppress(_UnsetVariableError):
-        shared_locations(value, {}, setting=info.field_name)
+        parse_shared_locations(value, {}, setting=info.field_name)
     plain = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
-    return location(info.field_name, value) if plain and str(value) else value
+    return validate_location(info.field_name, value) if plain and str(value) else value
 
 
-def shared_locations(
+def parse_shared_locations(
     value: Any,
     options: Any = None,
     *,
@@ -112,9 +112,9 @@ def shared_locations(
     Raises:
         ConfigError: a location or a member is wrong.
     """
-    plain = _resolved(value)
+    plain = _resolve_env_vars(value)
     places: Mapping[Any, Any] = plain if isinstance(plain, Mapping) else {EVERYBODY: plain} if plain else {}  # pyright: ignore[reportUnknownVariableType]
-    all_options: Any = _resolved(options or {})
+    all_options: Any = _resolve_env_vars(options or {})
     locations: dict[str, Exchange] = {}
     for member, named in places.items():
         if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
@@ -122,15 +122,15 @@ def shared_locations(
                 f"{setting}: {member!r} is not a valid member name. Use a mapping such as"
                 " {'clinic-south.example': 's3://...'}."
             )
-        where = location(setting, named)
+        where = validate_location(setting, named)
         if "://" in where:
-            locations[member] = BucketExchange(where, _options_for(where, all_options))
+            locations[member] = BucketExchange(where, _merge_location_options(where, all_options))
         else:
             locations[member] = FolderExchange(folder(where))
     return SharedLocations(locations)
 
 
-def _options_for(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def _merge_location_options(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
     common = {name: value for name, value in options.items() if "://" not in name}
     for name, own in options.items():
         if name.rstrip("/") == address:
@@ -138,19 +138,19 @@ def _options_for(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
     return common
 
 
-def _resolved(value: Any) -> Any:
+def _resolve_env_vars(value: Any) -> Any:
     """A setting with the values of the variables that it names."""
     if hasattr(value, "get_value"):
-        return _variable(value.env_var_name)
+        return _require_env_var(value.env_var_name)
     if not isinstance(value, Mapping):
         return value
     entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
     if set(entries) == {"env"}:
-        return _variable(str(entries["env"]))
-    return {name: _resolved(entry) for name, entry in entries.items()}
+        return _require_env_var(str(entries["env"]))
+    return {name: _resolve_env_vars(entry) for name, entry in entries.items()}
 
 
-def _variable(name: str) -> str:
+def _require_env_var(name: str) -> str:
     value = os.environ.get(name)
     if value is None:
         raise _UnsetVariableError(

@@ -11,14 +11,14 @@ from comity.node.client.governance_schemas import DeletionRequest, OutOfDateVers
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     VERSIONS_FOLDER,
-    actuation_beside,
-    beside_sidecars,
-    results_folder,
-    sidecar_of,
-    unfinished,
+    get_results_folder,
+    get_sidecar_path,
+    iter_files_with_sidecars,
+    list_staged_files,
+    read_materialization_record,
 )
 from comity.steps.storage.disk.file_system import flush_folder
-from comity.steps.storage.disk.locks import folder_lock, salt_of
+from comity.steps.storage.disk.locks import get_salt_path, lock_folder
 from comity.steps.storage.interfaces import FileError
 
 VersionKey = tuple[str, str, int]
@@ -40,7 +40,7 @@ class OutOfDateFiles:
     results: list[Path] = field(default_factory=list[Path])
     doubt: str = ""
 
-    def places(self) -> list[str]:
+    def list_locations(self) -> list[str]:
         return [str(path) for path in (*self.paths, *self.results)]
 
     def delete(self, client: NodeClient) -> int:
@@ -53,33 +53,33 @@ class OutOfDateFiles:
         files = 0
         try:
             for path in (*self.results, *self.paths):
-                files += self._unlink(path, path)
-            client.deleted(DeletionRequest(self.version.actuation, "store", files))
+                files += self._unlink_if_unchanged(path, path)
+            client.record_deletion(DeletionRequest(self.version.actuation, "store", files))
             for path in self.paths:
-                self._unlink(path, sidecar_of(path))
+                self._unlink_if_unchanged(path, get_sidecar_path(path))
         except OSError as exc:
             raise FileError(f"Cannot delete {exc.filename}: {exc.strerror}") from exc
         return files
 
-    def _unlink(self, path: Path, file: Path) -> bool:
+    def _unlink_if_unchanged(self, path: Path, file: Path) -> bool:
         """Delete one file, unless a writer has put another version at `path` since the list was made."""
-        with folder_lock(path.parent if _is_in_place(path) else path.parent.parent):
-            is_same = path in self.results or _key_at(path) == key_of(self.version)
+        with lock_folder(path.parent if _is_current_file(path) else path.parent.parent):
+            is_same = path in self.results or _read_version_key(path) == get_version_key(self.version)
             if not is_same or not file.is_file():
                 return False
-            if path not in self.results and (doubt := _doubt(path, self)):
+            if path not in self.results and (doubt := _explain_stale_sidecar(path, self)):
                 raise FileError(doubt)
             file.unlink()
-            salt_of(file).unlink(missing_ok=True)
+            get_salt_path(file).unlink(missing_ok=True)
             flush_folder(file.parent)
             return True
 
 
-def key_of(version: OutOfDateVersion) -> VersionKey:
+def get_version_key(version: OutOfDateVersion) -> VersionKey:
     return version.asset, version.partition, version.generation
 
 
-def old_files(
+def find_out_of_date_files(
     root: Path, old: Mapping[VersionKey, OutOfDateVersion], waiting: Collection[tuple[str, str, str]]
 ) -> list[OutOfDateFiles]:
     """The old versions of those partitions that a folder has files of. A version may have no file left.
@@ -91,41 +91,46 @@ def old_files(
         FileError: a folder cannot be listed.
     """
     of_slot: dict[tuple[str, str], list[OutOfDateFiles]] = {}
-    for version in sorted(old.values(), key=key_of):
-        of_slot.setdefault(key_of(version)[:2], []).append(OutOfDateFiles(version))
+    for version in sorted(old.values(), key=get_version_key):
+        of_slot.setdefault(get_version_key(version)[:2], []).append(OutOfDateFiles(version))
     seen: set[tuple[str, str]] = set()
-    for path in beside_sidecars(root):
-        key = _key_at(path)
+    for path in iter_files_with_sidecars(root):
+        key = _read_version_key(path)
         if key is None:
             continue
         for files in of_slot.get(key[:2], ()):
-            seen.add(key_of(files.version)[:2])
-            if key == key_of(files.version):
+            seen.add(get_version_key(files.version)[:2])
+            if key == get_version_key(files.version):
                 files.paths.append(path)
-            files.doubt = files.doubt or _doubt(path, files)
-            result = results_folder(path) / files.version.digest
-            if result.is_file() and (*key_of(files.version)[:2], files.version.digest) not in waiting:
+            files.doubt = files.doubt or _explain_stale_sidecar(path, files)
+            result = get_results_folder(path) / files.version.digest
+            if (
+                result.is_file()
+                and (*get_version_key(files.version)[:2], files.version.digest) not in waiting
+            ):
                 files.results.append(result)
     return [files for slot in sorted(seen) for files in of_slot[slot]]
 
 
-def _key_at(path: Path) -> VersionKey | None:
-    actuation = actuation_beside(path)
+def _read_version_key(path: Path) -> VersionKey | None:
+    actuation = read_materialization_record(path)
     return (actuation.asset, actuation.partition, actuation.generation) if actuation is not None else None
 
 
-def _is_in_place(path: Path) -> bool:
+def _is_current_file(path: Path) -> bool:
     return path.parent.name not in (NEXT_FOLDER, VERSIONS_FOLDER)
 
 
-def _doubt(path: Path, old: OutOfDateFiles) -> str:
+def _explain_stale_sidecar(path: Path, old: OutOfDateFiles) -> str:
     """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
-    if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
+    if path in old.paths and _is_current_file(path) and old.version.may_be_replaced:
         return (
             f"{path} may have been overwritten without a record, either in audit mode or while no policy"
             " covered it."
         )
-    if _is_in_place(path) and (staged := [*unfinished(path), *unfinished(path, sidecars=True)]):
+    if _is_current_file(path) and (
+        staged := [*list_staged_files(path), *list_staged_files(path, sidecars=True)]
+    ):
         return (
             f"{staged[0]} is still staged. Wait for its step to finish, or read the asset in a step to"
             " complete the interrupted write."

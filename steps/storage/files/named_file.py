@@ -9,8 +9,8 @@ from typing import ClassVar, Self
 
 from comity.node.client import PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation
-from comity.steps.enforcement.obligations import limits
-from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.enforcement.obligations import has_output_constraints
+from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
@@ -19,9 +19,9 @@ from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
-from comity.steps.storage.samples_and_previews import is_kept_apart
+from comity.steps.storage.samples_and_previews import is_isolated_folder
 from comity.steps.storage.store import VERSIONS_MAX
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import build_unwritable_error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,18 +31,18 @@ class NamedTableStorage(FilesStorage):
     in_parts: ClassVar[bool] = False
     name: str
 
-    def apart(self, way: str) -> Self:
-        return replace(self, place=self.place.apart(way)) if is_kept_apart(way) else self
+    def with_isolated_storage(self, way: str) -> Self:
+        return replace(self, place=self.place.get_isolated_folder(way)) if is_isolated_folder(way) else self
 
-    def path(self, slot: AssetPartition) -> Path:
+    def get_path(self, slot: AssetPartition) -> Path:
         del slot
         return self.place.root / self.name
 
-    def _prepare_path(self, slot: AssetPartition) -> Path:
-        return self.path(slot)
+    def _prepare_write_path(self, slot: AssetPartition) -> Path:
+        return self.get_path(slot)
 
-    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
-        return file_dataset(self.path(slot))
+    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+        return build_file_dataset_name(self.get_path(slot))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,21 +56,21 @@ class NamedBytesStorage(NamedTableStorage):
     ) -> MeasuredVersion:
         del declared  # only tables have declarations
         staged.require_unchanged()
-        require_whole(permitted)
-        return replace(self.describe(staged), seal=staged.seal, salted=bool(staged.prepared.salt))
+        require_unrestricted_permit(permitted)
+        return replace(self.measure_staged(staged), seal=staged.seal, salted=bool(staged.prepared.salt))
 
-    def describe(self, staged: StagedFile) -> MeasuredVersion:
+    def measure_staged(self, staged: StagedFile) -> MeasuredVersion:
         return MeasuredVersion(staged.digest, staged.size, self.media_type, 0, ())
 
 
-def require_whole(permitted: PermittedOutput) -> None:
+def require_unrestricted_permit(permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the permit limits an output that is not a table. Only tables can be restricted."""
-    if limits(permitted):
+    if has_output_constraints(permitted):
         message = (
             f"The permit for {permitted.asset} restricts its data or requires a table, but the output is not"
             " a table. Comity can enforce such a permit only on tables."
         )
-        raise unwritable("restriction_not_enforceable", message, asset=permitted.asset)
+        raise build_unwritable_error("restriction_not_enforceable", message, asset=permitted.asset)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,24 +91,28 @@ class NamedFileStore(Files):
     def file(self) -> Path:
         return Path(self.base, self.name)
 
-    def file_in(self, way: str) -> Path:
+    def get_file_for_mode(self, way: str) -> Path:
         """The path of the file in a preview, or in a way that keeps results apart; otherwise the file itself."""
-        return self.in_place.apart(way).place.root / self.name
+        return self.primary_storage.with_isolated_storage(way).place.root / self.name
 
     @property
-    def in_place(self) -> FilesStorage:
+    def primary_storage(self) -> FilesStorage:
         place = AssetFolder(Path(self.base), shared=False, versions=self.versions)
         if self.bytes_of:
-            return NamedBytesStorage(place, self.form, self.narrows, name=self.name, media_type=self.bytes_of)
-        return NamedTableStorage(place, self.form, self.narrows, name=self.name)
+            return NamedBytesStorage(
+                place, self.file_format, self.narrows, name=self.name, media_type=self.bytes_of
+            )
+        return NamedTableStorage(place, self.file_format, self.narrows, name=self.name)
 
-    def own(self, name: str, path: Sequence[str]) -> StoredAsset:
+    def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
         # The next writer says how many versions are kept. A reader deletes none.
-        return StoredAsset(name, replace(self, versions=VERSIONS_MAX).in_place, tuple(path))
+        return StoredAsset(name, replace(self, versions=VERSIONS_MAX).primary_storage, tuple(path))
 
     def has_location_for(self, name: str) -> bool:
         del name
         return True
 
-    def of_partner(self, name: str) -> PartnerInput:
-        return PartnerInput(name, FolderExchange(Path(self.base)), FILE_BYTES_MAX, {self.form: self.name})
+    def get_partner_asset(self, name: str) -> PartnerInput:
+        return PartnerInput(
+            name, FolderExchange(Path(self.base)), FILE_BYTES_MAX, {self.file_format: self.name}
+        )

@@ -17,8 +17,8 @@ from typing import BinaryIO, Final
 from comity.node.client import NodeClient
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, secret_id
-from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
+from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, compute_secret_id
+from comity.protocol.exchange.sidecar import decode_sidecar, read_sidecar_salt, replace_sidecar_salt
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
@@ -26,21 +26,26 @@ from comity.steps.storage.disk.asset_folder import (
     RESULTS_FOLDER,
     VERSIONS_FOLDER,
     AssetFolder,
-    actuation_beside,
-    beside_sidecars,
-    files_below,
-    kept_versions,
+    get_results_folder,
+    iter_files,
+    iter_files_with_sidecars,
+    list_earlier_versions,
+    list_staged_files,
+    read_materialization_record,
     read_sidecar,
-    read_whole,
-    results_folder,
-    unfinished,
+    read_version_into_memory,
 )
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, InMemoryFile
-from comity.steps.storage.disk.locks import folder_lock
-from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed_in, sealing
+from comity.steps.storage.disk.locks import lock_folder
+from comity.steps.storage.disk.sealed_files import (
+    SealedFile,
+    create_sealing_writer,
+    open_if_sealed,
+    parse_sealed_file,
+)
 from comity.steps.storage.exchange.bucket import BucketExchange
-from comity.steps.storage.exchange.settings import location
-from comity.steps.storage.generations import actuation_in
+from comity.steps.storage.exchange.settings import validate_location
+from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import FileError
 
 _BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
@@ -77,53 +82,61 @@ class InPlaceSealer:
             ConfigError: there is no such place.
             NodeError: the node does not answer.
         """
-        where = location("The location", place)
+        where = validate_location("The location", place)
         bucket = BucketExchange(where) if "://" in where else None
-        names = list(bucket.names() if bucket else map(str, beside_sidecars(_folder(where), _BESIDE)))
+        names = list(
+            bucket.iter_copy_names()
+            if bucket
+            else map(str, iter_files_with_sidecars(_require_directory(where), _BESIDE))
+        )
         for number, name in enumerate(names):
             on_progress("sealing", number, len(names))
-            with _noting_problems(self.done):
-                self._seal_bucket_copy(bucket, name) if bucket else self._seal_slot(Path(name))
+            with _collect_file_errors(self.done):
+                self._seal_bucket_copy(bucket, name) if bucket else self._seal_partition_files(Path(name))
         if bucket is None and self.done.changed + self.done.already:
-            with _noting_problems(self.done):
-                _require_no_values(Path(where))
+            with _collect_file_errors(self.done):
+                _require_no_plaintext_intermediates(Path(where))
         return self.done
 
-    def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> MaterializationRecord | None:
+    def _find_version_to_seal(
+        self, where: str, sidecars: list[bytes], *, is_clear: bool
+    ) -> MaterializationRecord | None:
         """A version among some of one partition that a policy seals; None if there is none."""
         bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
-            if record := actuation_in(sidecar):
+            if record := parse_materialization_record(sidecar):
                 bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
         own = [
-            version for version, body in bodies.items() if AssetName.of_id(body.asset).member == self.member
+            version for version, body in bodies.items() if AssetName.from_id(body.asset).member == self.member
         ]
-        known = self.client.sealed_versions(own)
+        known = self.client.find_sealed_versions(own)
         if is_clear and own and known.unknown == own:
             raise FileError(
                 f"{where} is unencrypted, and the node has no record of it. Materialize the asset again."
             )
         return next((bodies[version] for version in known.versions), None)
 
-    def _seal_slot(self, path: Path) -> None:
-        sidecars = [read_sidecar(file) or b"" for file in (path, *kept_versions(path))]
-        if (actuation := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
+    def _seal_partition_files(self, path: Path) -> None:
+        sidecars = [read_sidecar(file) or b"" for file in (path, *list_earlier_versions(path))]
+        if (
+            actuation := self._find_version_to_seal(str(path), sidecars, is_clear=_is_unencrypted(path))
+        ) is None:
             return
-        with folder_lock(path.parent):
-            recorded = actuation_beside(path)
-            results = results_folder(path).glob("[0-9a-f]" * 64)
-            for file in (path, *kept_versions(path), *results, *unfinished(path)):
-                with _noting_problems(self.done):
+        with lock_folder(path.parent):
+            recorded = read_materialization_record(path)
+            results = get_results_folder(path).glob("[0-9a-f]" * 64)
+            for file in (path, *list_earlier_versions(path), *results, *list_staged_files(path)):
+                with _collect_file_errors(self.done):
                     self._seal_file(file, actuation, recorded if file == path else None)
 
     def _seal_file(
         self, path: Path, actuation: MaterializationRecord, recorded: MaterializationRecord | None
     ) -> None:
-        if sealed_at(path) is not None:
+        if open_if_sealed(path) is not None:
             self.done.already += 1
         elif os.path.lexists(path):
             before = path.lstat()
-            if not isinstance(file := read_whole(path), InMemoryFile):
+            if not isinstance(file := read_version_into_memory(path), InMemoryFile):
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
                 # It was changed, or written in audit mode. No key would be given for it.
@@ -131,36 +144,38 @@ class InPlaceSealer:
                     f"{path} is unencrypted and does not match the recorded version. Materialize the asset"
                     " again."
                 )
-            _replace(path, before, _sealed(file, actuation, self.secret))
+            _replace_if_unchanged(path, before, _seal_and_verify(file, actuation, self.secret))
             self.done.changed += 1
         else:
             return
         # The salt is removed only now, when the ciphertext has it.
-        AssetFolder(path.parent, shared=False).keep_salt(path, b"")
+        AssetFolder(path.parent, shared=False).save_salt(path, b"")
 
     def _seal_bucket_copy(self, bucket: BucketExchange, name: str) -> None:
-        actuation = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
+        actuation = self._find_version_to_seal(
+            bucket.format_location(name), [bucket.read_sidecar(name) or b""], is_clear=False
+        )
         file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if actuation is not None else None) or (None, b"")
         if isinstance(file, SealedFile):
             self.done.already += 1
-            if salt_in(sidecar) and bucket.sidecar(name) == sidecar:
+            if read_sidecar_salt(sidecar) and bucket.read_sidecar(name) == sidecar:
                 # A command was killed between the bytes and their sidecar.
-                bucket.write(name, file.content, with_salt(sidecar, b""))
-            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+                bucket.write(name, file.content, replace_sidecar_salt(sidecar, b""))
+            bucket.delete_earlier_versions(name, file.digest, unless_first=MAGIC)
         elif file is not None and actuation is not None:
-            sealed = _sealed(file, actuation, self.secret)
-            if bucket.sidecar(name) != sidecar:
+            sealed = _seal_and_verify(file, actuation, self.secret)
+            if bucket.read_sidecar(name) != sidecar:
                 raise FileError(
-                    f"{bucket.where(name)} was replaced while the command was running. Run the command again."
+                    f"{bucket.format_location(name)} was replaced while the command was running. Run the command again."
                 )
             # This also deletes the bytes of the version before.
-            bucket.write(name, sealed, with_salt(sidecar, b""))
+            bucket.write(name, sealed, replace_sidecar_salt(sidecar, b""))
             self.done.changed += 1
-            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+            bucket.delete_earlier_versions(name, file.digest, unless_first=MAGIC)
 
 
 @contextmanager
-def _noting_problems(done: SealingResult) -> Generator[None]:
+def _collect_file_errors(done: SealingResult) -> Generator[None]:
     """A file that cannot be changed holds up no other."""
     try:
         yield
@@ -168,7 +183,7 @@ def _noting_problems(done: SealingResult) -> Generator[None]:
         done.problems.append(str(exc))
 
 
-def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
+def _is_unencrypted(path: Path, within: int = len(MAGIC)) -> bool:
     """Whether a file exists, and has no sealed content that begins within its first bytes."""
     if not path.is_file():
         return False
@@ -176,17 +191,17 @@ def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
         return MAGIC not in file.read(within)
 
 
-def _require_no_values(root: Path) -> None:
+def _require_no_plaintext_intermediates(root: Path) -> None:
     """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
     folder = root / INTERMEDIATE_FOLDER
-    if folder.is_dir() and any(_is_clear(file, _PICKLE_BYTES) for file in files_below(folder)):
+    if folder.is_dir() and any(_is_unencrypted(file, _PICKLE_BYTES) for file in iter_files(folder)):
         raise FileError(
             f"{folder} contains unencrypted intermediate op outputs, which may include sealed data. Delete"
             " it while no run is in progress."
         )
 
 
-def _folder(where: str) -> Path:
+def _require_directory(where: str) -> Path:
     if not Path(where).is_dir():
         raise ConfigError(
             f"{where} is not a directory. Specify your store's `base` directory or an exchange location."
@@ -194,22 +209,22 @@ def _folder(where: str) -> Path:
     return Path(where)
 
 
-def _sealed(file: InMemoryFile, actuation: MaterializationRecord, secret: bytes) -> bytes:
+def _seal_and_verify(file: InMemoryFile, actuation: MaterializationRecord, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
     heading = SealedFileHeader(
-        actuation.asset, secret_id(secret) + bytes.fromhex(file.digest), actuation.partition
+        actuation.asset, compute_secret_id(secret) + bytes.fromhex(file.digest), actuation.partition
     )
     sealed = io.BytesIO()
-    sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
-    again = sealed_in(file.path, sealed.getvalue())
-    if again is None or again.opened(heading.key(secret)).data != file.data:
+    create_sealing_writer(file.data, file.digest, heading, heading.derive_key(secret), file.salt)(sealed)
+    again = parse_sealed_file(file.path, sealed.getvalue())
+    if again is None or again.decrypt(heading.derive_key(secret)).data != file.data:
         raise FileError(
             f"{file.path} was left unchanged, because a test decryption of its sealed version failed."
         )
     return sealed.getvalue()
 
 
-def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
+def _replace_if_unchanged(path: Path, before: os.stat_result, data: bytes) -> None:
     """Replace a file, unless a writer has replaced it meanwhile. Writers of copies take no lock that others see."""
 
     def write(file: BinaryIO) -> None:
@@ -232,26 +247,30 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCall
         ConfigError: there is no such folder.
     """
     done = SealingResult()
-    paths = [path for path in files_below(_folder(place)) if not path.name.endswith((".part", ".partial"))]
+    paths = [
+        path
+        for path in iter_files(_require_directory(place))
+        if not path.name.endswith((".part", ".partial"))
+    ]
     for number, path in enumerate(paths):
         on_progress("unsealing", number, len(paths))
-        with _noting_problems(done), folder_lock(path.parent):
+        with _collect_file_errors(done), lock_folder(path.parent):
             before = path.lstat()
-            if (file := sealed_at(path)) is None:
+            if (file := open_if_sealed(path)) is None:
                 continue
-            if (secret := secrets.get(file.heading.secret)) is None:
+            if (secret := secrets.get(file.heading.secret_id)) is None:
                 raise FileError(
                     f"{path} contains {file.heading.asset} and is sealed with the secret"
-                    f" {file.heading.secret.hex()}, which is not available. Either it is a partner's file,"
+                    f" {file.heading.secret_id.hex()}, which is not available. Either it is a partner's file,"
                     " or that secret is only in a newer backup."
                 )
-            if (member := AssetName.of_id(file.heading.asset).member) in path.relative_to(place).parts[:-1]:
+            if (member := AssetName.from_id(file.heading.asset).member) in path.relative_to(place).parts[:-1]:
                 raise FileError(
                     f"{path} is a copy for partners, who could read it without a permit once it is unsealed."
                     f" If that is what you want, run the command on its {member} directory."
                 )
-            plain = file.opened(file.heading.key(secret))
-            AssetFolder(path.parent, shared=False).keep_salt(path, plain.salt)
-            _replace(path, before, plain.data)
+            plain = file.decrypt(file.heading.derive_key(secret))
+            AssetFolder(path.parent, shared=False).save_salt(path, plain.salt)
+            _replace_if_unchanged(path, before, plain.data)
             done.changed += 1
     return done

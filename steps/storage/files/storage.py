@@ -17,43 +17,52 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.step_schemas import DatasetLocation
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, SealedFileHeader, salted
-from comity.protocol.exchange.sidecar import with_salt
-from comity.steps.enforcement.checking import TableToCheck, require_within, result_in
-from comity.steps.enforcement.column_names import groups_for, replaced_names
-from comity.steps.enforcement.obligations import as_met, changes_values, withholds
-from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
+from comity.protocol.exchange.sealing import (
+    CONTENT_SALT_BYTES,
+    MAGIC,
+    SealedFileHeader,
+    compute_salted_digest,
+)
+from comity.protocol.exchange.sidecar import replace_sidecar_salt
+from comity.steps.enforcement.checking import TableToCheck, require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.column_names import find_replaced_columns, resolve_count_obligations
+from comity.steps.enforcement.obligations import (
+    has_value_obligations,
+    is_withholding_data,
+    with_obligations_satisfied,
+)
+from comity.steps.storage.dataset_names import build_file_dataset_name
+from comity.steps.storage.declared_columns import DeclaredColumns, validate_declared_columns
 from comity.steps.storage.disk.asset_folder import (
     NEXT_MAX,
     AssetFolder,
-    holds,
+    has_exact_content,
+    has_writer_exited,
+    list_staged_files,
     read_file,
-    read_own,
+    read_own_version,
     read_sidecar,
-    read_whole,
+    read_version_into_memory,
     require_no_alias,
-    unfinished,
-    writer_has_ended,
 )
 from comity.steps.storage.disk.large_files import (
     ContentWriter,
     HashingWriter,
     InMemoryFile,
     LargeFile,
-    copy_of,
-    opened_large,
+    create_copy_writer,
+    open_if_large,
 )
-from comity.steps.storage.disk.local_paths import require_room
+from comity.steps.storage.disk.local_paths import require_writable_path
 from comity.steps.storage.disk.locks import WriterLock, delete_staged
 from comity.steps.storage.disk.sealed_files import (
     PlaintextBuffer,
     SealedFile,
     VersionFile,
-    require_sealable,
-    sealing,
+    create_sealing_writer,
+    require_sealable_size,
 )
-from comity.steps.storage.generations import actuation_in
+from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import (
     NO_KEY,
     TOGETHER_BYTES,
@@ -64,9 +73,9 @@ from comity.steps.storage.interfaces import (
     Storage,
     StoredVersion,
     WrittenFile,
-    disk_errors,
+    translate_disk_errors,
 )
-from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, UnwritableError, unwritable
+from comity.steps.tables.formats import MEDIA_TYPES, FileFormat, UnwritableError, build_unwritable_error
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -98,7 +107,7 @@ class PreparedFile:
     salt: bytes = field(default=b"", repr=False)
 
     @property
-    def salt_beside(self) -> bytes:
+    def unsealed_salt(self) -> bytes:
         """The salt that lies beside the file. That of a sealed file is only in its ciphertext."""
         return self.salt if self.sealed is None else b""
 
@@ -142,21 +151,27 @@ class StagedFile:
             FileError: the file cannot be read.
         """
         if self.ciphertext is not None:
-            stands = _state_of(self.beside) == self.ciphertext
+            stands = _read_stat_signature(self.beside) == self.ciphertext
         else:
-            stands = holds(self.beside, self.prepared.data) if self.large is None else self.large.stands
+            stands = (
+                has_exact_content(self.beside, self.prepared.data)
+                if self.large is None
+                else self.large.is_unchanged
+            )
         if not stands:
-            raise unwritable("staged_bytes_changed", "The staged data was modified after it was written.")
+            raise build_unwritable_error(
+                "staged_bytes_changed", "The staged data was modified after it was written."
+            )
         if self.ciphertext is None and self.prepared.data.startswith(MAGIC):
-            raise unwritable(
+            raise build_unwritable_error(
                 "not_a_table",
                 "The output is itself a sealed file, which readers would mistake for a different version. A"
                 " step cannot store one of Comity's encrypted files as an unencrypted output.",
             )
 
 
-def _state_of(path: Path) -> tuple[int, int, int]:
-    with disk_errors(f"Cannot read {path}"):
+def _read_stat_signature(path: Path) -> tuple[int, int, int]:
+    with translate_disk_errors(f"Cannot read {path}"):
         status = path.lstat()
     return status.st_ino, status.st_mtime_ns, status.st_size
 
@@ -175,7 +190,7 @@ class FormattedFile:
     opened: InMemoryFile | None = None
 
     @property
-    def plain(self) -> InMemoryFile | LargeFile:
+    def plaintext(self) -> InMemoryFile | LargeFile:
         """The file for a parser. Raises: FileError: it is sealed, and was not opened."""
         if not isinstance(self.file, SealedFile):
             return self.file
@@ -185,17 +200,17 @@ class FormattedFile:
 
     def as_version(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
-        file, sidecar = self.file, with_salt(sidecar, self.file.salt)
+        file, sidecar = self.file, replace_sidecar_salt(sidecar, self.file.salt)
         version: StoredVersion[FormattedFile] = StoredVersion(
             self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form], salted=bool(file.salt)
         )
         if not isinstance(file, SealedFile):
             return version
 
-        def opened(key: bytes) -> FormattedFile:
-            return replace(self, opened=file.opened(key))
+        def decrypt(key: bytes) -> FormattedFile:
+            return replace(self, opened=file.decrypt(key))
 
-        return replace(version, sealed=(file.heading, opened))
+        return replace(version, sealed=(file.heading, decrypt))
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,42 +228,46 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     in_parts: ClassVar[bool] = True
     """Whether large files are written and verified in parts."""
 
-    def apart(self, way: str) -> Self:
-        return replace(self, place=self.place.apart(way))
+    def with_isolated_storage(self, way: str) -> Self:
+        return replace(self, place=self.place.get_isolated_folder(way))
 
-    def path(self, slot: AssetPartition) -> Path:
+    def get_path(self, slot: AssetPartition) -> Path:
         """The file of a slot. Raises as `AssetFolder.path`."""
-        return self.place.path(slot.path, slot.partition, self.form)
+        return self.place.resolve_path(slot.path, slot.partition, self.form)
 
-    def _prepare_path(self, slot: AssetPartition) -> Path:
+    def _prepare_write_path(self, slot: AssetPartition) -> Path:
         """Return the file to write a slot to. Raises `FileError` if that would overwrite another slot."""
         self.place.prepare_partition(slot.path, slot.partition)
-        path = self.path(slot)
+        path = self.get_path(slot)
         require_no_alias(path, slot.name, slot.partition)
         return path
 
-    def dataset(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
         """The file of an asset, or the folder of its partitions."""
-        return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
+        return build_file_dataset_name(
+            self.place.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
+        )
 
-    def require_place(self, *slots: AssetPartition) -> None:
+    def require_valid_names(self, *slots: AssetPartition) -> None:
         for slot in slots:
-            require_room(self.path(slot))
+            require_writable_path(self.get_path(slot))
 
     def prepare(self, table: Table | BatchedTable) -> PreparedFile:
-        from comity.steps.tables.arrow import table_bytes
-        from comity.steps.tables.batches import in_batches, whole
-        from comity.steps.tables.parquet_batches import write_parquet
+        from comity.steps.tables.arrow import serialize_table
+        from comity.steps.tables.batches import collect_table, to_batches_if_large
+        from comity.steps.tables.parquet_batches import write_large_parquet
 
-        if self.form == "parquet" and (large := in_batches(table)) is not None:
-            return PreparedFile(b"", parts=partial(write_parquet, large))
-        return PreparedFile(table_bytes(whole(table), self.form))
+        if self.form == "parquet" and (large := to_batches_if_large(table)) is not None:
+            return PreparedFile(b"", parts=partial(write_large_parquet, large))
+        return PreparedFile(serialize_table(collect_table(table), self.form))
 
-    def adopt(self, written: WrittenFile, permitted: PermittedOutput | None = None) -> PreparedFile:
+    def import_written_table(
+        self, written: WrittenFile, permitted: PermittedOutput | None = None
+    ) -> PreparedFile:
         path = Path(written.path)
-        large = opened_large(path) if self.form == "parquet" and self.in_parts else None
+        large = open_if_large(path) if self.form == "parquet" and self.in_parts else None
         if large is not None:
-            whole = PreparedFile(b"", adopted=True, parts=copy_of(large))
+            whole = PreparedFile(b"", adopted=True, parts=create_copy_writer(large))
         elif (file := read_file(path)) is not None:
             whole = PreparedFile(file.data, adopted=True)
         else:
@@ -257,17 +276,19 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             )
         try:
             if self.form == "csv":
-                from comity.steps.tables.csv_normalization import uniform_csv
+                from comity.steps.tables.csv_normalization import normalize_csv
 
-                whole = replace(whole, data=uniform_csv(whole.data, written))
-            if permitted is not None and (withholds(permitted) or (self.narrows and permitted.columns)):
-                return self._within_permit(whole, large, permitted)
+                whole = replace(whole, data=normalize_csv(whole.data, written))
+            if permitted is not None and (
+                is_withholding_data(permitted) or (self.narrows and permitted.columns)
+            ):
+                return self._enforce_permit(whole, large, permitted)
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
             return replace(whole, beyond=exc)
         return whole
 
-    def _within_permit(
+    def _enforce_permit(
         self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
     ) -> PreparedFile:
         """A written file as it is, if it is within its permit; otherwise its permitted part.
@@ -275,47 +296,49 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         Raises:
             UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
         """
-        from comity.steps.enforcement.restriction import restricted
+        from comity.steps.enforcement.restriction import restrict_table
 
-        cells, is_csv = written_cells(large or whole.data, self.form), self.form == "csv"
+        cells, is_csv = read_written_cells(large or whole.data, self.form), self.form == "csv"
         try:
-            require_within(
-                result_in(cells, "written")
+            require_within_permit(
+                wrap_arrow_table(cells, "written")
                 if is_csv
-                else TableToCheck(cells.columns, cells.rows_of, "written"),
+                else TableToCheck(cells.columns, cells.iter_column_batches, "written"),
                 permitted,
             )
         except UnwritableError:
-            if not (changes_values(permitted) if self.narrows is None else self.narrows):
+            if not (has_value_obligations(permitted) if self.narrows is None else self.narrows):
                 raise
-            kept = restricted(cells, permitted)
+            kept = restrict_table(cells, permitted)
             return replace(self.prepare(kept.table), restricted=kept)
-        if is_csv or not withholds(permitted):
+        if is_csv or not is_withholding_data(permitted):
             return whole
         # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
-        return self.prepare(restricted(cells, as_met(permitted)).table)
+        return self.prepare(restrict_table(cells, with_obligations_satisfied(permitted)).table)
 
-    def to_seal(self, prepared: PreparedFile, heading: SealedFileHeader, key: bytes) -> PreparedFile:
+    def with_sealing(self, prepared: PreparedFile, heading: SealedFileHeader, key: bytes) -> PreparedFile:
         return replace(prepared, sealed=(heading, key))
 
-    def to_salt(self, prepared: PreparedFile) -> PreparedFile:
+    def with_salted_digest(self, prepared: PreparedFile) -> PreparedFile:
         return replace(prepared, salt=secrets.token_bytes(CONTENT_SALT_BYTES))
 
     def stage(self, slot: AssetPartition, prepared: PreparedFile) -> StagedFile:
-        path, data, salt = self._prepare_path(slot), prepared.data, prepared.salt
+        path, data, salt = self._prepare_write_path(slot), prepared.data, prepared.salt
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
-        self.place.finish(path)
+        self.place.commit_pending(path)
         if prepared.sealed is not None:
-            return self._staged_sealed(path, prepared, *prepared.sealed)
+            return self._stage_sealed(path, prepared, *prepared.sealed)
         if prepared.parts is not None:
-            beside, lock, large = self._staged_in_parts(path, prepared.parts, salt)
+            beside, lock, large = self._stage_large_file(path, prepared.parts, salt)
             return StagedFile(path, beside, prepared, large.digest, lock, large)
         with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
             hashing = beside_the_disk.submit(hashlib.sha256, data)
             beside, lock = self.place.stage(path, data, salt)
-            return StagedFile(path, beside, prepared, salted(hashing.result().hexdigest(), salt), lock)
+            return StagedFile(
+                path, beside, prepared, compute_salted_digest(hashing.result().hexdigest(), salt), lock
+            )
 
-    def _staged_sealed(
+    def _stage_sealed(
         self, path: Path, prepared: PreparedFile, heading: SealedFileHeader, key: bytes
     ) -> StagedFile:
         """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
@@ -324,26 +347,34 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             if prepared.parts is not None:
                 prepared.parts(cast("BinaryIO", hashing))
         data = plain.getvalue()
-        require_sealable(path, len(data))
+        require_sealable_size(path, len(data))
         digest = hashing.digest if prepared.parts is not None else hashlib.sha256(data).hexdigest()
-        digest = salted(digest, prepared.salt)
-        beside, lock = self.place.stage(path, sealing(data, digest, heading, key, prepared.salt))
-        return StagedFile(path, beside, replace(prepared, data=data), digest, lock, None, _state_of(beside))
+        digest = compute_salted_digest(digest, prepared.salt)
+        beside, lock = self.place.stage(
+            path, create_sealing_writer(data, digest, heading, key, prepared.salt)
+        )
+        return StagedFile(
+            path, beside, replace(prepared, data=data), digest, lock, None, _read_stat_signature(beside)
+        )
 
-    def _staged_in_parts(
+    def _stage_large_file(
         self, path: Path, write: ContentWriter, salt: bytes
     ) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
         digests: list[str] = []
 
-        def hashed(file: BinaryIO) -> None:
+        def write_and_hash(file: BinaryIO) -> None:
             with HashingWriter(file) as hashing:
                 write(cast("BinaryIO", hashing))
             digests.append(hashing.digest)
 
-        beside, lock = self.place.stage(path, hashed, salt)
+        beside, lock = self.place.stage(path, write_and_hash, salt)
         try:
-            return beside, lock, LargeFile(beside, OpenFile(beside), salted(digests[0], salt), salt)
+            return (
+                beside,
+                lock,
+                LargeFile(beside, OpenFile(beside), compute_salted_digest(digests[0], salt), salt),
+            )
         except OSError as exc:
             lock.release()
             raise FileError(f"Cannot read {beside}: {exc.strerror}") from exc
@@ -351,7 +382,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        from comity.steps.tables.arrow import check_names, csv_summary
+        from comity.steps.tables.arrow import summarize_csv, validate_column_names
         from comity.steps.tables.parquet_batches import ParquetTable
 
         staged.require_unchanged()
@@ -359,69 +390,80 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
-            header = csv_summary(data, ()).names if permitted.obligations else ()
+            header = summarize_csv(data, ()).names if permitted.obligations else ()
             wanted = {
-                *(name for obliged in groups_for(header, permitted) for name in obliged.columns),
-                *replaced_names(header, permitted),
+                *(
+                    name
+                    for obliged in resolve_count_obligations(header, permitted)
+                    for name in obliged.columns
+                ),
+                *find_replaced_columns(header, permitted),
                 *declared.belongs,
                 declared.subject,
             }
-            texts = csv_summary(data, wanted, adopted=adopted)
+            texts = summarize_csv(data, wanted, adopted=adopted)
             result = TableToCheck(texts.names, lambda some: [texts.some.select(some)])
             schema, rows = None, texts.rows
         else:
             table = ParquetTable(large.opened if large is not None else data)
-            result, schema, rows = TableToCheck(table.columns, table.rows_of), table.schema, len(table)
-            check_names(result.names)
+            result, schema, rows = (
+                TableToCheck(table.columns, table.iter_column_batches),
+                table.schema,
+                len(table),
+            )
+            validate_column_names(result.names)
             if adopted:
-                for _ in table.tables():
+                for _ in table.iter_batches():
                     # All of it can be read.
                     pass
-        names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
-        content = replace(self.describe(staged), rows=rows, columns=names, subjects=subjects)
+        names, subjects = (
+            require_within_permit(result, permitted),
+            validate_declared_columns(result, schema, declared),
+        )
+        content = replace(self.measure_staged(staged), rows=rows, columns=names, subjects=subjects)
         return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))
 
-    def describe(self, staged: StagedFile) -> MeasuredVersion:
+    def measure_staged(self, staged: StagedFile) -> MeasuredVersion:
         return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
 
-    def shared_file(self, staged: StagedFile, prepared: PreparedFile) -> ContentWriter:
+    def create_shared_file_writer(self, staged: StagedFile, prepared: PreparedFile) -> ContentWriter:
         def write(file: BinaryIO) -> None:
-            with disk_errors(f"Cannot read {staged.beside}"):
-                copy_of(OpenFile(staged.beside))(file)
-            file.write(prepared.salt_beside)
+            with translate_disk_errors(f"Cannot read {staged.beside}"):
+                create_copy_writer(OpenFile(staged.beside))(file)
+            file.write(prepared.unsealed_salt)
 
         return write
 
-    def promote(self, slot: AssetPartition, staged: StagedFile, sidecar: bytes) -> None:
+    def commit_version(self, slot: AssetPartition, staged: StagedFile, sidecar: bytes) -> None:
         del slot
-        if not self.place.promote(
-            staged.path, staged.beside, with_salt(sidecar, staged.prepared.salt_beside)
+        if not self.place.commit_version(
+            staged.path, staged.beside, replace_sidecar_salt(sidecar, staged.prepared.unsealed_salt)
         ):
             raise FileError(f"The staged data for {staged.path} no longer exists.")
         staged.lock.release()
 
-    def put_back(self, slot: AssetPartition, digest: str) -> bool:
-        path = self.path(slot)
-        self.place.finish(path)
-        current = read_own(path)
-        return (current is not None and current.digest == digest) or self.place.put_back(path, digest)
+    def restore_version(self, slot: AssetPartition, digest: str) -> bool:
+        path = self.get_path(slot)
+        self.place.commit_pending(path)
+        current = read_own_version(path)
+        return (current is not None and current.digest == digest) or self.place.restore_version(path, digest)
 
     def discard(self, staged: StagedFile) -> None:
         delete_staged(staged.beside)
         staged.lock.release()
 
-    def leave(self, staged: StagedFile) -> None:
-        staged.lock.leave()
+    def release_staged(self, staged: StagedFile) -> None:
+        staged.lock.abandon()
 
-    def put(self, slot: AssetPartition, prepared: PreparedFile) -> None:
-        path = self._prepare_path(slot)
-        self.place.finish(path)
+    def put_ungoverned(self, slot: AssetPartition, prepared: PreparedFile) -> None:
+        path = self._prepare_write_path(slot)
+        self.place.commit_pending(path)
         self.place.write(path, prepared.parts or prepared.data)
 
-    def find(self, slot: AssetPartition, words: str) -> StoredVersion[FormattedFile]:
-        path = self.path(slot)
-        recovered = self.place.finish(path)
-        file = self._read(path)
+    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[FormattedFile]:
+        path = self.get_path(slot)
+        recovered = self.place.commit_pending(path)
+        file = self._read_version_file(path)
         if file is None:
             raise FileMissingError(
                 f"There is no file for {words} at {path} yet. Materialize the asset, or wait for its step to"
@@ -430,54 +472,59 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         version = FormattedFile(file, self.form).as_version(str(path), read_sidecar(path) or b"")
         return replace(version, recovered=recovered)
 
-    def unfinished(self, slot: AssetPartition) -> Iterator[StoredVersion[FormattedFile]]:
-        for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
+    def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[FormattedFile]]:
+        for beside in list_staged_files(self.get_path(slot))[-NEXT_MAX:]:
             # Check this before the node is asked: a running writer may get its record only after the answer.
-            is_left = writer_has_ended(beside, time.time())
-            file = self._read(beside)
+            is_left = has_writer_exited(beside, time.time())
+            file = self._read_version_file(beside)
             if file is not None:
                 yield FormattedFile(file, self.form, is_left).as_version(str(beside), b"")
 
-    def _read(self, path: Path) -> VersionFile | None:
-        return read_whole(path) if self.form == "csv" else read_own(path)
+    def _read_version_file(self, path: Path) -> VersionFile | None:
+        return read_version_into_memory(path) if self.form == "csv" else read_own_version(path)
 
-    def finish(self, slot: AssetPartition, staged: StoredVersion[FormattedFile], sidecar: bytes) -> None:
-        sidecar = with_salt(sidecar, staged.content.file.salt)
+    def commit_recovered_version(
+        self, slot: AssetPartition, staged: StoredVersion[FormattedFile], sidecar: bytes
+    ) -> None:
+        sidecar = replace_sidecar_salt(sidecar, staged.content.file.salt)
         if self._is_unrecorded_duplicate(slot, staged.content.file, sidecar):
-            self.sweep(slot, staged)
+            self.delete_if_abandoned(slot, staged)
         elif staged.content.is_left:
-            self.place.promote(self.path(slot), staged.content.file.path, sidecar)
+            self.place.commit_version(self.get_path(slot), staged.content.file.path, sidecar)
         else:
-            self.place.promote_copy(self.path(slot), staged.content.file, sidecar)
+            self.place.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
-        record, seal = actuation_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
+        record, seal = (
+            parse_materialization_record(sidecar),
+            file.heading.seal if isinstance(file, SealedFile) else None,
+        )
         if record is None or seal == record[1].seal:
             return False
-        there = read_own(self.path(slot))
+        there = read_own_version(self.get_path(slot))
         is_sealed_in_place = seal is not None and seal.endswith(record[1].content.digest)
         return there is not None and there.digest == file.digest and not is_sealed_in_place
 
-    def sweep(self, slot: AssetPartition, staged: StoredVersion[FormattedFile]) -> None:
+    def delete_if_abandoned(self, slot: AssetPartition, staged: StoredVersion[FormattedFile]) -> None:
         del slot
         if staged.content.is_left:
             with contextlib.suppress(OSError):
                 delete_staged(staged.content.file.path)
 
 
-def written_cells(file: OpenFile | bytes, form: FileFormat) -> Any:
+def read_written_cells(file: OpenFile | bytes, form: FileFormat) -> Any:
     """The cells of a file that the work has made, without the row numbers of pandas. Cells of CSV stay texts.
 
     Raises:
         UnwritableError: the file is not a table.
     """
-    from comity.steps.tables.arrow import check_names, written_table
-    from comity.steps.tables.pandas_types import without_row_numbers
+    from comity.steps.tables.arrow import parse_written_table, validate_column_names
+    from comity.steps.tables.pandas_types import drop_row_number_columns
     from comity.steps.tables.parquet_batches import ParquetTable
 
     if form == "csv" and isinstance(file, bytes):
-        return written_table(file, form)
+        return parse_written_table(file, form)
     table = ParquetTable(file)
-    check_names(table.columns, recorded=False)
-    return table.select(without_row_numbers(table.schema.empty_table()).column_names)
+    validate_column_names(table.columns, recorded=False)
+    return table.select(drop_row_number_columns(table.schema.empty_table()).column_names)

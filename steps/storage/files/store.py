@@ -16,20 +16,20 @@ from typing import Any, ClassVar, Final
 from comity.node.client import NodeClient, NotFoundError
 from comity.node.client.governance_schemas import OutOfDateVersion
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
-from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, InMemoryFile, LargeFile, opened_large
-from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, InMemoryFile, LargeFile, open_if_large
+from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.exchange.deletion import delete_copies
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange, name_of
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange, build_copy_name
 from comity.steps.storage.exchange.partner_copies import (
     NOT_PUBLISHED,
     CopyOutcome,
     PartnerCopies,
-    published_by,
+    find_publish_pattern,
 )
-from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
+from comity.steps.storage.exchange.settings import Locations, SharedLocations, parse_shared_locations
 from comity.steps.storage.files.storage import FilesStorage, FormattedFile
 from comity.steps.storage.interfaces import (
     AssetPartition,
@@ -37,9 +37,9 @@ from comity.steps.storage.interfaces import (
     FileMissingError,
     StoredVersion,
     WrittenFile,
-    words_of,
+    describe_asset_partition,
 )
-from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
+from comity.steps.storage.store import VERSIONS_KEPT, Store, validate_retained_versions
 from comity.steps.tables.formats import FORMATS, FileFormat
 
 PARTNER_BYTES_MAX: Final = 536_870_912
@@ -62,19 +62,22 @@ class PartnerInput:
     only: Mapping[FileFormat, str] | None = None
     partners: bool = True
 
-    def find(self, partition: str) -> StoredVersion[FormattedFile]:
+    def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
         # The partner decides about the format of its files.
         names = self.only or {
-            form: name_of(parts_of(self.name), partition, form) for form in FORMATS.values()
+            form: build_copy_name(split_asset_name(self.name), partition, form) for form in FORMATS.values()
         }
         copies = [
-            FormattedFile(read[0], form).as_version(self.exchange.where(name), read[1])
+            FormattedFile(read[0], form).as_version(self.exchange.format_location(name), read[1])
             for form, name in names.items()
             if (read := self.exchange.read(name, self.bytes_max)) is not None
         ]
         if len(copies) == 1:
             return copies[0]
-        asset, where = words_of(self.name, partition), " and ".join(map(self.exchange.where, names.values()))
+        asset, where = (
+            describe_asset_partition(self.name, partition),
+            " and ".join(map(self.exchange.format_location, names.values())),
+        )
         if copies:
             raise FileError(f"Expected one file for {asset}, but found {len(copies)}: {where}")
         raise FileMissingError(
@@ -128,32 +131,34 @@ class Files(Store):
             raise ConfigError(f"Invalid file format {self.format!r}. Expected one of: {', '.join(FORMATS)}.")
         if isinstance(self.publish, str):
             raise ConfigError(f"`publish` must be a list of assets. Use publish=[{self.publish!r}].")
-        require_versions(self.versions)
+        validate_retained_versions(self.versions)
         # A step may change its working directory.
-        object.__setattr__(self, "base", Path(local_path("base", self.base)).absolute())
+        object.__setattr__(self, "base", Path(parse_local_path("base", self.base)).absolute())
 
     @property
-    def form(self) -> FileFormat:
+    def file_format(self) -> FileFormat:
         return FORMATS[self.format]
 
     @property
-    def in_place(self) -> FilesStorage:
+    def primary_storage(self) -> FilesStorage:
         place = AssetFolder(Path(self.base), shared=False, versions=self.versions, group=self.group_readable)
-        return FilesStorage(place, self.form)
+        return FilesStorage(place, self.file_format)
 
-    def of_partner(self, name: str) -> PartnerInput:
-        exchange = self._locations(self.read_from or self.exchange).of(AssetName.of_id(name).member)
+    def get_partner_asset(self, name: str) -> PartnerInput:
+        exchange = self._parse_locations(self.read_from or self.exchange).get_for_member(
+            AssetName.from_id(name).member
+        )
         return PartnerInput(name, exchange, self.partner_bytes_max)
 
     def has_location_for(self, name: str) -> bool:
-        locations = self._locations(self.read_from or self.exchange).locations
-        return not locations.keys().isdisjoint((AssetName.of_id(name).member, EVERYBODY))
+        locations = self._parse_locations(self.read_from or self.exchange).locations
+        return not locations.keys().isdisjoint((AssetName.from_id(name).member, EVERYBODY))
 
-    def parsed(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
+    def parse_version(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadLimits, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        content, file = found.content, found.content.plain
+        content, file = found.content, found.content.plaintext
         if isinstance(file, LargeFile):
             return ParquetTable(file.opened)
         is_large = content.form == "parquet" and file.size >= LARGE_FILE_BYTES
@@ -163,48 +168,48 @@ class Files(Store):
         # CSV has no types of Arrow: pandas guesses them.
         return parse_table(file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
 
-    def table_written(self, written: WrittenFile) -> object:
-        from comity.steps.tables.arrow import written_table
+    def read_written_table(self, written: WrittenFile) -> object:
+        from comity.steps.tables.arrow import parse_written_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        large = opened_large(Path(written.path)) if self.form == "parquet" else None
+        large = open_if_large(Path(written.path)) if self.file_format == "parquet" else None
         if large is not None:
-            return ParquetTable(large).whole()
-        adopted = self.in_place.adopt(written)
+            return ParquetTable(large).read_all()
+        adopted = self.primary_storage.import_written_table(written)
         if adopted.beyond is not None:
             raise adopted.beyond
-        return written_table(adopted.data, self.form)
+        return parse_written_table(adopted.data, self.file_format)
 
-    def described(self, value: object) -> object:
+    def resolve_written_tables(self, value: object) -> object:
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        if isinstance(value, WrittenFile) and self.form == "parquet":
+        if isinstance(value, WrittenFile) and self.file_format == "parquet":
             with contextlib.suppress(FileError):
-                if (large := opened_large(Path(value.path))) is not None:
+                if (large := open_if_large(Path(value.path))) is not None:
                     return ParquetTable(large)
-        return Store.described(self, value)
+        return Store.resolve_written_tables(self, value)
 
-    def copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
-        pattern = published_by(self.publish, slot.name)
+    def get_partner_copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
+        pattern = find_publish_pattern(self.publish, slot.name)
         if pattern is None:
             return None
-        shared = self._locations(self.exchange)
+        shared = self._parse_locations(self.exchange)
         if not shared.locations:
             raise ConfigError(
                 "The store has no `exchange`. Set it to the location that is shared with partners."
             )
-        name = name_of([member, *slot.path], slot.partition, self.form)
+        name = build_copy_name([member, *slot.path], slot.partition, self.file_format)
         return PartnerCopies(
             asset=f"{member}/{slot.name}",
             pattern=pattern,
             name=name,
             listed=name.partition(f"/{PARTITION_PREFIX}")[0],
-            own=self.in_place.path(slot),
+            own=self.primary_storage.get_path(slot),
             shared=shared,
             group=self.group_readable,
         )
 
-    def copy_if_due(
+    def retry_pending_copies(
         self,
         client: Callable[[], NodeClient],
         member: str,
@@ -214,15 +219,19 @@ class Files(Store):
         """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
         file = found.content.file
         # A version that was made in a preview or in another way is not for partners.
-        copies = self.copies(member, slot) if file.path == self.in_place.path(slot) else None
+        copies = (
+            self.get_partner_copies(member, slot)
+            if file.path == self.primary_storage.get_path(slot)
+            else None
+        )
         if copies is None or not found.sidecar:
             return NOT_PUBLISHED
         # The reading process may not be allowed to publish. The next write publishes, too.
         with contextlib.suppress(FileError):
-            if copies.are_due(found.sidecar, recovered=found.recovered):
+            if copies.needs_copying(found.sidecar, recovered=found.recovered):
                 # Publish the version that was read, not the current file: a later version may have replaced it.
                 data = file.data if isinstance(file, InMemoryFile) else None
-                return copies.make(client(), found.actuation, data, found.sidecar)
+                return copies.write_copies(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
 
     def copy_approved(self, client: NodeClient, within_s: float = math.inf) -> tuple[list[str], list[str]]:
@@ -242,49 +251,59 @@ class Files(Store):
             NodeError: The node didn't respond.
         """
         deadline = time.monotonic() + within_s
-        problems = list(self._delete_old_copies(client, deadline))
-        copied, results = list[str](), client.kept_results()
+        problems = list(self._delete_out_of_date_copies(client, deadline))
+        copied, results = list[str](), client.list_retained_versions()
         for kept in takewhile(lambda _: time.monotonic() < deadline, results):
-            name = AssetName.of_id(kept.asset)
-            slot = AssetPartition(name.written_parts, kept.partition)
-            copies = self.copies(name.member, slot)
+            name = AssetName.from_id(kept.asset)
+            slot = AssetPartition(name.unescaped_parts, kept.partition)
+            copies = self.get_partner_copies(name.member, slot)
             try:
                 if copies is not None and copies.own.exists():
-                    is_copied, refused = copies.make_approved(client, kept)
+                    is_copied, refused = copies.write_approved_copies(client, kept)
                     if is_copied:
-                        copied.append(slot.words())
-                    problems += [f"{slot.words()}: {cause.message}" for cause in refused]
+                        copied.append(slot.describe())
+                    problems += [f"{slot.describe()}: {cause.message}" for cause in refused]
             except FileError as exc:
                 problems.append(str(exc))
         return copied, list(dict.fromkeys(problems))
 
-    def _delete_old_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
+    def _delete_out_of_date_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
         """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""
         shared, slots = (
-            self._locations(self.exchange),
+            self._parse_locations(self.exchange),
             defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict),
         )
         if not shared.locations:
             return
         # A node of an earlier release has no such versions.
         with contextlib.suppress(NotFoundError):
-            for version in client.out_of_date("exchange"):
+            for version in client.list_out_of_date_versions("exchange"):
                 slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
         # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
         shuffled = random.sample(list(slots.items()), len(slots))
         for (asset_id, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
-            asset = AssetName.of_id(asset_id)
-            member, slot = asset.member, AssetPartition(asset.written_parts, partition)
+            asset = AssetName.from_id(asset_id)
+            member, slot = asset.member, AssetPartition(asset.unescaped_parts, partition)
             try:
-                names = [name_of([member, *slot.path], partition, form) for form in FORMATS.values()]
-                own, places = self.in_place.path(slot), product(shared.locations.values(), names)
+                names = [build_copy_name([member, *slot.path], partition, form) for form in FORMATS.values()]
+                own, places = self.primary_storage.get_path(slot), product(shared.locations.values(), names)
                 # Otherwise another store has made the copies, and only that one can say that they are gone.
-                if own.exists() or any(exchange.sidecar(name) for exchange, name in places):
+                if own.exists() or any(exchange.read_sidecar(name) for exchange, name in places):
                     deleted = delete_copies(client, shared, names, own, list(old.values()))
-                    if deleted and (copies := self.copies(member, slot)) is not None:
-                        copies.note_due()
+                    if deleted and (copies := self.get_partner_copies(member, slot)) is not None:
+                        copies.mark_pending()
             except (FileError, ConfigError) as exc:
                 yield str(exc)
 
-    def _locations(self, value: Locations) -> SharedLocations:
-        return shared_locations(value, self.exchange_options, folder=self._shared_folder)
+    def _parse_locations(self, value: Locations) -> SharedLocations:
+        return parse_shared_locations(value, self.exchange_options, folder=self._shared_folder)
+
+    # Aliases for the names in earlier releases.
+    copies = get_partner_copies
+    copy_if_due = retry_pending_copies
+    described = resolve_written_tables
+    form = file_format
+    in_place = primary_storage
+    of_partner = get_partner_asset
+    parsed = parse_version
+    table_written = read_written_table

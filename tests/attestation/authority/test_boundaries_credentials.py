@@ -10,13 +10,13 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import (
     CredentialChain,
-    bound_problem,
-    read_chain,
-    ticket_for,
-    widened,
+    check_credential_scope,
+    find_launch_ticket,
+    find_widened_field,
+    verify_credential_chain,
 )
 from comity.attestation.authority.findings import Finding
-from comity.attestation.evaluation.approvals import approvals_for
+from comity.attestation.evaluation.approvals import evaluate_approvals
 from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AuthorityClass, Credential, Taxonomy
 from comity.protocol.bodies.outcome import OutcomeKind
@@ -40,7 +40,9 @@ def held(world: World, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any
 
 
 def read(world: World, last: SignedRecord, *above: SignedRecord, t: int = START) -> CredentialChain | Finding:
-    return read_chain(last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t)
+    return verify_credential_chain(
+        last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t
+    )
 
 
 def code_of(finding: object) -> str:
@@ -111,15 +113,18 @@ def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     link = world[INSTITUTE].credential("operator/a")
     relied = held(world, link)
     here, there = world[INSTITUTE].holdings.epoch, other[NORTH].holdings.epoch
-    assert isinstance(read_chain(link.id, relied, here, world.taxonomy, START), CredentialChain)
-    assert code_of(read_chain(link.id, relied, there, world.taxonomy, START)) == "credential_unrooted"
+    assert isinstance(verify_credential_chain(link.id, relied, here, world.taxonomy, START), CredentialChain)
+    assert (
+        code_of(verify_credential_chain(link.id, relied, there, world.taxonomy, START))
+        == "credential_unrooted"
+    )
 
 
 def test_credential_that_a_node_signed_roots_nothing(world: World) -> None:
     """A certificate vouches for a node's key and is no link: only organizations and holders delegate."""
     institute = world[INSTITUTE]
     own = next(iter(held(world, institute.credentials["automation/main"][1]).values())).body
-    signed = institute.node.write("credential", own, START - 500, name="signed")
+    signed = institute.node.create_record("credential", own, START - 500, name="signed")
     assert code_of(read(world, signed, institute.certificate)) == "credential_wrong"
     assert code_of(read(world, signed)) == "credential_missing"
 
@@ -149,7 +154,7 @@ ABOVE = Credential(
     salt=NO_SALT,
     subject=f"spiffe://{INSTITUTE}/operator/lead",
     subject_kind="person",
-    key=key("lead").public,
+    key=key("lead").public_key,
     classes=("a", "b"),
     actions=("materialize",),
     assets=(f"{INSTITUTE}/plain/**",),
@@ -182,19 +187,19 @@ ABOVE = Credential(
 )
 def test_each_way_to_widen_a_credential_is_named(changes: dict[str, Any], bound: str | None) -> None:
     below = msgspec.structs.replace(ABOVE, **{"delegations": 0, **changes})
-    assert widened(below, ABOVE) == bound
+    assert find_widened_field(below, ABOVE) == bound
 
 
 def test_who_may_serve_every_purpose_may_delegate_any() -> None:
     every = msgspec.structs.replace(ABOVE, purposes=())
     below = msgspec.structs.replace(ABOVE, delegations=0)
-    assert widened(below, every) is None
-    assert widened(msgspec.structs.replace(below, purposes=()), every) is None
+    assert find_widened_field(below, every) is None
+    assert find_widened_field(msgspec.structs.replace(below, purposes=()), every) is None
 
 
 def test_a_pattern_may_lie_within_any_of_those_above() -> None:
     above = msgspec.structs.replace(ABOVE, assets=(f"{INSTITUTE}/x", f"{INSTITUTE}/plain/**"))
-    assert widened(msgspec.structs.replace(ABOVE, delegations=0), above) is None
+    assert find_widened_field(msgspec.structs.replace(ABOVE, delegations=0), above) is None
 
 
 @pytest.mark.parametrize(
@@ -227,7 +232,7 @@ def test_each_bound_of_a_credential_is_named(
 ) -> None:
     chain = read(world, world[INSTITUTE].credential("operator/a", **changes))
     assert isinstance(chain, CredentialChain)
-    problem = bound_problem(chain, action, f"{INSTITUTE}/{asset}", realm, purpose)
+    problem = check_credential_scope(chain, action, f"{INSTITUTE}/{asset}", realm, purpose)
     assert (problem.cause.parameters["bound"] if problem else None) == bound
 
 
@@ -238,7 +243,7 @@ def ticketed(world: World, intent: SignedRecord, *tickets: SignedRecord, who: st
     chain = read(world, world[INSTITUTE].credentials[who][1])
     assert isinstance(chain, CredentialChain)
     verified = held(world, intent)[intent.id]
-    return ticket_for(verified, chain, held(world, *tickets), t)
+    return find_launch_ticket(verified, chain, held(world, *tickets), t)
 
 
 @pytest.mark.parametrize(
@@ -355,14 +360,14 @@ class Asked:
         world, institute = self.world, self.world[INSTITUTE]
         links = [c for m in (SOUTH, INSTITUTE) for _, c in world[m].credentials.values()]
         relied = held(world, *links, *approvals)
-        requester = read_chain(
+        requester = verify_credential_chain(
             institute.credentials[who][1].id, relied, institute.holdings.epoch, world.taxonomy, START
         )
         assert isinstance(requester, CredentialChain)
         if without_chain:
             relied = {r.id: relied[r.id] for r in approvals}
         verified = held(world, self.intent)[self.intent.id]
-        classes, notes = approvals_for(
+        classes, notes = evaluate_approvals(
             verified, requester, relied, institute.holdings.epoch, world.taxonomy, t
         )
         assert all(note.mode is OutcomeKind.EXECUTE for note in notes)
@@ -383,7 +388,7 @@ def test_an_approval_counts_by_the_classes_of_its_author(asked: Asked) -> None:
 def test_approval_that_says_anything_but_approved(asked: Asked) -> None:
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
-    said = holder.write("observation", body, START, subject=(asked.intent.id,), outcome="passed")
+    said = holder.create_record("observation", body, START, subject=(asked.intent.id,), outcome="passed")
     assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
 
 
@@ -392,7 +397,7 @@ def test_approval_by_a_key_that_is_nobodys_own(asked: Asked, by: str) -> None:
     """An organization or its node approves nothing: a person does, by the key of a credential."""
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
     author = getattr(asked.world[SOUTH], by)
-    said = author.write("observation", body, START, subject=(asked.intent.id,), outcome="approved")
+    said = author.create_record("observation", body, START, subject=(asked.intent.id,), outcome="approved")
     assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
 
 
@@ -406,7 +411,7 @@ def test_approval_whose_header_names_another_intent(asked: Asked) -> None:
     other = asked.world[INSTITUTE].intent("pooled", run="other")
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
-    said = holder.write("observation", body, START, subject=(other.id,), outcome="approved")
+    said = holder.create_record("observation", body, START, subject=(other.id,), outcome="approved")
     assert asked.approvals(said) == (frozenset(), ["another_intent"])
 
 

@@ -11,28 +11,33 @@ from hypothesis import strategies as st
 
 from comity.attestation.authority.epochs import (
     EpochState,
-    chain,
-    commits_of,
-    epoch_problem,
-    faults_tolerated,
-    quorum_of,
-    signatures_missing,
+    compute_fault_tolerance,
+    compute_quorum_size,
+    find_epoch_problem,
+    list_non_signers,
+    select_quorum_commits,
+    verify_epoch_chain,
     verify_genesis,
     verify_successor,
 )
-from comity.attestation.authority.signing import add_signature, key_id
+from comity.attestation.authority.signing import add_signature, compute_key_id
 from comity.protocol.bodies.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, encode_header
+from comity.protocol.serialization.envelope import (
+    SignedRecord,
+    assemble_record,
+    build_body_reference,
+    encode_header,
+)
 from specimens import SALT, T0, Pen, digest, key, specimens
 
 A, B, C, D = "a.example", "b.example", "c.example", "d.example"
 
 
 def member(name: str, *keys: str, namespaces: tuple[str, ...] = ()) -> Member:
-    return Member(name, tuple(key(k).public for k in keys or (name,)), namespaces or (name,))
+    return Member(name, tuple(key(k).public_key for k in keys or (name,)), namespaces or (name,))
 
 
 def body_of(*members: Member, **changes: Any) -> Epoch:
@@ -59,7 +64,7 @@ def signed(
     for name in signers:
         record = add_signature(record, key(name))
     wanted = {key(name).key_id for name in signers}
-    return assemble(
+    return assemble_record(
         record.header_bytes, record.body_bytes, tuple(s for s in record.signatures if s.key in wanted)
     )
 
@@ -87,7 +92,7 @@ FIRST = verify_genesis(genesis(A, B, C))
 
 @pytest.mark.parametrize("n", range(1, MEMBERS_MAX + 1))
 def test_quorums_are_available_and_overlap_in_an_honest_member(n: int) -> None:
-    f, q = faults_tolerated(n), quorum_of(n)
+    f, q = compute_fault_tolerance(n), compute_quorum_size(n)
     assert n - f >= q, "those that are left decide"
     assert 2 * q - n > f, "two quorums share an honest member"
     assert q > f
@@ -95,7 +100,7 @@ def test_quorums_are_available_and_overlap_in_an_honest_member(n: int) -> None:
 
 
 def test_quorums_by_number() -> None:
-    assert [(n, quorum_of(n), faults_tolerated(n)) for n in (1, 2, 3, 4, 7, 10, 13)] == [
+    assert [(n, compute_quorum_size(n), compute_fault_tolerance(n)) for n in (1, 2, 3, 4, 7, 10, 13)] == [
         (1, 1, 0),
         (2, 2, 0),
         (3, 3, 0),
@@ -128,8 +133,8 @@ def test_a_genesis_is_signed_by_all() -> None:
     assert state.coalition == state.id
     assert (state.number, state.quorum, state.faults) == (0, 3, 0)
     assert list(state.members) == [A, B, C]
-    assert not state.is_solo
-    assert verify_genesis(genesis(A)).is_solo
+    assert not state.has_single_member
+    assert verify_genesis(genesis(A)).has_single_member
     assert verify_genesis(specimens()["epoch"]).quorum == 2
 
 
@@ -140,7 +145,7 @@ def test_a_missing_signature_is_named(missing: str) -> None:
     refused(record, "epoch_unsigned")
     with pytest.raises(VerificationError, match=missing):
         verify_genesis(record)
-    assert signatures_missing(record, (member(A), member(B), member(C))) == (missing,)
+    assert list_non_signers(record, (member(A), member(B), member(C))) == (missing,)
 
 
 def test_a_signature_by_a_key_of_no_member_is_refused() -> None:
@@ -152,7 +157,7 @@ def test_a_forged_signature_is_refused() -> None:
     forged = tuple(
         type(s)(s.key, s.suite, bytes(64)) if s.key == key(B).key_id else s for s in record.signatures
     )
-    refused(assemble(record.header_bytes, record.body_bytes, forged), "signature_wrong")
+    refused(assemble_record(record.header_bytes, record.body_bytes, forged), "signature_wrong")
 
 
 def test_a_signature_that_nobody_needs_is_refused() -> None:
@@ -193,9 +198,9 @@ def test_the_body_is_the_one_that_was_signed() -> None:
     record = genesis(A, B)
     other = encode(body_of(member(A), member(B), coalition_name="five"))
     with pytest.raises(DecodeError):
-        assemble(record.header_bytes, other, record.signatures)
-    swapped = msgspec.structs.replace(record.header, body=body_reference(other))
-    refused(assemble(encode_header(swapped), other, record.signatures), "signature_wrong")
+        assemble_record(record.header_bytes, other, record.signatures)
+    swapped = msgspec.structs.replace(record.header, body=build_body_reference(other))
+    refused(assemble_record(encode_header(swapped), other, record.signatures), "signature_wrong")
 
 
 # What may not stand
@@ -220,10 +225,10 @@ def test_a_namespace_has_one_writer() -> None:
 
 def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
     state = verify_genesis(signed(body_of(member(A, namespaces=("x.example", "y.example")), member(B)), A, B))
-    assert state.writer_of("x.example/released") == state.writer_of("y.example/a/b") == A
-    assert state.writer_of(f"{B}/released") == B
-    assert state.writer_of(f"{A}/released") is None
-    assert state.writer_of("sub.x.example/released") is None
+    assert state.find_asset_writer("x.example/released") == state.find_asset_writer("y.example/a/b") == A
+    assert state.find_asset_writer(f"{B}/released") == B
+    assert state.find_asset_writer(f"{A}/released") is None
+    assert state.find_asset_writer("sub.x.example/released") is None
 
 
 @pytest.mark.parametrize(
@@ -236,7 +241,7 @@ def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
     ids=["identity", "short", "suite"],
 )
 def test_a_key_that_is_not_admissible_is_refused(bad: PublicKey, reason: str) -> None:
-    refused(signed(body_of(Member(A, (key(A).public, bad), (A,))), A), reason)
+    refused(signed(body_of(Member(A, (key(A).public_key, bad), (A,))), A), reason)
 
 
 def test_a_key_is_of_a_suite_that_the_epoch_accepts() -> None:
@@ -277,7 +282,7 @@ def test_who_leaves_may_write_the_epoch_without_it() -> None:
 
 def test_a_member_changes_its_key_with_the_old_and_the_new() -> None:
     body = body_of(member(A, "a2"), member(B), member(C))
-    assert verify_successor(FIRST, after(FIRST, body, A, "a2", B, C)).organization_keys(A) == {
+    assert verify_successor(FIRST, after(FIRST, body, A, "a2", B, C)).get_organization_key_ids(A) == {
         key("a2").key_id
     }
     refused(after(FIRST, body, "a2", B, C, pen="a2"), "epoch_unsigned", FIRST)
@@ -320,7 +325,7 @@ def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
     body = body_of(member(A), member(B), member(C), member(D))
     there, here = after(other, body, A, B, C, D), after(FIRST, body, A, B, C)
     stolen = next(s for s in there.signatures if s.key == key(D).key_id)
-    record = assemble(here.header_bytes, here.body_bytes, tuple(sorted((*here.signatures, stolen))))
+    record = assemble_record(here.header_bytes, here.body_bytes, tuple(sorted((*here.signatures, stolen))))
     refused(record, "signature_wrong", FIRST)
 
 
@@ -328,10 +333,10 @@ def test_a_chain_is_read_from_its_genesis() -> None:
     second = after(FIRST, body_of(member(A), member(B), member(C)), A, B, C)
     third = after(verify_successor(FIRST, second), body_of(member(A), member(B)), A, B, C)
     records = (genesis(A, B, C), second, third)
-    assert [state.number for state in chain(records)] == [0, 1, 2]
+    assert [state.number for state in verify_epoch_chain(records)] == [0, 1, 2]
     for wrong in (records[1:], records[::2], records[:2] + records[1:], ()):
         with pytest.raises(VerificationError):
-            chain(wrong)
+            verify_epoch_chain(wrong)
 
 
 # Whatever the members
@@ -345,21 +350,21 @@ def test_what_stands_has_one_order_one_writer_each_and_overlapping_quorums(
     names: list[str], quorum: int
 ) -> None:
     body = body_of(*map(member, names), quorum=quorum)
-    problem = epoch_problem(body)
+    problem = find_epoch_problem(body)
     n = len(names)
-    stands = names == sorted(set(names)) and (quorum == 0 or quorum_of(n) <= quorum <= n)
+    stands = names == sorted(set(names)) and (quorum == 0 or compute_quorum_size(n) <= quorum <= n)
     assert (problem is None) == stands
     if stands:
-        counted = quorum or quorum_of(n)
-        assert 2 * counted - n > faults_tolerated(n)
-        assert len({key_id(k) for m in body.members for k in m.keys}) == n
+        counted = quorum or compute_quorum_size(n)
+        assert 2 * counted - n > compute_fault_tolerance(n)
+        assert len({compute_key_id(k) for m in body.members for k in m.keys}) == n
 
 
 # Chosen in a ballot
 
 
 def with_ballots(*members: Member, **changes: Any) -> Epoch:
-    keys = tuple(key(f"{m.id}/node").public for m in members)
+    keys = tuple(key(f"{m.id}/node").public_key for m in members)
     fields = {"ballot_keys": keys, "critical": ("ballot_keys",), **changes}
     return body_of(*members, **fields)
 
@@ -383,18 +388,18 @@ def next_one(*signers: str, members: tuple[Member, ...] = (), **changes: Any) ->
 @pytest.mark.parametrize(
     "changes",
     [
-        {"ballot_keys": (key("x").public,)},
+        {"ballot_keys": (key("x").public_key,)},
         {"critical": ()},
-        {"ballot_keys": (key("x").public, key("x").public)},
-        {"ballot_keys": (key("x").public, key(A).public)},
-        {"ballot_keys": (key("x").public, PublicKey("ed25519", b"k" * 31))},
+        {"ballot_keys": (key("x").public_key, key("x").public_key)},
+        {"ballot_keys": (key("x").public_key, key(A).public_key)},
+        {"ballot_keys": (key("x").public_key, PublicKey("ed25519", b"k" * 31))},
     ],
     ids=["too few", "not critical", "one for two", "an organization's", "short"],
 )
 def test_each_member_has_a_key_of_its_own_for_ballots(changes: dict[str, Any]) -> None:
     members = (member(A), member(B))
-    assert epoch_problem(with_ballots(*members)) is None
-    assert epoch_problem(with_ballots(*members, **changes)) is not None
+    assert find_epoch_problem(with_ballots(*members)) is None
+    assert find_epoch_problem(with_ballots(*members, **changes)) is not None
 
 
 def test_a_ballot_needs_a_quorum_of_signatures_and_of_commits() -> None:
@@ -424,15 +429,19 @@ def test_commits_of_two_ballots_or_for_another_epoch_do_not_add_up() -> None:
         ),
     }
     for why, third in others.items():
-        assert not commits_of(BALLOTING, record.id, (*two, *third)), why
-    assert commits_of(BALLOTING, record.id, (*two, *commits(record, C)))
+        assert not select_quorum_commits(BALLOTING, record.id, (*two, *third)), why
+    assert select_quorum_commits(BALLOTING, record.id, (*two, *commits(record, C)))
 
 
 def test_equal_commits_choose_alike_in_any_order() -> None:
     record = next_one(A, B, C)
     said = (*commits(record, *FOUR, ballot=9), *commits(record, B, C, D, ballot=8), *commits(record, A, B))
-    chosen = commits_of(BALLOTING, record.id, said)
-    assert chosen == commits_of(BALLOTING, record.id, said[::-1]) == commits(record, B, C, D, ballot=8)
+    chosen = select_quorum_commits(BALLOTING, record.id, said)
+    assert (
+        chosen
+        == select_quorum_commits(BALLOTING, record.id, said[::-1])
+        == commits(record, B, C, D, ballot=8)
+    )
 
 
 def test_a_newcomer_and_a_member_that_changes_sign_for_themselves() -> None:
@@ -460,6 +469,6 @@ def test_a_chain_is_read_with_the_commits_of_all_its_epochs() -> None:
     second = after(state, with_ballots(*map(member, FOUR), certificate="ballot"), B, C, D, author=B)
     said = (*commits(second, B, C, D, previous=state.id), *commits(first, A, B, C))
     records = (BALLOTING.verified.record, first, second)
-    assert [len(each.commits) for each in chain(records, said)] == [0, 3, 3]
+    assert [len(each.commits) for each in verify_epoch_chain(records, said)] == [0, 3, 3]
     with pytest.raises(VerificationError, match="not approved in a member ballot"):
-        chain(records, said[1:])
+        verify_epoch_chain(records, said[1:])

@@ -12,14 +12,26 @@ from cryptography.hazmat.primitives.asymmetric import ec, utils
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from comity.attestation.authority.epochs import epoch_problem
-from comity.attestation.authority.signing import P256, key_id, key_problem, low_s, verify_signature
+from comity.attestation.authority.epochs import find_epoch_problem
+from comity.attestation.authority.signing import (
+    P256,
+    compute_key_id,
+    find_key_problem,
+    normalize_to_low_s,
+    verify_signature,
+)
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.coalition.epoch_signing import certify, draft_genesis, epoch_of, sign_draft, write_epoch
-from comity.node.coalition.file_verification import verified
+from comity.node.coalition.epoch_signing import (
+    decode_epoch,
+    draft_genesis,
+    sign_draft,
+    sign_epoch,
+    sign_node_certificate,
+)
+from comity.node.coalition.file_verification import verify_coalition_file
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
@@ -43,12 +55,12 @@ class Device:
 
     def __init__(self):
         self.private = ec.generate_private_key(ec.SECP256R1())
-        self.public = public_of(self.private.public_key())
-        self.key_id = key_id(self.public)
+        self.public_key = public_of(self.private.public_key())
+        self.key_id = compute_key_id(self.public_key)
 
     def sign(self, message):
         r, s = utils.decode_dss_signature(self.private.sign(message, ec.ECDSA(SHA256())))
-        return low_s(r.to_bytes(32) + s.to_bytes(32))
+        return normalize_to_low_s(r.to_bytes(32) + s.to_bytes(32))
 
 
 @pytest.mark.slow
@@ -69,7 +81,7 @@ def test_wycheproof_agrees_and_only_the_low_s_counts():
             assert verify_signature(key, message, signature) == (kind == "low"), case
             if kind != "invalid":
                 assert verify_signature(key, message, negated(signature)) == is_high, case
-                assert verify_signature(key, message, low_s(signature)), case
+                assert verify_signature(key, message, normalize_to_low_s(signature)), case
     assert sum(counts.values()) == suite["numberOfTests"]
     assert min(counts.values()) > 20
 
@@ -77,34 +89,34 @@ def test_wycheproof_agrees_and_only_the_low_s_counts():
 def test_a_signature_has_one_form():
     device = Device()
     signature = device.sign(b"admit this")
-    assert verify_signature(device.public, b"admit this", signature)
-    assert not verify_signature(device.public, b"admit that", signature)
+    assert verify_signature(device.public_key, b"admit this", signature)
+    assert not verify_signature(device.public_key, b"admit that", signature)
     for other in (negated(signature), signature + b"\0", b"\0" + signature, bytes(64), b"\xff" * 64, b""):
-        assert not verify_signature(device.public, b"admit this", other)
+        assert not verify_signature(device.public_key, b"admit this", other)
 
 
 def test_a_key_has_one_form():
     device = Device()
     field = 2**256 - 2**224 + 2**192 + 2**96 - 1
-    assert key_problem(device.public) is None
-    assert key_problem(PublicKey(suite=P256, value=b"\2" + (5).to_bytes(32))) is None
+    assert find_key_problem(device.public_key) is None
+    assert find_key_problem(PublicKey(suite=P256, value=b"\2" + (5).to_bytes(32))) is None
     for value in (
         device.private.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint),
         b"\2" + (5 + field).to_bytes(32),
         b"\2" + (1).to_bytes(32),
-        b"\4" + device.public.value[1:],
+        b"\4" + device.public_key.value[1:],
         bytes(33),
         b"\0",
     ):
-        assert key_problem(PublicKey(suite=P256, value=value)) is not None
+        assert find_key_problem(PublicKey(suite=P256, value=value)) is not None
 
 
 @pytest.fixture
 def mixed(tmp_path):
     """The draft of a coalition whose first member has a P-256 key, with that member's author and card."""
     north, south, device = make_member(tmp_path, NORTH), make_member(tmp_path, SOUTH), Device()
-    author = replace(hand_of(north).organization(None, None), signer=device)
-    card, now = replace(card_of(north), organization_key=device.public), int(time.time())
+    author = replace(hand_of(north).load_organization_identity(None, None), signer=device)
+    card, now = replace(card_of(north), organization_key=device.public_key), int(time.time())
     policies = [NamedPolicy("study", policy_body())]
     file = draft_genesis("study", [card, card_of(south)], taxonomy_body(), policies, author, now)
     return sign_draft(file, author, card, now), author, card, south
@@ -114,43 +126,45 @@ def test_one_coalition_mixes_both_suites_and_signing_twice_changes_nothing(mixed
     file, author, card, south = mixed
     assert sign_draft(file, author, card, int(time.time())) == file
     founded = sign(file, south)
-    verified(founded)
+    verify_coalition_file(founded)
     (genesis,) = founded.epochs
     assert sorted(each.suite for each in genesis.signatures) == ["ed25519", "p256"]
-    assert epoch_of(genesis).suites == ("ed25519", "p256")
+    assert decode_epoch(genesis).suites == ("ed25519", "p256")
     assert (
-        epoch_problem(msgspec.structs.replace(epoch_of(genesis), suites=("ed25519",)))[0]
+        find_epoch_problem(msgspec.structs.replace(decode_epoch(genesis), suites=("ed25519",)))[0]
         == "key_inadmissible"
     )
 
 
 def test_a_node_cannot_have_a_p256_key(mixed):
     file, author, card, south = mixed
-    founded, wrong = sign(file, south), replace(card, node_key=Device().public)
-    certificate = certify(
+    founded, wrong = sign(file, south), replace(card, node_key=Device().public_key)
+    certificate = sign_node_certificate(
         replace(author, coalition=founded.coalition), wrong, int(time.time()), days=1, number=1
     )
     with pytest.raises(ComityError, match="only for organization keys"):
-        verified(replace(founded, records=(*founded.records, certificate)))
+        verify_coalition_file(replace(founded, records=(*founded.records, certificate)))
     write_card(south.card, wrong)
     with pytest.raises(ConfigError, match="only for organization keys"):
         read_card(south.card)
     body = msgspec.structs.replace(
-        epoch_of(founded.epochs[0]), ballot_keys=(wrong.node_key, card.node_key), critical=("ballot_keys",)
+        decode_epoch(founded.epochs[0]),
+        ballot_keys=(wrong.node_key, card.node_key),
+        critical=("ballot_keys",),
     )
-    assert "only for organization keys" in epoch_problem(body)[1]
+    assert "only for organization keys" in find_epoch_problem(body)[1]
 
 
 @pytest.mark.parametrize(("members", "is_refused"), [(FOUR[:1], False), (FOUR[:2], True)])
 def test_partners_have_to_upgrade_before_a_draft_turns_the_suite_on(tmp_path, members, is_refused):
     homes, now = [make_member(tmp_path, member) for member in members], int(time.time())
-    author, file = hand_of(homes[0]).organization(None, None), draft(homes)
+    author, file = hand_of(homes[0]).load_organization_identity(None, None), draft(homes)
     third = next(engine for engine, edition in ENGINES.items() if edition == Edition.THIRD)
-    body = msgspec.structs.replace(epoch_of(file.newest), engines=(third,))
-    old = replace(file, records=(write_epoch(author, body, now, 0),), draft=None)
-    author, keys = replace(author, coalition=old.coalition), (author.signer.public, Device().public)
+    body = msgspec.structs.replace(decode_epoch(file.latest_epoch_or_draft), engines=(third,))
+    old = replace(file, records=(sign_epoch(author, body, now, 0),), draft=None)
+    author, keys = replace(author, coalition=old.coalition), (author.signer.public_key, Device().public_key)
     if is_refused:
         with pytest.raises(ConfigError, match="comity coalition upgrade"):
-            draft_successor(old, author, now, keys=keys)
+            draft_next_epoch(old, author, now, keys=keys)
     else:
-        assert epoch_of(draft_successor(old, author, now, keys=keys).draft).suites == ("ed25519", "p256")
+        assert decode_epoch(draft_next_epoch(old, author, now, keys=keys).draft).suites == ("ed25519", "p256")

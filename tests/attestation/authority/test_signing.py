@@ -18,15 +18,15 @@ from comity.attestation.authority.signing import (
     ED25519,
     SigningKey,
     add_signature,
-    key_id,
-    key_problem,
+    compute_key_id,
+    find_key_problem,
     merge_signatures,
     sign_header,
     verify_signature,
 )
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.serialization.envelope import assemble, pre_authentication_encoding
+from comity.protocol.serialization.envelope import assemble_record, encode_dsse_pae
 from specimens import NORTH, SOUTH, key, seed_of, specimens
 
 ORDER = 2**252 + 27742317777372353535851937790883648493
@@ -94,8 +94,8 @@ def test_wycheproof_agrees(vectors: Path) -> None:
 def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes) -> None:
     signer = SigningKey.from_seed(seed)
     signature = signer.sign(message)
-    assert verify_signature(signer.public, message, signature)
-    assert openssl_accepts(signer.public.value, signature, message)
+    assert verify_signature(signer.public_key, message, signature)
+    assert openssl_accepts(signer.public_key.value, signature, message)
     assert signer.sign(message) == signature
 
 
@@ -103,35 +103,35 @@ def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes)
 def test_no_bit_of_a_signature_or_message_can_change(at: int, bit: int, *, in_message: bool) -> None:
     message, signature = bytearray(64), bytearray(SIGNER.sign(bytes(64)))
     (message if in_message else signature)[at] ^= 1 << bit
-    assert not verify_signature(SIGNER.public, bytes(message), bytes(signature))
+    assert not verify_signature(SIGNER.public_key, bytes(message), bytes(signature))
 
 
 def test_s_is_below_the_order_of_the_group() -> None:
     signature = SIGNER.sign(MESSAGE)
     more = int.from_bytes(signature[32:], "little") + ORDER
-    assert not verify_signature(SIGNER.public, MESSAGE, signature[:32] + more.to_bytes(32, "little"))
+    assert not verify_signature(SIGNER.public_key, MESSAGE, signature[:32] + more.to_bytes(32, "little"))
 
 
 def test_r_with_a_part_of_small_order_is_refused() -> None:
     """The equation holds only when it is multiplied by the cofactor; this rule does not multiply."""
     point = base_times(12345)
     assert verify_signature(
-        SIGNER.public, MESSAGE, crafted(point, 12345, SIGNER.public.value, scalar_of(SEED))
+        SIGNER.public_key, MESSAGE, crafted(point, 12345, SIGNER.public_key.value, scalar_of(SEED))
     )
     moved = nacl.bindings.crypto_core_ed25519_add(point, TORSION)
-    signature = crafted(moved, 12345, SIGNER.public.value, scalar_of(SEED))
-    assert not verify_signature(SIGNER.public, MESSAGE, signature)
+    signature = crafted(moved, 12345, SIGNER.public_key.value, scalar_of(SEED))
+    assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
 def test_r_of_small_order_is_refused_although_openssl_accepts_it() -> None:
-    signature = crafted(IDENTITY, 0, SIGNER.public.value, scalar_of(SEED))
-    assert openssl_accepts(SIGNER.public.value, signature)
-    assert not verify_signature(SIGNER.public, MESSAGE, signature)
+    signature = crafted(IDENTITY, 0, SIGNER.public_key.value, scalar_of(SEED))
+    assert openssl_accepts(SIGNER.public_key.value, signature)
+    assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
 @pytest.mark.parametrize("length", [0, 1, 32, 63, 65, 4_096])
 def test_a_signature_has_64_bytes(length: int) -> None:
-    assert not verify_signature(SIGNER.public, MESSAGE, (SIGNER.sign(MESSAGE) * 64)[:length])
+    assert not verify_signature(SIGNER.public_key, MESSAGE, (SIGNER.sign(MESSAGE) * 64)[:length])
 
 
 # Keys
@@ -143,7 +143,7 @@ def test_a_key_that_signs_every_message_for_openssl_is_refused() -> None:
     for message in (b"", MESSAGE, b"anything else"):
         assert openssl_accepts(IDENTITY, signature, message)
         assert not verify_signature(public(IDENTITY), message, signature)
-    assert key_problem(public(IDENTITY)) is not None
+    assert find_key_problem(public(IDENTITY)) is not None
 
 
 def small_order_keys() -> list[bytes]:
@@ -169,33 +169,33 @@ def small_order_keys() -> list[bytes]:
 
 @pytest.mark.parametrize("value", small_order_keys(), ids=lambda value: value.hex()[:8] + value.hex()[-4:])
 def test_a_key_of_small_order_is_not_admitted(value: bytes) -> None:
-    assert key_problem(public(value)) is not None
+    assert find_key_problem(public(value)) is not None
     assert not verify_signature(public(value), MESSAGE, crafted(base_times(7), 7, value, 0))
 
 
 def test_a_key_with_a_part_of_small_order_is_not_admitted() -> None:
-    mixed = nacl.bindings.crypto_core_ed25519_add(SIGNER.public.value, TORSION)
-    assert key_problem(public(mixed)) is not None
+    mixed = nacl.bindings.crypto_core_ed25519_add(SIGNER.public_key.value, TORSION)
+    assert find_key_problem(public(mixed)) is not None
 
 
 @pytest.mark.parametrize("y", [FIELD, FIELD + 3, FIELD + 18, 2**255 - 1])
 def test_a_key_that_is_not_written_canonically_is_not_admitted(y: int) -> None:
     for sign in (0, 1 << 255):
-        assert key_problem(public((y | sign).to_bytes(32, "little"))) is not None
+        assert find_key_problem(public((y | sign).to_bytes(32, "little"))) is not None
 
 
 def test_a_key_that_is_no_point_is_not_admitted() -> None:
-    assert key_problem(public((2).to_bytes(32, "little"))) is not None
+    assert find_key_problem(public((2).to_bytes(32, "little"))) is not None
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
 def test_a_key_has_32_bytes(length: int) -> None:
-    assert "32 bytes" in (key_problem(public(b"\x01" * length)) or "")
+    assert "32 bytes" in (find_key_problem(public(b"\x01" * length)) or "")
 
 
 def test_an_unknown_suite_is_not_admitted() -> None:
-    good = SIGNER.public.value
-    assert key_problem(PublicKey(suite="ed25519ph", value=good)) is not None
+    good = SIGNER.public_key.value
+    assert find_key_problem(PublicKey(suite="ed25519ph", value=good)) is not None
     assert not verify_signature(
         PublicKey(suite="ml-dsa-65", value=good), MESSAGE, SigningKey(SEED).sign(MESSAGE)
     )
@@ -203,14 +203,14 @@ def test_an_unknown_suite_is_not_admitted() -> None:
 
 @pytest.mark.parametrize("name", [NORTH, SOUTH, "anybody"])
 def test_an_honest_key_is_admitted(name: str) -> None:
-    assert key_problem(key(name).public) is None
+    assert find_key_problem(key(name).public_key) is None
 
 
 def test_the_id_of_a_key_names_suite_and_key() -> None:
-    its_key = SIGNER.public
-    assert key_id(its_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + its_key.value).digest()
+    its_key = SIGNER.public_key
+    assert compute_key_id(its_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + its_key.value).digest()
     # The zero byte keeps suite and key apart.
-    assert key_id(PublicKey("a", b"b" * 4)) != key_id(PublicKey("ab", b"b" * 3))
+    assert compute_key_id(PublicKey("a", b"b" * 4)) != compute_key_id(PublicKey("ab", b"b" * 3))
 
 
 def test_a_secret_shows_nowhere() -> None:
@@ -228,15 +228,15 @@ def test_a_secret_shows_nowhere() -> None:
 def test_a_record_signs_its_pre_authentication_encoding() -> None:
     vote = specimens()["vote"]
     signer = SigningKey.from_seed(seed_of(f"{NORTH}/node/n1"))
-    signed = pre_authentication_encoding("application/vnd.comity.record.v1+msgpack", vote.header_bytes)
+    signed = encode_dsse_pae("application/vnd.comity.record.v1+msgpack", vote.header_bytes)
     assert vote.signatures[0].value == signer.sign(signed)
     assert sign_header(vote.header_bytes, signer) == vote.signatures[0]
-    assert not verify_signature(signer.public, vote.header_bytes, vote.signatures[0].value)
+    assert not verify_signature(signer.public_key, vote.header_bytes, vote.signatures[0].value)
 
 
 def test_signatures_are_added_once_and_in_order() -> None:
     genesis = specimens()["epoch"]
-    alone = assemble(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
+    alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
     both = {name: add_signature(alone, key(name)) for name in (NORTH, SOUTH)}
     assert sorted(len(record.signatures) for record in both.values()) == [1, 2]
     assert add_signature(genesis, key(SOUTH)) == genesis
@@ -246,7 +246,7 @@ def test_signatures_are_added_once_and_in_order() -> None:
 
 def test_copies_of_one_record_merge_and_others_do_not() -> None:
     genesis = specimens()["epoch"]
-    halves = [assemble(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures]
+    halves = [assemble_record(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures]
     assert merge_signatures(*halves) == merge_signatures(*halves[::-1]) == genesis
     with pytest.raises(VerificationError, match="record_foreign"):
         merge_signatures(genesis, specimens()["vote"])

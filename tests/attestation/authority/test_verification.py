@@ -11,13 +11,13 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import add_signature, sign_record
-from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
+from comity.attestation.authority.verification import KeyDirectory, verify_epoch, verify_record
 from comity.protocol.bodies.governance import Credential, Epoch, OwnerPolicy, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import SignedRecord, assemble, encode_header
+from comity.protocol.serialization.envelope import SignedRecord, assemble_record, encode_header
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import KINDS
 from specimens import NORTH, RULES, SALT, SOUTH, T0, YEAR, Pen, certificate, key, specimens
@@ -37,20 +37,20 @@ def members_of(genesis: SignedRecord) -> KeyDirectory:
     directory = KeyDirectory()
     body = decode_body(genesis)
     assert isinstance(body, Epoch)
-    directory.admit_members(body.members)
+    directory.add_member_keys(body.members)
     return directory
 
 
 def full_directory() -> KeyDirectory:
     directory = members_of(GENESIS)
     for record in (CERTIFICATE, certificate(SOUTH, GENESIS.id), RECORDS["credential"]):
-        directory.admit(verify(record, directory))
+        directory.add_certified_key(verify_record(record, directory))
     return directory
 
 
 def refused(record: SignedRecord, reason: str, directory: KeyDirectory | None = None) -> None:
     with pytest.raises(VerificationError) as caught:
-        verify(record, directory or full_directory())
+        verify_record(record, directory or full_directory())
     assert caught.value.reason == reason
     assert caught.value.record == record.id
 
@@ -75,8 +75,8 @@ def test_every_specimen_verifies(kind: str) -> None:
     directory = full_directory()
     # The specimens of ballots are signed with the organizations' own keys.
     members = decode_body(GENESIS).members
-    directory.admit_members(members, tuple(member.keys[0] for member in members))
-    verified = verify(RECORDS[kind], directory)
+    directory.add_member_keys(members, tuple(member.keys[0] for member in members))
+    verified = verify_record(RECORDS[kind], directory)
     assert verified.id == RECORDS[kind].id
     assert verified.member == RECORDS[kind].header.member
     assert type(verified.body) is KINDS[kind].form
@@ -94,7 +94,7 @@ def test_a_key_of_the_wrong_role_signs_nothing(kind: str, role: str) -> None:
     signer = KINDS[kind].signer
     record = by(ROLES[role], kind)
     if signer in ("any", role):
-        assert verify(record, full_directory()).role == role
+        assert verify_record(record, full_directory()).role == role
     elif (signer, role) == ("ballot", "organization"):
         refused(record, "key_unknown")
     else:
@@ -102,9 +102,9 @@ def test_a_key_of_the_wrong_role_signs_nothing(kind: str, role: str) -> None:
 
 
 def test_an_epoch_is_verified_by_its_chain_and_not_here() -> None:
-    alone = assemble(GENESIS.header_bytes, GENESIS.body_bytes, GENESIS.signatures[:1])
+    alone = assemble_record(GENESIS.header_bytes, GENESIS.body_bytes, GENESIS.signatures[:1])
     with pytest.raises(VerificationError):
-        verify(alone, full_directory())
+        verify_record(alone, full_directory())
     refused(GENESIS, "signatures_many")
 
 
@@ -116,7 +116,7 @@ def test_the_signature_is_the_authors() -> None:
     vote = RECORDS["vote"]
     other = add_signature(vote, key(NORTH)).signatures
     foreign = tuple(s for s in other if s.key == key(NORTH).key_id)
-    refused(assemble(vote.header_bytes, vote.body_bytes, foreign), "author_wrong")
+    refused(assemble_record(vote.header_bytes, vote.body_bytes, foreign), "author_wrong")
 
 
 @pytest.mark.parametrize("part", ["value", "suite", "header"])
@@ -132,7 +132,7 @@ def test_a_signature_over_something_else_is_refused(part: str) -> None:
         signature = type(signature)(signature.key, "ed25519ph", signature.value)
     else:
         header_bytes = encode_header(msgspec.structs.replace(vote.header, at=vote.header.at + 1))
-    refused(assemble(header_bytes, vote.body_bytes, (signature,)), "signature_wrong")
+    refused(assemble_record(header_bytes, vote.body_bytes, (signature,)), "signature_wrong")
 
 
 def test_a_signature_over_the_bare_header_is_none() -> None:
@@ -141,7 +141,7 @@ def test_a_signature_over_the_bare_header_is_none() -> None:
     bare = type(vote.signatures[0])(
         vote.header.key, "ed25519", key(f"{NORTH}/node/n1").sign(vote.header_bytes)
     )
-    refused(assemble(vote.header_bytes, vote.body_bytes, (bare,)), "signature_wrong")
+    refused(assemble_record(vote.header_bytes, vote.body_bytes, (bare,)), "signature_wrong")
 
 
 # Who answers for whom
@@ -171,8 +171,8 @@ def test_an_authority_vouches_for_its_own_key_only() -> None:
 
 def test_a_record_that_vouches_for_nothing_is_no_authority() -> None:
     directory = full_directory()
-    policy = verify(RECORDS["policy"], directory)
-    directory.admit(policy)
+    policy = verify_record(RECORDS["policy"], directory)
+    directory.add_certified_key(policy)
     refused(by(Pen(NORTH, NORTH, policy.id, GENESIS.id), "policy"), "key_unknown", directory)
 
 
@@ -207,13 +207,13 @@ def test_a_body_of_another_form_is_no_record() -> None:
     data = encode(OwnerPolicy(SALT, ()))
     header = OWNER.header("policy", data)
     with pytest.raises(DecodeError, match="not a Policy"):
-        verify(sign_record(header, data, key(NORTH)), full_directory())
+        verify_record(sign_record(header, data, key(NORTH)), full_directory())
 
 
 def test_a_record_whose_body_is_gone_is_not_verified() -> None:
-    erased = assemble(RECORDS["vote"].header_bytes, None, RECORDS["vote"].signatures)
+    erased = assemble_record(RECORDS["vote"].header_bytes, None, RECORDS["vote"].signatures)
     with pytest.raises(DecodeError, match="has no body"):
-        verify(erased, full_directory())
+        verify_record(erased, full_directory())
 
 
 # When
@@ -229,13 +229,13 @@ def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, Pen]:
         link = msgspec.structs.replace(
             body,
             subject=f"spiffe://{name}",
-            key=key(name).public,
+            key=key(name).public_key,
             not_before=begins,
             not_after=ends,
             delegations=8 - index,
         )
         record = pen.write("credential", link)
-        directory.admit(verify(record, directory))
+        directory.add_certified_key(verify_record(record, directory))
         pen = Pen(NORTH, name, record.id, GENESIS.id)
     return directory, pen
 
@@ -254,15 +254,15 @@ def test_a_key_is_in_force_while_everything_above_it_is(
     windows: list[tuple[int, int]], valid: tuple[int, int]
 ) -> None:
     directory, pen = chain(*windows)
-    verified = verify(by(pen, "launch_ticket"), directory)
+    verified = verify_record(by(pen, "launch_ticket"), directory)
     assert (verified.valid_from, verified.valid_until) == valid
     assert verified.root_key == key(NORTH).key_id
     for t in range(0, 100, 10):
-        assert verified.in_force(t) == all(begins <= t < ends for begins, ends in windows)
+        assert verified.is_in_force(t) == all(begins <= t < ends for begins, ends in windows)
 
 
 def test_an_organizations_own_key_is_in_force_without_end() -> None:
-    verified = verify(RECORDS["policy"], full_directory())
+    verified = verify_record(RECORDS["policy"], full_directory())
     assert (verified.valid_from, verified.valid_until) == (0, INT_MAX)
 
 
@@ -271,10 +271,10 @@ def test_an_expired_key_still_verifies_and_carries_its_window() -> None:
     body: Any = decode_body(CERTIFICATE)
     record = OWNER.write("node_certificate", msgspec.structs.replace(body, not_before=0, not_after=T0 - YEAR))
     directory = full_directory()
-    directory.admit(verify(record, directory))
-    verified = verify(by(Pen(NORTH, f"{NORTH}/node/n1", record.id, GENESIS.id), "vote"), directory)
+    directory.add_certified_key(verify_record(record, directory))
+    verified = verify_record(by(Pen(NORTH, f"{NORTH}/node/n1", record.id, GENESIS.id), "vote"), directory)
     assert verified.valid_until == T0 - YEAR
-    assert not verified.in_force(T0)
+    assert not verified.is_in_force(T0)
 
 
 def test_the_order_of_arrival_does_not_matter() -> None:
@@ -284,9 +284,9 @@ def test_the_order_of_arrival_does_not_matter() -> None:
     for order in ((CERTIFICATE, short), (short, CERTIFICATE)):
         directory = members_of(GENESIS)
         for record in order:
-            directory.admit(verify(record, directory))
+            directory.add_certified_key(verify_record(record, directory))
         ends = [
-            verify(by(Pen(NORTH, f"{NORTH}/node/n1", r.id, GENESIS.id), "vote"), directory).valid_until
+            verify_record(by(Pen(NORTH, f"{NORTH}/node/n1", r.id, GENESIS.id), "vote"), directory).valid_until
             for r in (CERTIFICATE, short)
         ]
         assert ends == [T0 + YEAR, T0]
@@ -294,25 +294,27 @@ def test_the_order_of_arrival_does_not_matter() -> None:
 
 def test_whether_an_authority_is_known_is_told() -> None:
     directory = members_of(GENESIS)
-    assert directory.wants(RECORDS["policy"]) is None
-    assert directory.wants(RECORDS["vote"]) == RECORDS["vote"].header.authority
-    assert full_directory().wants(RECORDS["vote"]) is None
-    assert directory.wants(RECORDS["misbehaviour"]) == RECORDS["misbehaviour"].header.authority
-    assert full_directory().wants(RECORDS["misbehaviour"]) is None
+    assert directory.find_missing_authority(RECORDS["policy"]) is None
+    assert directory.find_missing_authority(RECORDS["vote"]) == RECORDS["vote"].header.authority
+    assert full_directory().find_missing_authority(RECORDS["vote"]) is None
+    assert (
+        directory.find_missing_authority(RECORDS["misbehaviour"]) == RECORDS["misbehaviour"].header.authority
+    )
+    assert full_directory().find_missing_authority(RECORDS["misbehaviour"]) is None
 
 
 # Epoch signatures
 
 
 def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
-    keys = {key(name).key_id: key(name).public for name in (NORTH, SOUTH)}
+    keys = {key(name).key_id: key(name).public_key for name in (NORTH, SOUTH)}
     assert verify_epoch(GENESIS, keys).role == "members"
     with pytest.raises(VerificationError, match="key_unknown"):
         verify_epoch(add_signature(GENESIS, key("stranger")), keys)
     pairs = zip(GENESIS.signatures, GENESIS.signatures[::-1], strict=True)
     swapped = tuple(type(s)(s.key, s.suite, other.value) for s, other in pairs)
     with pytest.raises(VerificationError, match="signature_wrong"):
-        verify_epoch(assemble(GENESIS.header_bytes, GENESIS.body_bytes, swapped), keys)
+        verify_epoch(assemble_record(GENESIS.header_bytes, GENESIS.body_bytes, swapped), keys)
 
 
 # Authors
@@ -321,20 +323,20 @@ def test_a_signature_on_an_epoch_is_by_a_named_key() -> None:
 def test_an_author_writes_the_same_record_for_the_same_words() -> None:
     author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
     body = OwnerPolicy(salt=NO_SALT, consents=())
-    one, other = (author.write("owner_policy", body, T0, name="owner", number=n) for n in (1, 2))
-    assert author.write("owner_policy", body, T0, name="owner", number=1).encoded() == one.encoded()
+    one, other = (author.create_record("owner_policy", body, T0, name="owner", number=n) for n in (1, 2))
+    assert author.create_record("owner_policy", body, T0, name="owner", number=1).to_bytes() == one.to_bytes()
     salts = {decode_body(record).salt for record in (one, other)}
     stranger = SigningIdentity(NORTH, key(NORTH), b"t" * 32, None, GENESIS.id)
-    salts.add(decode_body(stranger.write("owner_policy", body, T0, name="owner", number=1)).salt)
+    salts.add(decode_body(stranger.create_record("owner_policy", body, T0, name="owner", number=1)).salt)
     assert len(salts) == 3
     assert NO_SALT not in salts
-    assert verify(one, full_directory()).role == "organization"
+    assert verify_record(one, full_directory()).role == "organization"
 
 
 def test_a_salt_that_an_epoch_names_is_kept() -> None:
     author = SigningIdentity(NORTH, key(NORTH), b"s" * 32, None, GENESIS.id)
     body = decode_body(RECORDS["policy"])
-    record = author.write_exact("policy", body, T0, name="policy")
+    record = author.create_presalted_record("policy", body, T0, name="policy")
     assert record.header.body.digest == sha256(encode(body))
     assert RULES in (record.body_bytes or b"").decode(errors="replace")
 

@@ -21,29 +21,31 @@ def test_a_decision_under_a_chosen_epoch_is_judged_again() -> None:
     north = world[NORTH]
     made = north.actuate(permit_of(world, north.intent("patients")))
     bundle = export_bundle((made.id,), north.holdings)
-    report = verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
+    report = verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
     assert (report.level, report.kinds["commit"]) == ("re-judged", 3)
 
 
 def test_members_that_changed_after_the_epoch_of_the_roots_are_named() -> None:
     bundle, newest = after_two_ballots()
     earlier = msgspec.structs.replace(newest, epoch_number=0, epoch=newest.coalition)
-    (changed,) = verify_bundle(bundle.encoded(), earlier, ENGINES).members_changed
+    (changed,) = verify_bundle(bundle.to_bytes(), earlier, ENGINES).members_changed
     assert (changed.epoch, changed.joined, changed.left, changed.new_keys) == (1, (EAST,), (BOARD,), ())
-    assert verify_bundle(bundle.encoded(), newest, ENGINES).members_changed == ()
+    assert verify_bundle(bundle.to_bytes(), newest, ENGINES).members_changed == ()
 
 
 def test_a_member_with_another_key_than_in_the_epoch_of_the_roots_is_named() -> None:
     world = World()
     north = world[NORTH]
     members = tuple(
-        msgspec.structs.replace(each, keys=(*each.keys, key("spare").public)) if each.id == NORTH else each
+        msgspec.structs.replace(each, keys=(*each.keys, key("spare").public_key))
+        if each.id == NORTH
+        else each
         for each in north.holdings.epoch.body.members
     )
-    north.holdings.adopt(successor(world, START - 1, members=members))
+    north.holdings.adopt_epoch(successor(world, START - 1, members=members))
     target = north.owner_policy(any_=("standing", START + YEAR))
     north.holdings.admit([target])
-    data = export_bundle((target.id,), north.holdings).encoded()
+    data = export_bundle((target.id,), north.holdings).to_bytes()
     (changed,) = verify_bundle(data, roots_of(world), ENGINES).members_changed
     assert (changed.joined, changed.left, changed.new_keys) == ((), (), (NORTH,))
 
@@ -53,7 +55,7 @@ def test_a_commit_that_came_late_can_be_a_target() -> None:
     north = world[NORTH]
     (late,) = commits(world, north.holdings.epoch.verified.record, (BOARD,))
     world.tell(late, only=(NORTH,))
-    data = export_bundle((late.id,), north.holdings).encoded()
+    data = export_bundle((late.id,), north.holdings).to_bytes()
     assert len(decode_bundle(data).records) == 3
     assert verify_bundle(data, roots_of(world), ENGINES).targets[0]["kind"] == "commit"
 
@@ -77,5 +79,5 @@ def test_a_bundle_has_exactly_the_commits_that_chose_its_epochs() -> None:
     ):
         changed = replace(bundle, records=tuple(sorted(records, key=lambda record: record.id)))
         with pytest.raises(VerificationError) as caught:
-            verify_bundle(changed.encoded(), roots_of(world), ENGINES)
+            verify_bundle(changed.to_bytes(), roots_of(world), ENGINES)
         assert caught.value.reason == reason

@@ -16,19 +16,19 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.tally import full_extents
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.tally import compute_full_extents
 from comity.protocol.bodies.execution import Claim, Permit
-from comity.protocol.bodies.outcome import OutcomeKind, execute
+from comity.protocol.bodies.outcome import OutcomeKind, build_execute_outcome
 from comity.protocol.errors import ComityError, DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
-from comity.protocol.serialization.envelope import assemble
+from comity.protocol.serialization.envelope import assemble_record
 from comity.protocol.serialization.identifiers import sha256
 from stories import Pooled, roots_of
 from world import ENGINES, INSTITUTE, NORTH, START, World
 
 STORY = Pooled.told()
-DATA = STORY.bundle().encoded()
+DATA = STORY.bundle().to_bytes()
 ROOTS = STORY.roots()
 
 
@@ -51,9 +51,9 @@ def test_votes_on_one_case_share_its_judgement(monkeypatch: pytest.MonkeyPatch) 
 
     def counted(case: EvaluationContext) -> Evaluation | EvaluationFault:
         judged.append(case)
-        return judge(case)
+        return evaluate_vote_request(case)
 
-    monkeypatch.setattr(offline, "judge", counted)
+    monkeypatch.setattr(offline, "evaluate_vote_request", counted)
     report = verify_bundle(DATA, ROOTS, ENGINES)
     assert len({case.ask.id for case in judged}) == len(judged) == report.votes_rejudged / 3
 
@@ -65,14 +65,14 @@ def test_another_engine_only_checks_signatures() -> None:
 
 
 def test_a_refusal_is_verified_too() -> None:
-    report = verify_bundle(STORY.refusal_bundle().encoded(), ROOTS, ENGINES)
+    report = verify_bundle(STORY.refusal_bundle().to_bytes(), ROOTS, ENGINES)
     assert report.level == "re-judged"
     assert report.targets[0]["kind"] == "refusal"
 
 
 @pytest.mark.slow
 def test_bundle_is_the_same_every_time() -> None:
-    assert Pooled.told().bundle().encoded() == DATA
+    assert Pooled.told().bundle().to_bytes() == DATA
 
 
 @pytest.mark.slow
@@ -100,7 +100,7 @@ def test_any_missing_record_is_named() -> None:
     bundle = decode_bundle(DATA)
     for index in range(len(bundle.records)):
         records = bundle.records[:index] + bundle.records[index + 1 :]
-        assert reason_of(dataclasses.replace(bundle, records=records).encoded(), ROOTS) in {
+        assert reason_of(dataclasses.replace(bundle, records=records).to_bytes(), ROOTS) in {
             "record_missing",
             "authority_missing",
         }
@@ -110,20 +110,20 @@ def test_reordered_records_are_refused() -> None:
     bundle = decode_bundle(DATA)
     swapped = (bundle.records[1], bundle.records[0], *bundle.records[2:])
     with pytest.raises(DecodeError, match="must be sorted by ID"):
-        verify_bundle(dataclasses.replace(bundle, records=swapped).encoded(), ROOTS, ENGINES)
+        verify_bundle(dataclasses.replace(bundle, records=swapped).to_bytes(), ROOTS, ENGINES)
     twice = (bundle.records[0], *bundle.records)
     with pytest.raises(DecodeError, match="must be sorted by ID"):
-        verify_bundle(dataclasses.replace(bundle, records=twice).encoded(), ROOTS, ENGINES)
+        verify_bundle(dataclasses.replace(bundle, records=twice).to_bytes(), ROOTS, ENGINES)
 
 
 def test_foreign_record_is_named() -> None:
     bundle = decode_bundle(DATA)
     stray = STORY.world[NORTH].observe(STORY.target.id, "passed")
     records = tuple(sorted((*bundle.records, stray), key=lambda r: r.id))
-    assert reason_of(dataclasses.replace(bundle, records=records).encoded()) == "record_foreign"
+    assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "record_foreign"
     other = World(("a.example", "b.example"))["a.example"].certificate
     records = tuple(sorted((*bundle.records, other), key=lambda r: r.id))
-    assert reason_of(dataclasses.replace(bundle, records=records).encoded()) == "record_foreign"
+    assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "record_foreign"
 
 
 def test_bundle_that_is_its_own_root() -> None:
@@ -132,9 +132,9 @@ def test_bundle_that_is_its_own_root() -> None:
     tracked = own.decide(own[NORTH].intent("plain/a"))
     target = own[NORTH].actuate(tracked.permit.record)
     forged = export_bundle((target.id,), own[NORTH].holdings)
-    assert reason_of(forged.encoded()) == "roots_other"
+    assert reason_of(forged.to_bytes()) == "roots_other"
     pretended = dataclasses.replace(forged, coalition=ROOTS.coalition)
-    assert reason_of(pretended.encoded()) in {"roots_other", "record_foreign"}
+    assert reason_of(pretended.to_bytes()) in {"roots_other", "record_foreign"}
 
 
 def test_roots_of_another_coalition() -> None:
@@ -154,9 +154,9 @@ def test_signature_of_another_record() -> None:
     bundle = decode_bundle(DATA)
     one, two = bundle.records[0], bundle.records[1]
     signature = dataclasses.replace(one.signatures[0], value=two.signatures[0].value)
-    forged = assemble(one.header_bytes, one.body_bytes, (signature,))
+    forged = assemble_record(one.header_bytes, one.body_bytes, (signature,))
     records = (forged, *bundle.records[1:])
-    assert reason_of(dataclasses.replace(bundle, records=records).encoded()) == "signature_wrong"
+    assert reason_of(dataclasses.replace(bundle, records=records).to_bytes()) == "signature_wrong"
 
 
 def test_vote_that_no_judgement_gives() -> None:
@@ -164,12 +164,12 @@ def test_vote_that_no_judgement_gives() -> None:
     world = World()
     north = world[NORTH]
     tracked = world.decide(north.intent("forbidden/a"))
-    full = full_extents(tracked.intent.body)[0]
+    full = compute_full_extents(tracked.intent.body)[0]
     votes = []
     for name, vote in sorted(tracked.votes.items())[:3]:
-        judgement = msgspec.structs.replace(vote.body.judgements[0], outcome=execute(full))
+        judgement = msgspec.structs.replace(vote.body.judgements[0], outcome=build_execute_outcome(full))
         bent = msgspec.structs.replace(vote.body, judgements=(judgement,), salt=NO_SALT)
-        votes.append(world[name].node.write("vote", bent, START, subject=(tracked.intent.id,)))
+        votes.append(world[name].node.create_record("vote", bent, START, subject=(tracked.intent.id,)))
     state = tracked.votes[NORTH].body.judgements[0].state
     body = Permit(
         salt=NO_SALT,
@@ -182,11 +182,11 @@ def test_vote_that_no_judgement_gives() -> None:
         votes=tuple(sorted(v.id for v in votes)),
         expires=START + 600,
     )
-    permit = north.node.write("permit", body, START, subject=(tracked.intent.id,))
+    permit = north.node.create_record("permit", body, START, subject=(tracked.intent.id,))
     north.holdings.admit([*votes, permit])
     bundle: Bundle = export_bundle((permit.id,), north.holdings)
-    assert reason_of(bundle.encoded(), roots_of(world)) == "judgement_differs"
-    assert verify_bundle(bundle.encoded(), roots_of(world), {}).level == "signed"
+    assert reason_of(bundle.to_bytes(), roots_of(world)) == "judgement_differs"
+    assert verify_bundle(bundle.to_bytes(), roots_of(world), {}).level == "signed"
 
 
 def test_work_started_after_the_permit_ended() -> None:
@@ -196,12 +196,12 @@ def test_work_started_after_the_permit_ended() -> None:
     made = north.actuate(tracked.permit.record)
     start = north.holdings.get(north.holdings.get(made.id).body.start)
     assert start is not None
-    late = north.node.write(
+    late = north.node.create_record(
         "start", msgspec.structs.replace(start.body, salt=NO_SALT), tracked.permit.body.expires + 1
     )
     north.holdings.admit([late])
     body = north.holdings.get(made.id).body
-    forged = north.node.write(
+    forged = north.node.create_record(
         "actuation",
         msgspec.structs.replace(body, start=late.id, salt=NO_SALT),
         START + 9,
@@ -210,7 +210,7 @@ def test_work_started_after_the_permit_ended() -> None:
     )
     north.holdings.admit([forged])
     bundle = export_bundle((forged.id,), north.holdings)
-    assert reason_of(bundle.encoded(), roots_of(world)) == "permit_expired"
+    assert reason_of(bundle.to_bytes(), roots_of(world)) == "permit_expired"
 
 
 def test_two_actuations_of_one_slot() -> None:
@@ -221,4 +221,4 @@ def test_two_actuations_of_one_slot() -> None:
         tracked = world.decide(north.intent("plain/a", run=run))
         made.append(north.actuate(tracked.permit.record).id)
     bundle = export_bundle(made, north.holdings)
-    assert reason_of(bundle.encoded(), roots_of(world)) == "slot_twice"
+    assert reason_of(bundle.to_bytes(), roots_of(world)) == "slot_twice"

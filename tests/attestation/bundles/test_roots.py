@@ -13,7 +13,7 @@ from comity.attestation.bundles.roots import (
     FINGERPRINT_DIGITS,
     FINGERPRINT_DIGITS_MIN,
     Roots,
-    fingerprint,
+    compute_roots_fingerprint,
     format_roots,
     parse_roots,
     require_fingerprint,
@@ -22,7 +22,7 @@ from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.limits import INT_MAX, ROOTS_BYTES_MAX
 from comity.protocol.serialization.identifiers import UNSHOWN
 from comity.protocol.serialization.toml_document import parse_toml
-from comity.protocol.serialization.toml_values import date_of, quote, seconds_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp, quote_toml_string, to_unix_seconds
 
 DIGESTS = st.binary(min_size=32, max_size=32)
 TEXT = st.from_regex(f"[^{UNSHOWN}]{{0,255}}", fullmatch=True)
@@ -69,14 +69,14 @@ def test_the_fingerprint_is_the_digest_of_the_canonical_encoding() -> None:
         "made": 1_767_225_600,
         "name": 'the "lung" coalition',
     }
-    assert fingerprint(EXAMPLE) == hashlib.sha256(msgpack.packb(value)).digest()
-    assert fingerprint(EXAMPLE).hex() in format_roots(EXAMPLE)
+    assert compute_roots_fingerprint(EXAMPLE) == hashlib.sha256(msgpack.packb(value)).digest()
+    assert compute_roots_fingerprint(EXAMPLE).hex() in format_roots(EXAMPLE)
 
 
 @pytest.mark.slow
 @given(ROOTS, ROOTS)
 def test_roots_differ_where_their_fingerprints_differ(left: Roots, right: Roots) -> None:
-    assert (left == right) == (fingerprint(left) == fingerprint(right))
+    assert (left == right) == (compute_roots_fingerprint(left) == compute_roots_fingerprint(right))
 
 
 @pytest.mark.parametrize(
@@ -156,18 +156,20 @@ def test_any_text_is_roots_or_a_config_error(text: str | bytes) -> None:
 @pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8")))
 def test_quoted_text_is_read_as_it_was(text: str) -> None:
-    assert parse_toml(f"a = {quote(text)}", 10_000, "x").values == {"a": text}
+    assert parse_toml(f"a = {quote_toml_string(text)}", 10_000, "x").values == {"a": text}
 
 
 @pytest.mark.slow
 @given(st.integers(0, 253_402_300_799))
 def test_a_written_date_is_read_as_it_was(seconds: int) -> None:
-    assert seconds_of(parse_toml(f"a = {date_of(seconds)}", 100, "x").values["a"]) == seconds
+    assert (
+        to_unix_seconds(parse_toml(f"a = {format_utc_timestamp(seconds)}", 100, "x").values["a"]) == seconds
+    )
 
 
 def test_a_fingerprint_is_compared_whole_or_by_half() -> None:
     """Whoever may choose roots finds some with any short beginning: 128 bits are compared at least."""
-    whole = fingerprint(EXAMPLE).hex()
+    whole = compute_roots_fingerprint(EXAMPLE).hex()
     for told in (whole, whole.upper(), f" {whole[:32]} {whole[32:]}\n", whole[:FINGERPRINT_DIGITS_MIN]):
         require_fingerprint(told, EXAMPLE)
     for told in (

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from made_tpm import MadeTpm
 
@@ -29,14 +29,14 @@ NONCES = {
 
 def judged(evidence, given):
     report = evidence if isinstance(evidence, bytes) else json.dumps(evidence).encode()
-    verdict = verify("snp_vtpm", HardwareEvidence(report=report), given)
-    assert "The verifier failed" not in verdict.deciding.text
+    verdict = verify_evidence("snp_vtpm", HardwareEvidence(report=report), given)
+    assert "The verifier failed" not in verdict.limiting_line.text
     return verdict
 
 
 def unsound(verdict, check, words=""):
-    assert (verdict.tier, verdict.deciding.check) == (0, check), verdict.deciding
-    assert words in verdict.deciding.text
+    assert (verdict.tier, verdict.limiting_line.check) == (0, check), verdict.limiting_line
+    assert words in verdict.limiting_line.text
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **devia
     keys = [{"kid": "HCLAkPub", "e": "AQAB", "n": modulus.decode().rstrip("=")}] * copies
     runtime = runtime or json.dumps({"keys": keys}).encode()
     snp = made_evidence.snp(hashlib.new(sha, runtime).digest(), T, **deviations)
-    quoted = (tpm or MadeTpm()).quote(nonce)
+    quoted = (tpm or MadeTpm()).generate_quote(nonce)
     signature = vtpm_key().sign(quoted.report, padding.PKCS1v15(), SHA256())
     evidence = {
         "version": 2,

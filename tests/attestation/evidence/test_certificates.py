@@ -9,10 +9,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comity.attestation.evidence.byte_readers import ByteCursor, dotted, items
-from comity.attestation.evidence.certificates import CertificatePool, certificates_in, named, read_file
+from comity.attestation.evidence.byte_readers import ByteCursor, format_oid, split_der_values
+from comity.attestation.evidence.certificates import (
+    CertificatePool,
+    parse_certificates,
+    parse_x509_file,
+    quote_common_name,
+)
 from comity.attestation.evidence.chains import STEPS_MAX, ChainSearch
-from comity.attestation.evidence.signatures import EcKey, RsaKey, signs
+from comity.attestation.evidence.signatures import EcKey, RsaKey, is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import InvalidEvidenceError
 from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
 
@@ -28,7 +33,7 @@ BOTH = pem(ISSUER, TOP)
 
 def walked(*files, leaf=CERTIFICATE, root=ROOT):
     try:
-        return ChainSearch(CertificatePool(files), {root.digest}, T).chain(certificates_in(leaf)[0])
+        return ChainSearch(CertificatePool(files), {root.digest}, T).find_chain(parse_certificates(leaf)[0])
     except InvalidEvidenceError as error:
         return error.line.text
 
@@ -49,41 +54,43 @@ def walked(*files, leaf=CERTIFICATE, root=ROOT):
     ids=range(9),
 )
 def test_a_file_is_read_however_it_was_saved(saved):
-    assert [each.der for each in read_file(saved)] == [ISSUER, TOP]
+    assert [each.der for each in parse_x509_file(saved)] == [ISSUER, TOP]
 
 
 def test_the_fields_of_a_certificate():
-    (read,) = read_file(
+    (read,) = parse_x509_file(
         ROOT.certify(Party("a\x1b\n" * 40), {"1.3.6.1.4.1.3704.1.4": b"x"}, (5, 2**32), serial=0)
     )
     assert (read.serial, read.not_before, read.not_after) == (0, 5, 2**32)
     assert read.extensions == {"1.3.6.1.4.1.3704.1.4": b"x"}
-    assert named(read.subject) == "'" + "a\\x1b\\n" * 21 + "a'"
+    assert quote_common_name(read.subject) == "'" + "a\\x1b\\n" * 21 + "a'"
 
 
 def test_a_repeated_extension_is_unreadable():
     twice = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
-    assert read_file(twice) == ()
+    assert parse_x509_file(twice) == ()
 
 
 def test_malformed_der_is_refused():
     for read, data in (
-        (items, b"\x30\x80" + bytes(128)),
-        (dotted, b""),
-        (dotted, b"\1" * 33),
-        (dotted, b"\x81"),
+        (split_der_values, b"\x30\x80" + bytes(128)),
+        (format_oid, b""),
+        (format_oid, b"\1" * 33),
+        (format_oid, b"\x81"),
     ):
         with pytest.raises(InvalidEvidenceError):
             read(data)
-    assert read_file(TOP.replace(b"700101000000Z", b"7001010000+01")) == ()
+    assert parse_x509_file(TOP.replace(b"700101000000Z", b"7001010000+01")) == ()
 
 
 def test_a_signature_has_one_spelling():
     key, signature = EcKey(256, b"\4" + END.point), END.sign_raw(b"data")
     compressed = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
-    assert signs(key, signature, b"data", 256)
-    assert not signs(key, signature[:32] + b"\0" + signature[32:], b"data", 256)
-    assert not any(signs(other, signature, b"data", 256) for other in (compressed, RsaKey(_P * _Q), None))
+    assert is_valid_raw_ecdsa(key, signature, b"data", 256)
+    assert not is_valid_raw_ecdsa(key, signature[:32] + b"\0" + signature[32:], b"data", 256)
+    assert not any(
+        is_valid_raw_ecdsa(other, signature, b"data", 256) for other in (compressed, RsaKey(_P * _Q), None)
+    )
 
 
 @pytest.mark.parametrize(
@@ -96,16 +103,16 @@ def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
     info = bytes.fromhex("003031300d060960864801650304020105000420") + sha256(b"data").digest()
     padded = int.from_bytes(b"\1" + info.rjust(size - 2, b"\xff"))
     signature = pow(padded, pow(exponent, -1, prod(p - 1 for p in primes)), key.modulus).to_bytes(size)
-    assert key.verifies(signature, b"data", 256) == good
+    assert key.is_valid_signature(signature, b"data", 256) == good
 
 
 def test_a_cursor_stays_within_its_bytes():
     cursor = ByteCursor(b"\1\0\1\0x", "It")
-    assert (cursor.little(2), cursor.big(2)) == (1, 256)
+    assert (cursor.read_uint_le(2), cursor.read_uint_be(2)) == (1, 256)
     with pytest.raises(InvalidEvidenceError, match="1 unexpected trailing byte"):
-        cursor.end()
+        cursor.require_end()
     with pytest.raises(InvalidEvidenceError, match="truncated"):
-        cursor.take(2)
+        cursor.read_bytes(2)
 
 
 @pytest.mark.parametrize("algorithm", [hashes.SHA256(), hashes.SHA384(), hashes.SHA512()], ids=range(3))
@@ -128,12 +135,12 @@ def test_certificates_of_another_library_verify(curve, algorithm):
         model.not_valid_after_utc,
     )
     data = builder.sign(key, algorithm).public_bytes(serialization.Encoding.DER)
-    (read,), (changed,) = read_file(data), read_file(data.replace(b"root", b"toor"))
+    (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
     info = key.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     assert read.key_digest == sha256(info).digest()
-    assert (read.signed_by(read.key), changed.signed_by(read.key), read.signed_by(None)) == (
+    assert (read.is_signed_by(read.key), changed.is_signed_by(read.key), read.is_signed_by(None)) == (
         True,
         False,
         False,
@@ -142,8 +149,8 @@ def test_certificates_of_another_library_verify(curve, algorithm):
 
 def test_a_signature_of_pss_verifies():
     data = RsaParty("root").certify(RsaParty("root"), AUTHORITY)
-    (read,), (changed,) = read_file(data), read_file(data.replace(b"root", b"toor"))
-    assert (read.signed_by(read.key), changed.signed_by(read.key)) == (True, False)
+    (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
+    assert (read.is_signed_by(read.key), changed.is_signed_by(read.key)) == (True, False)
 
 
 @pytest.mark.parametrize(
@@ -214,8 +221,8 @@ def test_the_work_is_bounded():
 
 
 def test_a_walk_that_finds_no_issuer_counts_too():
-    walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), certificates_in(CERTIFICATE)[0]
+    walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), parse_certificates(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
         with pytest.raises(InvalidEvidenceError) as raised:
-            walk.chain(leaf)
+            walk.find_chain(leaf)
     assert "Too many" in raised.value.line.text

@@ -9,9 +9,9 @@ import pytest
 
 import made_evidence as made
 from comity.attestation.evidence import snp as snp_verifier
-from comity.attestation.evidence.nitro import timestamp
+from comity.attestation.evidence.nitro import read_document_timestamp
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from made_evidence import DAY, Party, measured, nitro, snp, tcb_level, tdx, tdx_collateral
 
 T, NONCE = 1_800_000_000, bytes(range(1, 33))
@@ -20,12 +20,12 @@ LOG = TDX.quoted.event_log
 
 
 def judged(evidence, **changes):
-    return verify(evidence.kind, evidence.quoted, replace(evidence.given(T, NONCE), **changes))
+    return verify_evidence(evidence.kind, evidence.quoted, replace(evidence.given(T, NONCE), **changes))
 
 
 def outcome(evidence, **changes):
     """`3`, or the tier with the check and the text of the deciding line."""
-    line = judged(evidence, **changes).deciding
+    line = judged(evidence, **changes).limiting_line
     return "3" if line.tier == 3 else f"{line.tier} {line.check}: {line.text}"
 
 
@@ -340,7 +340,7 @@ def test_the_envelope_of_a_document():
     )
     for header in (b"\xe0", b"\xbc" + bytes(16)):
         assert holds(outcome(altered(NITRO, report=report[:6] + header + report[7:])), "0 form: CBOR")
-    assert (timestamp(report), timestamp(report[:-1])) == (T, None)
+    assert (read_document_timestamp(report), read_document_timestamp(report[:-1])) == (T, None)
 
 
 def test_the_facts_of_a_document():

@@ -9,16 +9,16 @@ from itertools import pairwise
 import pytest
 
 import made_evidence
-from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.certificates import CertificatePool, parse_certificates
 from comity.attestation.evidence.chains import ChainSearch
-from comity.attestation.evidence.needed_endorsements import needed
+from comity.attestation.evidence.needed_endorsements import select_needed_endorsements
 from comity.attestation.evidence.verdict import (
     InvalidEvidenceError,
     VerifierContext,
-    firmware_lines,
-    platform_of,
+    check_firmware_requirements,
+    compute_platform_digest,
 )
-from comity.attestation.evidence.verifying import platform_caveats, verify
+from comity.attestation.evidence.verifying import list_platform_caveats, verify_evidence
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 from comity.protocol.serialization.encoding import encode
@@ -30,7 +30,10 @@ EDITIONS = (Edition.THIRD, Edition.FOURTH)
 
 
 def verdicts(made):
-    return [verify(made.kind, made.quoted, replace(made.given(T, NONCE), edition=each)) for each in EDITIONS]
+    return [
+        verify_evidence(made.kind, made.quoted, replace(made.given(T, NONCE), edition=each))
+        for each in EDITIONS
+    ]
 
 
 def chains(files, root, leaf):
@@ -39,7 +42,7 @@ def chains(files, root, leaf):
         try:
             yield len(
                 ChainSearch(CertificatePool(files), {root}, T, edition)
-                .chain(certificates_in(leaf)[0])
+                .find_chain(parse_certificates(leaf)[0])
                 .certificates
             )
         except InvalidEvidenceError as error:
@@ -50,14 +53,14 @@ def chains(files, root, leaf):
 def test_workloads_that_differ_only_in_the_hosts_data_are_two_platforms(kind, at):
     plain, one, other = (
         [
-            platform_of(kind, each)
+            compute_platform_digest(kind, each)
             for each in verdicts(getattr(made_evidence, kind)(NONCE, T, patch={at: data}))
         ]
         for data in (b"\0", b"one", b"other")
     )
     assert plain[0] == plain[1] == one[0] == other[0], "reference values without such data keep counting"
     assert len({plain[1], one[1], other[1]}) == 3
-    assert "coalition upgrade" in platform_caveats(kind, Edition.THIRD)[-1]
+    assert "coalition upgrade" in list_platform_caveats(kind, Edition.THIRD)[-1]
 
 
 def test_a_chain_of_five_authorities_leads_to_its_root():
@@ -72,7 +75,7 @@ def test_an_issuer_in_another_kind_of_string_is_the_same(vectors):
     root, middle, leaf = (
         (vectors / "st_ecc" / f"{name}.pem").read_bytes() for name in ("root", "st_root", "intermediate_02")
     )
-    third, fourth = chains((root, middle), certificates_in(root)[0].key_digest, leaf)
+    third, fourth = chains((root, middle), parse_certificates(root)[0].key_digest, leaf)
     assert "encoded in two different ways" in third
     assert fourth == 3
 
@@ -83,13 +86,13 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
         for end in ("", "_collateral.json")
     )
     found = [
-        verify(
+        verify_evidence(
             "tdx", HardwareEvidence(report), VerifierContext(1_771_545_600, None, (collateral,), edition=each)
         )
         for each in EDITIONS
     ]
     assert [each.tier for each in found] == [2, 0]
-    assert "does not meet any of Intel's TCB levels" in found[1].deciding.text
+    assert "does not meet any of Intel's TCB levels" in found[1].limiting_line.text
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,7 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
 def test_a_publisher_can_demand_the_alias_check_and_the_firmware_at_launch(patch, tiers):
     found = verdicts(made_evidence.snp(NONCE, T, patch=patch))
     least = ("milan:4.0.24.219", "alias-check")
-    assert [min(line.tier for line in firmware_lines(each, least)) for each in found] == tiers
+    assert [min(line.tier for line in check_firmware_requirements(each, least)) for each in found] == tiers
 
 
 def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
@@ -108,22 +111,33 @@ def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
         (vectors / name).read_bytes()
         for name in ("turin/turin_attestation_report.bin", "snp/milan2_vcek.der")
     )
-    assert verify("snp", HardwareEvidence(report), VerifierContext(T, None, (other,))).deciding.text.endswith(
-        " 59790fb1c39f35c1."
-    )
+    assert verify_evidence(
+        "snp", HardwareEvidence(report), VerifierContext(T, None, (other,))
+    ).limiting_line.text.endswith(" 59790fb1c39f35c1.")
 
 
 def test_azures_tdx_is_called_unsupported():
     evidence = json.dumps({"version": 1, "hcl_report": "", "td_quote": "", "tpm_quote": {}}).encode()
-    assert "not supported" in verify("snp_vtpm", HardwareEvidence(evidence), VerifierContext(T)).deciding.text
+    assert (
+        "not supported"
+        in verify_evidence("snp_vtpm", HardwareEvidence(evidence), VerifierContext(T)).limiting_line.text
+    )
 
 
 def test_the_files_of_other_machines_displace_none_that_the_evidence_needs():
     own, *fleet = (made_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
     files = [*(each.quoted.certificates[0] for each in (*fleet, own)), *own.endorsements]
-    assert needed("snp", encode(HardwareEvidence(own.quoted.report)), files) == [19, 20, 21]
+    assert select_needed_endorsements("snp", encode(HardwareEvidence(own.quoted.report)), files) == [
+        19,
+        20,
+        21,
+    ]
     tpm = MadeTpm()
-    assert needed("tpm2", encode(tpm.quote(NONCE)), [*files, tpm.root.certificate]) == [22]
+    assert select_needed_endorsements(
+        "tpm2", encode(tpm.generate_quote(NONCE)), [*files, tpm.root.certificate]
+    ) == [22]
     quote = made_evidence.tdx(NONCE, T)
     count = len(quote.endorsements)
-    assert needed("tdx", encode(quote.quoted), quote.endorsements * 20) == list(range(count))
+    assert select_needed_endorsements("tdx", encode(quote.quoted), quote.endorsements * 20) == list(
+        range(count)
+    )

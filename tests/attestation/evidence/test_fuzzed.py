@@ -6,8 +6,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from comity.attestation.evidence.certificates import read_file
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.certificates import parse_x509_file
+from comity.attestation.evidence.verifying import verify_evidence
 from made_evidence import nitro, snp, tdx, tdx_collateral
 
 T, NONCE = 1_800_000_000, bytes(range(1, 33))
@@ -42,7 +42,7 @@ def damaged(data, dice):
 
 def tier(evidence, quoted=None, endorsements=None):
     given = replace(evidence, endorsements=endorsements or evidence.endorsements).given(T, NONCE)
-    verdict = verify(evidence.kind, quoted or evidence.quoted, given)
+    verdict = verify_evidence(evidence.kind, quoted or evidence.quoted, given)
     for line in verdict.lines:
         assert not line.text.startswith("The verifier failed")
         assert line.text.isascii()
@@ -56,7 +56,7 @@ def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
     quoted, original = evidence.quoted, tier(evidence)
     # PEM hides the DER from most damage, so the certificates are also given in DER.
-    files = [b"".join(each.der for each in read_file(file)) or file for file in evidence.endorsements]
+    files = [b"".join(each.der for each in parse_x509_file(file)) or file for file in evidence.endorsements]
     for _ in range(2_500 if thorough else 50):
         changes = [{"report": damaged(quoted.report, dice)}]
         changes += [{"certificates": (damaged(each, dice),)} for each in quoted.certificates]
@@ -85,9 +85,9 @@ def test_a_flipped_bit_gives_tier_0(name, thorough):
 @pytest.mark.slow
 def test_a_certificate_or_list_with_a_flipped_bit_is_unreadable_or_unsigned():
     dice, (chain, listed) = random.Random(1), snp(NONCE, T, rsa=True, revoked=True).endorsements
-    issuer, root = read_file(chain)
-    pck, authority, _ = read_file(OUTDATED.quoted.report)
+    issuer, root = parse_x509_file(chain)
+    pck, authority, _ = parse_x509_file(OUTDATED.quoted.report)
     for data, key in ((issuer.der, root.key), (listed, root.key), (pck.der, authority.key)):
-        assert read_file(data)[0].signed_by(key)
+        assert parse_x509_file(data)[0].is_signed_by(key)
         for at in range(len(data)):
-            assert not any(each.signed_by(key) for each in read_file(flipped(data, at, dice))), at
+            assert not any(each.is_signed_by(key) for each in parse_x509_file(flipped(data, at, dice))), at

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.evidence import nitro, snp, tdx
-from comity.attestation.evidence.certificates import certificates_in
+from comity.attestation.evidence.certificates import parse_certificates
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 JUNE_2025, YEAR = 1_750_400_000, 365 * 86_400
@@ -52,16 +52,18 @@ def test_a_sample_gets_its_tier(vectors, sample):
     name, files, t, tier, check, words = sample
     report = report_of(vectors, name)
     given = VerifierContext(
-        t or nitro.timestamp(report), None, tuple((vectors / file).read_bytes() for file in files)
+        t or nitro.read_document_timestamp(report),
+        None,
+        tuple((vectors / file).read_bytes() for file in files),
     )
     kind = name.partition("/")[0]
-    verdict = verify(kind, HardwareEvidence(report=report), given)
-    assert (verdict.tier, verdict.deciding.check) == (tier, check)
-    assert words in verdict.deciding.text
+    verdict = verify_evidence(kind, HardwareEvidence(report=report), given)
+    assert (verdict.tier, verdict.limiting_line.check) == (tier, check)
+    assert words in verdict.limiting_line.text
     if tier:
         assert any(re.search(r"which is \w+'s root certificate", line.text) for line in verdict.lines)
         other = VerifierContext(given.t, b"another nonce", given.endorsements)
-        assert verify(kind, HardwareEvidence(report=report), other).deciding.check == "nonce"
+        assert verify_evidence(kind, HardwareEvidence(report=report), other).limiting_line.check == "nonce"
 
 
 def test_the_table_names_every_file(vectors):
@@ -72,13 +74,15 @@ def test_the_table_names_every_file(vectors):
 
 def test_the_facts_of_a_genuine_report(vectors):
     given = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
-    verdict = verify("snp", HardwareEvidence(report=report_of(vectors, "snp/milan_report.hex")), given)
+    verdict = verify_evidence(
+        "snp", HardwareEvidence(report=report_of(vectors, "snp/milan_report.hex")), given
+    )
     assert verdict.firmware == "milan:3.0.8.115"
 
 
 def test_the_pinned_keys_are_those_of_the_published_roots(vectors):
     def root(name):
-        return certificates_in((vectors / "roots" / f"{name}.pem").read_bytes())[-1].key_digest
+        return parse_certificates((vectors / "roots" / f"{name}.pem").read_bytes())[-1].key_digest
 
     products = {root(f"amd_ask_ark_{name}"): name[:5] for name in ("milan", "genoa", "turin_vcek")}
     assert products == snp.ROOTS

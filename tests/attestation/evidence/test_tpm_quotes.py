@@ -12,31 +12,31 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec.structs import replace
 
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
-from comity.node.core.tpm_wrapping import wrapped
+from comity.attestation.evidence.verifying import verify_evidence
+from comity.node.core.tpm_wrapping import wrap_secret_for_tpm
 from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from comity.protocol.errors import DecodeError
-from comity.steps.evidence.devices import device_of
-from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, connected, first_of
+from comity.steps.evidence.devices import parse_attester
+from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, connect_to_tpm, parse_sized_buffer
 from made_tpm import ROOT, MadeTpm, Root, key_of, point_of, sha256, sized
 from software_tpm import software_tpm
 
 NONCE, T = bytes(range(32)), 1_800_000_000
-GOOD = MadeTpm().quote(NONCE)
-OTHER = MadeTpm("other").quote(NONCE)
+GOOD = MadeTpm().generate_quote(NONCE)
+OTHER = MadeTpm("other").generate_quote(NONCE)
 FIELDS = ("report", "signature", "key", "registers")
 ENDORSED = (ROOT.certificate,)
 
 
 def judged(quoted, *endorsements, nonce=NONCE, roots=frozenset({ROOT.digest})):
-    verdict = verify("tpm2", quoted, VerifierContext(T, nonce, (*ENDORSED, *endorsements), roots))
-    assert "The verifier failed" not in verdict.deciding.text
+    verdict = verify_evidence("tpm2", quoted, VerifierContext(T, nonce, (*ENDORSED, *endorsements), roots))
+    assert "The verifier failed" not in verdict.limiting_line.text
     return verdict
 
 
 def decided(verdict, tier, check, words):
-    assert (verdict.tier, verdict.deciding.check) == (tier, check), verdict.deciding
-    assert words in verdict.deciding.text
+    assert (verdict.tier, verdict.limiting_line.check) == (tier, check), verdict.limiting_line
+    assert words in verdict.limiting_line.text
 
 
 def resigned(report):
@@ -55,25 +55,32 @@ def test_a_hardware_tpm_gets_tier_2():
     assert verdict.boot == {f"pcr{number}": sha256(bytes([number])) for number in PCRS[:-1]}
     assert verdict.registers == {"pcr15": bytes(32)}
     assert verdict.firmware == f"tpm-ifx:{0x0007_0055_0011_CB00}"
-    assert MadeTpm().quote(NONCE) == GOOD
+    assert MadeTpm().generate_quote(NONCE) == GOOD
 
 
 def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
     swtpm.extend(15, NONCE)
-    verdict = judged(device_of(swtpm.attester).quote(NONCE))
+    verdict = judged(parse_attester(swtpm.attester).generate_quote(NONCE))
     decided(verdict, 1, "maker", "software TPM")
     assert verdict.registers == {"pcr15": sha256(bytes(32) + NONCE)}
 
 
 def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
-    with connected(swtpm.path) as tpm:
+    with connect_to_tpm(swtpm.path) as tpm:
         body = sized(bytes(4)) + sized(bytes.fromhex(template)) + bytes(6)
-        made = tpm.call(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
+        made = tpm.execute_command(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
         asked = sized(NONCE) + b"\0\x10" + bytes.fromhex(selection)
-        answer = tpm.call(TpmCommandCode.Quote, [tpm.held(made, tpm.loaded)], asked, PASSWORD)[4:-5]
-        report = first_of(answer)
+        answer = tpm.execute_command(
+            TpmCommandCode.Quote, [tpm.track_handle(made, tpm.loaded)], asked, PASSWORD
+        )[4:-5]
+        report = parse_sized_buffer(answer)
         return HardwareEvidence(
-            report, (swtpm.certificate,), b"", answer[2 + len(report) :], first_of(made[8:]), tpm.registers()
+            report,
+            (swtpm.certificate,),
+            b"",
+            answer[2 + len(report) :],
+            parse_sized_buffer(made[8:]),
+            tpm.read_pcrs(),
         )
 
 
@@ -124,7 +131,7 @@ def test_both_salts_of_pss_verify(salt):
     ],
 )
 def test_a_tpm_that_is_not_shown_to_be_hardware_gets_tier_1(tpm, words):
-    decided(judged(tpm.quote(NONCE)), 1, "maker", words)
+    decided(judged(tpm.generate_quote(NONCE)), 1, "maker", words)
 
 
 def test_the_certificate_has_to_be_there_trusted_and_valid():
@@ -151,8 +158,8 @@ def test_a_cut_or_extended_part_gets_tier_0(name):
 @pytest.mark.parametrize(
     ("quoted", "check", "words"),
     [
-        (MadeTpm().quote(bytes(32)), "nonce", "a different request"),
-        (MadeTpm().quote(NONCE + b"\0"), "nonce", "a different request"),
+        (MadeTpm().generate_quote(bytes(32)), "nonce", "a different request"),
+        (MadeTpm().generate_quote(NONCE + b"\0"), "nonce", "a different request"),
         (replace(GOOD, key=OTHER.key), "signature", "not signed"),
         (replace(GOOD, signature=OTHER.signature), "signature", "not signed"),
         (replace(GOOD, signature=b"\0\x18\0\x0c" + GOOD.signature[4:]), "signature", "different algorithms"),
@@ -173,7 +180,11 @@ def test_a_cut_or_extended_part_gets_tier_0(name):
         ),
         (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "invalid TPM registers"),
         *(
-            (MadeTpm(attributes=0x50472 ^ bit).quote(NONCE), "signature", "must be a restricted signing key")
+            (
+                MadeTpm(attributes=0x50472 ^ bit).generate_quote(NONCE),
+                "signature",
+                "must be a restricted signing key",
+            )
             for bit in (0x2, 0x10, 0x20, 0x10000, 0x20000, 0x40000)
         ),
     ],
@@ -185,7 +196,7 @@ def test_bad_evidence_gets_tier_0(quoted, check, words):
 def test_a_quote_that_leaves_out_a_register_gets_tier_1():
     tpm = MadeTpm()
     tpm.pcrs[16] = tpm.pcrs.pop(7)
-    verdict = judged(tpm.quote(NONCE))
+    verdict = judged(tpm.generate_quote(NONCE))
     decided(verdict, 1, "configuration", "registers: 7.")
     assert not {"pcr7", "pcr16"} & {*verdict.boot, *verdict.registers}
 
@@ -209,14 +220,22 @@ def test_no_changed_quote_keeps_tier_2():
 
 
 def test_the_made_tpm_unwraps_only_its_own_secrets():
-    (certificate, key), (other_certificate, other_key) = MadeTpm().identity(), MadeTpm("other").identity()
-    foreign = [wrapped(certificate, other_key, b"a"), wrapped(other_certificate, key, b"b"), b"", bytes(140)]
-    own = [wrapped(certificate, key, secret) for secret in (NONCE, b"c")]
-    assert MadeTpm().quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
+    (certificate, key), (other_certificate, other_key) = (
+        MadeTpm().get_identity(),
+        MadeTpm("other").get_identity(),
+    )
+    foreign = [
+        wrap_secret_for_tpm(certificate, other_key, b"a"),
+        wrap_secret_for_tpm(other_certificate, key, b"b"),
+        b"",
+        bytes(140),
+    ]
+    own = [wrap_secret_for_tpm(certificate, key, secret) for secret in (NONCE, b"c")]
+    assert MadeTpm().generate_quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
 
 
 def test_nothing_is_wrapped_for_unusable_input():
-    certificate, key = MadeTpm().identity()
+    certificate, key = MadeTpm().get_identity()
     numbers = [(65537, 2**1023 + 1), (65537, 2**2047 + 2), (2**2000 + 1, 2**2047 + 1)]
     keys = [rsa.RSAPublicNumbers(*pair).public_key() for pair in numbers]
     keys.append(ec.derive_private_key(5, ec.SECP384R1()).public_key())
@@ -225,4 +244,4 @@ def test_nothing_is_wrapped_for_unusable_input():
     cases += [(certificate, b"", NONCE), (certificate, key, b""), (certificate, key, bytes(33))]
     for case in cases:
         with pytest.raises(DecodeError):
-            wrapped(*case)
+            wrap_secret_for_tpm(*case)

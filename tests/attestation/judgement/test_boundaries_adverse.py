@@ -11,10 +11,14 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.findings import refuse
-from comity.attestation.evaluation.adverse import AdverseEffects, concerned_ids, weigh_adverse
+from comity.attestation.evaluation.adverse import (
+    AdverseEffects,
+    collect_relevant_ids,
+    evaluate_adverse_records,
+)
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.decision_inputs.governance_state import GovernanceState
@@ -39,7 +43,9 @@ class Table:
             epochs=(ScopeEpoch(scope=self.world.genesis.id, epoch=self.world.genesis.id),),
             relied=(),
         )
-        self.ask = self.verified(self.institute.node.write("ask", body, START, subject=(self.intent.id,)))
+        self.ask = self.verified(
+            self.institute.node.create_record("ask", body, START, subject=(self.intent.id,))
+        )
 
     def verified(self, record: SignedRecord) -> VerifiedRecord[Any]:
         self.institute.holdings.admit([record])
@@ -54,7 +60,7 @@ class Table:
         known: Iterable[SignedRecord] = (),
         observers: Iterable[str] = (),
     ) -> AdverseEffects:
-        return weigh_adverse(
+        return evaluate_adverse_records(
             [self.verified(record) for record in candidates],
             self.intent,
             self.ask,
@@ -67,7 +73,7 @@ class Table:
 
     def links(self) -> dict[bytes, VerifiedRecord[Any]]:
         """Every credential that the institute holds."""
-        return {record.id: record for record in self.institute.holdings.state.of_kind("credential")}
+        return {record.id: record for record in self.institute.holdings.state.list_by_kind("credential")}
 
     def said_of(self, subject: bytes, by: str = INSTITUTE, outcome: str = "failed") -> SignedRecord:
         return self.world[by].observe(subject, outcome)
@@ -78,7 +84,9 @@ class Table:
 
 
 def taken_back(by: SigningIdentity, subject: bytes) -> SignedRecord:
-    return by.write("revocation", Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,))
+    return by.create_record(
+        "revocation", Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,)
+    )
 
 
 @pytest.fixture
@@ -95,13 +103,15 @@ def test_what_falls_with_its_authority_brings_its_authority_in(table: Table) -> 
     ticket = table.verified(institute.ticket("automation/main", ["plain/a"]))
     other = table.world[SOUTH].certificate.id
     observed = table.verified(table.world[SOUTH].observe(made.id, "passed"))
-    alone = concerned_ids((made,), table.intent, None)
+    alone = collect_relevant_ids((made,), table.intent, None)
     assert alone == {made.id, table.intent.id, institute.certificate.id}
     foreign = replace(table.intent, record=observed.record)
-    assert concerned_ids((made,), foreign, None) == {made.id, observed.id, other}, "not what made lineage"
-    assert concerned_ids((observed,), table.intent, None) >= {observed.id, other}
+    assert collect_relevant_ids((made,), foreign, None) == {made.id, observed.id, other}, (
+        "not what made lineage"
+    )
+    assert collect_relevant_ids((observed,), table.intent, None) >= {observed.id, other}
     credential = institute.credentials["automation/main"][1].id
-    assert concerned_ids((ticket,), table.intent, table.ask) == {
+    assert collect_relevant_ids((ticket,), table.intent, table.ask) == {
         ticket.id,
         credential,
         table.intent.id,
@@ -113,7 +123,7 @@ def test_what_falls_with_its_authority_brings_its_authority_in(table: Table) -> 
 def test_the_organizations_own_records_bring_no_authority_in(table: Table) -> None:
     link = table.verified(table.institute.credential("operator/a"))
     assert link.authority is None
-    assert concerned_ids((link,), link, link) == {link.id}
+    assert collect_relevant_ids((link,), link, link) == {link.id}
 
 
 @pytest.mark.parametrize("of", ["intent", "ask"])
@@ -123,7 +133,7 @@ def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> 
     table.verified(second)
     author = table.institute.node_author("n2", second)
     body = getattr(table, of).body
-    record = author.write(of, msgspec.structs.replace(body, salt=NO_SALT), START)
+    record = author.create_record(of, msgspec.structs.replace(body, salt=NO_SALT), START)
     setattr(table, of, table.verified(record))
     found = table.weigh([taken_back(table.institute.owner, second.id)], known=[second])
     assert found.struck == {second.id: "revoked"}
@@ -131,24 +141,24 @@ def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> 
 
 def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
     made = table.verified(table.made())
-    assert slot_of(made) == (INSTITUTE, f"{INSTITUTE}/plain/made", "", 1)
-    assert slot_of(table.intent) is None
-    staged = table.institute.node.write(
+    assert get_version_slot(made) == (INSTITUTE, f"{INSTITUTE}/plain/made", "", 1)
+    assert get_version_slot(table.intent) is None
+    staged = table.institute.node.create_record(
         "actuation",
         msgspec.structs.replace(made.body, salt=NO_SALT),
         START + 3,
         outcome="staged",
         governance=made.header.governance,
     )
-    assert slot_of(table.verified(staged)) is None
+    assert get_version_slot(table.verified(staged)) is None
     observed = table.verified(table.said_of(made.id, outcome="passed"))
-    assert slot_of(observed) is None
+    assert get_version_slot(observed) is None
 
 
 def test_each_effect_by_itself_makes_another_judgement() -> None:
-    assert not AdverseEffects().counts()
-    assert AdverseEffects(struck={b"a": "revoked"}).counts()
-    assert AdverseEffects(against={b"a": (refuse("observation_failed"),)}).counts()
+    assert not AdverseEffects().has_effect()
+    assert AdverseEffects(struck={b"a": "revoked"}).has_effect()
+    assert AdverseEffects(against={b"a": (refuse("observation_failed"),)}).has_effect()
 
 
 # Who takes back what
@@ -215,7 +225,9 @@ def test_one_record_acts_on_each_subject_that_it_names(table: Table) -> None:
     """A subject that is not concerned hides no other."""
     links = [table.institute.credential(f"operator/{n}") for n in range(4)]
     body = Revocation(salt=NO_SALT, reason="key_lost")
-    record = table.institute.owner.write("revocation", body, START, subject=tuple(x.id for x in links))
+    record = table.institute.owner.create_record(
+        "revocation", body, START, subject=tuple(x.id for x in links)
+    )
     found = table.weigh([record], links[1:3])
     assert found.struck == {link.id: "revoked" for link in links[1:3]}
     assert found.ids == (record.id,)
@@ -242,7 +254,7 @@ def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
 def test_a_certificate_that_is_not_at_hand_cannot_be_struck(table: Table) -> None:
     record = taken_back(table.institute.owner, table.institute.certificate.id)
     assert table.weigh([record]) == AdverseEffects()
-    assert table.weigh([record], known=[table.institute.certificate]).counts()
+    assert table.weigh([record], known=[table.institute.certificate]).has_effect()
 
 
 # Who reports
@@ -273,7 +285,7 @@ def test_writer_owner_and_observer_report_what_was_made(
     actuation = _again(table, made, shared)
     said = table.said_of(actuation.id, by)
     found = table.weigh([said], [actuation], observers=observers)
-    assert found.counts() == counts
+    assert found.has_effect() == counts
     if counts:
         assert found.ids == (said.id,)
         assert not found.struck
@@ -284,7 +296,9 @@ def test_writer_owner_and_observer_report_what_was_made(
 
 def _again(table: Table, made: VerifiedRecord[Any], state: GovernanceState) -> SignedRecord:
     body = msgspec.structs.replace(made.body, salt=NO_SALT, partition="again")
-    return table.institute.node.write("actuation", body, START + 9, outcome="promoted", governance=state)
+    return table.institute.node.create_record(
+        "actuation", body, START + 9, outcome="promoted", governance=state
+    )
 
 
 @pytest.mark.parametrize("outcome", ["failed", "disputed", "withdrawn"])
@@ -309,7 +323,7 @@ def test_several_reports_are_all_told(table: Table) -> None:
 
 def test_adverse_record_without_an_outcome_does_nothing(table: Table) -> None:
     body = MisbehaviorProof(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
-    record = table.institute.node.write("misbehaviour", body, START, subject=(table.intent.id,))
+    record = table.institute.node.create_record("misbehaviour", body, START, subject=(table.intent.id,))
     assert table.weigh([record]) == AdverseEffects()
 
 
@@ -318,7 +332,7 @@ def test_adverse_record_that_is_relied_on_acts_and_is_not_named(table: Table) ->
     said = table.said_of(table.intent.id)
     found = table.weigh([], [said])
     assert found.ids == ()
-    assert found.counts()
+    assert found.has_effect()
     assert table.intent.id in found.against
     assert table.weigh([said], [said]).ids == ()
 
@@ -420,7 +434,7 @@ def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: 
     policy = south.owner_policy(4)
     body = table.verified(south.credential("operator/a")).body
     for number in (1, 9):
-        named = south.owner.write(
+        named = south.owner.create_record(
             "credential", msgspec.structs.replace(body, salt=NO_SALT), START, name="owner", number=number
         )
         assert table.weigh([policy], [named]) == AdverseEffects()
@@ -430,7 +444,7 @@ def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: 
 def test_adverse_records_are_no_rivals(table: Table) -> None:
     link = table.institute.credential("operator/a")
     twins = [
-        table.institute.owner.write(
+        table.institute.owner.create_record(
             "revocation",
             Revocation(salt=NO_SALT, reason=reason),
             START,
@@ -448,7 +462,7 @@ def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
     """A name that a node gives its starts makes them no rivals."""
     start = table.verified(table.institute.holdings.get(table.verified(table.made()).body.start).record)
     twins = [
-        table.institute.node.write(
+        table.institute.node.create_record(
             "start",
             msgspec.structs.replace(start.body, salt=NO_SALT, attempt=attempt),
             START,

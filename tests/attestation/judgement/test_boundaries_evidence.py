@@ -17,13 +17,18 @@ from comity.attestation.evaluation.evidence import (
     NONE,
     UNRECOGNISED,
     EvidenceResult,
-    appraise,
+    appraise_evidence,
 )
-from comity.attestation.evaluation.weighting import CONTINUITY, OBSERVATION_WEIGHT_MAX, TIER_WEIGHTS, combine
+from comity.attestation.evaluation.weighting import (
+    CONTINUITY,
+    OBSERVATION_WEIGHT_MAX,
+    TIER_WEIGHTS,
+    combine_weights,
+)
 from comity.protocol.bodies.execution import Attestation
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.evidence import binding_of
+from comity.protocol.decision_inputs.evidence import compute_evidence_binding
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -40,7 +45,7 @@ def published(asked: Asked, by: str = NORTH, **changes: Any) -> SignedRecord:
         code=(CONTEXT.code, sha256(b"newer")),
     )
     author = changes.pop("author", asked.world[by].owner)
-    record: SignedRecord = author.write(
+    record: SignedRecord = author.create_record(
         "reference_values", msgspec.structs.replace(body, **changes), START - HOUR
     )
     return record
@@ -48,7 +53,9 @@ def published(asked: Asked, by: str = NORTH, **changes: Any) -> SignedRecord:
 
 def appraised(asked: Asked, *records: SignedRecord) -> tuple[EvidenceResult, str | None]:
     relied = {record.id: asked.verified(record) for record in records}
-    found, problem = appraise(asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND)
+    found, problem = appraise_evidence(
+        asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND
+    )
     return found, problem.cause.code if problem is not None else None
 
 
@@ -104,7 +111,9 @@ def test_of_several_attestations_the_one_with_the_highest_tier_counts() -> None:
     known = attested(asked)
     for files in range(2, 10):
         context = msgspec.structs.replace(CONTEXT, code=sha256(b"%d" % files), code_files=files)
-        binding = binding_of(asked.intent.id, asked.institute.node.signer.key_id, b"", context, ())
+        binding = compute_evidence_binding(
+            asked.intent.id, asked.institute.node.signer.key_id, b"", context, ()
+        )
         other = attested(asked, context=context, binding=binding)
         assert appraised(asked, other, values) == (EvidenceResult(0, UNRECOGNISED), None)
         assert appraised(asked, other, known, values) == (EvidenceResult(1, AFFIRMING), None)
@@ -115,17 +124,19 @@ def test_reference_values_of_a_former_key_recognise_nothing() -> None:
     records = (asked.institute.evidence(asked.intent.record), published(asked))
     relied = {record.id: asked.verified(record) for record in records}
     relied[records[1].id] = headed(relied[records[1].id], key=OTHER)
-    found, _ = appraise(asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND)
+    found, _ = appraise_evidence(asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND)
     assert found.tier == 0
 
 
 def attested(asked: Asked, **changes: Any) -> SignedRecord:
-    binding = binding_of(asked.intent.id, asked.institute.node.signer.key_id, b"", CONTEXT, ())
+    binding = compute_evidence_binding(asked.intent.id, asked.institute.node.signer.key_id, b"", CONTEXT, ())
     body = Attestation(
         salt=NO_SALT, type="software", intent=asked.intent.id, context=CONTEXT, binding=binding
     )
     author = changes.pop("author", asked.institute.node)
-    record: SignedRecord = author.write("attestation", msgspec.structs.replace(body, **changes), START)
+    record: SignedRecord = author.create_record(
+        "attestation", msgspec.structs.replace(body, **changes), START
+    )
     return record
 
 
@@ -155,12 +166,12 @@ def test_weights_combine_by_the_numbers() -> None:
         (0, 100_000, 300_000, 500_000),
         250_000,
     )
-    assert combine([]) == 0
-    assert combine([600_000]) == 600_000
-    assert combine([1_000_000, 5]) == 1_000_000
-    assert combine([600_000, 100_000]) == combine([100_000, 600_000]) == 640_000
-    assert combine([3, 3]) == 6
-    assert combine([333_333, 333_333, 333_333]) == 703_704
+    assert combine_weights([]) == 0
+    assert combine_weights([600_000]) == 600_000
+    assert combine_weights([1_000_000, 5]) == 1_000_000
+    assert combine_weights([600_000, 100_000]) == combine_weights([100_000, 600_000]) == 640_000
+    assert combine_weights([3, 3]) == 6
+    assert combine_weights([333_333, 333_333, 333_333]) == 703_704
 
 
 def test_a_credential_lends_the_weight_of_its_heaviest_class() -> None:
@@ -187,7 +198,7 @@ def test_a_credential_continues_an_earlier_one_of_its_subject(
     before = msgspec.structs.replace(
         body, salt=NO_SALT, subject=f"spiffe://{INSTITUTE}/{who}", not_after=START - 1
     )
-    earlier = institute.owner.write("credential", before, START - HOUR, name="earlier")
+    earlier = institute.owner.create_record("credential", before, START - HOUR, name="earlier")
     institute.credential("automation/x", previous=earlier.id, **fields)
     world.tell(earlier, institute.credentials["automation/x"][1])
     asked = Asked(world=world, who="automation/x")
@@ -221,7 +232,7 @@ def test_the_tier_lends_weight_and_supports_are_in_order() -> None:
         ("observation", SOUTH, 1_000),
         ("tier", "1", 100_000),
     )
-    assert working.judgement.weight == combine([600_000, 1_000, 1_000, 100_000])
+    assert working.judgement.weight == combine_weights([600_000, 1_000, 1_000, 100_000])
     assert (working.tier, working.freshness) == (1, "none")
 
 

@@ -13,7 +13,7 @@ from altered import bodied, headed
 from asked import Asked
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.evaluation_context import EvaluationFault, GroupTrace
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup, ScopeEpoch
 from comity.protocol.bodies.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
 from comity.protocol.bodies.outcome import Obligation, OutcomeKind
@@ -103,7 +103,10 @@ def test_more_against_it_than_a_vote_names_refuses(asked: Asked, count: int, *, 
     junk = [asked.institute.credential(f"operator/{n}") for n in range(count)]
     asked.relied += junk
     body = Revocation(salt=NO_SALT, reason="key_lost")
-    back = [asked.institute.owner.write("revocation", body, START, subject=(record.id,)) for record in junk]
+    back = [
+        asked.institute.owner.create_record("revocation", body, START, subject=(record.id,))
+        for record in junk
+    ]
     assert ("adverse_many" in asked.codes(back)) == many
     assert len(asked.judged(back).adverse) == count
 
@@ -316,7 +319,7 @@ when { context.weight * 9223372036854775807 > 0 };
 
 def test_a_rule_that_errs_is_a_fault_of_the_whole() -> None:
     asked = Asked(world=World(policy=policy_body(RULES + ERRS)))
-    assert isinstance(judge(asked.case()), EvaluationFault)
+    assert isinstance(evaluate_vote_request(asked.case()), EvaluationFault)
 
 
 def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
@@ -328,8 +331,8 @@ def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
     new = inputs.institute.owner_policy(2, rules=rules)
     asked.relied.append(old)
     relied = {**asked.case().relied, **inputs.records}
-    assert not isinstance(judge(asked.case(relied=relied)), EvaluationFault)
-    assert isinstance(judge(asked.case([new], relied=relied)), EvaluationFault)
+    assert not isinstance(evaluate_vote_request(asked.case(relied=relied)), EvaluationFault)
+    assert isinstance(evaluate_vote_request(asked.case([new], relied=relied)), EvaluationFault)
 
 
 def test_nothing_is_fresh_in_this_version() -> None:
@@ -378,13 +381,13 @@ def ending(asked: Asked, kind: str, until: int) -> SignedRecord:
         return institute.ticket("automation/main", ["plain/a"], not_after=until)
     if kind == "observation":
         body = Observation(salt=NO_SALT, claim="check", not_after=until)
-        return institute.node.write("observation", body, START, subject=(OTHER,), outcome="passed")
+        return institute.node.create_record("observation", body, START, subject=(OTHER,), outcome="passed")
     if kind == "reference_values":
-        return institute.owner.write(
+        return institute.owner.create_record(
             "reference_values", ReferenceValues(salt=NO_SALT, not_after=until), START
         )
     if kind == "transition":
         return institute.transition(f"{INSTITUTE}/plain/else", not_after=until)
     consents = (Consent("a", "standing", START + YEAR), Consent("b", "standing", until))
     policy = OwnerPolicy(salt=NO_SALT, consents=consents)
-    return institute.owner.write("owner_policy", policy, START, name="owner")
+    return institute.owner.create_record("owner_policy", policy, START, name="owner")

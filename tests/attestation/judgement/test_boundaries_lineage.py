@@ -10,22 +10,22 @@ import pytest
 
 from altered import bodied, headed
 from comity.attestation.authority.findings import Finding
-from comity.attestation.evaluation.claims import item_filled
+from comity.attestation.evaluation.claims import match_permitted_partition
 from comity.attestation.evaluation.lineage import (
     PermitCheckCache,
     VerifiedInput,
-    actuation_problem,
-    read_input,
-    realm_problem,
-    state_after,
+    compute_output_state,
+    find_environment_problem,
+    find_materialization_problem,
+    verify_input,
 )
 from comity.attestation.evaluation.owners import (
-    is_live,
-    live_owners,
-    owner_policies,
-    owners_after,
-    slope_findings,
-    transitions_for,
+    compute_output_owners,
+    find_applicable_transitions,
+    find_latest_owner_policies,
+    find_trust_downgrades,
+    is_owner_vote_required,
+    list_required_owners,
 )
 from comity.protocol.bodies.execution import (
     Claim,
@@ -84,7 +84,7 @@ class Made:
         """What is wrong where some of the records are others."""
         start = instead.get("start", self.start)
         records = {**self.records, self.start.id: start}
-        found = actuation_problem(
+        found = find_materialization_problem(
             instead.get("actuation", self.actuation),
             instead.get("permit", self.permit),
             instead.get("intent", self.intent),
@@ -109,7 +109,7 @@ def made() -> Made:
 def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None:
     assert made.problem() is None
     assert isinstance(
-        read_input(made.actuation.id, PermitCheckCache(made.records), made.epochs, Edition.SECOND),
+        verify_input(made.actuation.id, PermitCheckCache(made.records), made.epochs, Edition.SECOND),
         VerifiedInput,
     )
 
@@ -119,7 +119,7 @@ def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None
 def test_a_record_that_is_not_named_is_asked_for(made: Made, lacking: str) -> None:
     record = getattr(made, lacking)
     relied = {i: r for i, r in made.records.items() if i != record.id}
-    found = read_input(made.actuation.id, PermitCheckCache(relied), made.epochs, Edition.SECOND)
+    found = verify_input(made.actuation.id, PermitCheckCache(relied), made.epochs, Edition.SECOND)
     assert isinstance(found, Finding)
     assert (found.mode, found.cause.code) == (OutcomeKind.DEFER, "lineage_missing")
     assert [need.parameters for need in found.needs] == [{"id": record.id.hex()[:16]}]
@@ -132,7 +132,7 @@ def test_only_what_was_promoted_is_an_input(made: Made) -> None:
         headed(made.actuation, governance=None),
     ):
         relied = PermitCheckCache({**made.records, made.actuation.id: wrong})
-        found = read_input(made.actuation.id, relied, made.epochs, Edition.SECOND)
+        found = verify_input(made.actuation.id, relied, made.epochs, Edition.SECOND)
         assert isinstance(found, Finding)
         assert found.cause.code == "input_not_promoted"
 
@@ -263,7 +263,7 @@ def test_obligations_become_restrictions_of_what_is_made(made: Made) -> None:
     bound = msgspec.structs.replace(
         claim, obligations=(rows,), state=msgspec.structs.replace(claim.state, restrictions=(older,))
     )
-    assert {o.code for o in state_after(bound).restrictions} == {"min_group_rows", "delete_after"}
+    assert {o.code for o in compute_output_state(bound).restrictions} == {"min_group_rows", "delete_after"}
 
 
 # The claim of a slot
@@ -288,7 +288,7 @@ def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim
     actuation: MaterializationRecord = msgspec.structs.replace(
         made.actuation.body, asset=asset, partition=partition
     )
-    permitted = item_filled(actuation, intent, permit)
+    permitted = match_permitted_partition(actuation, intent, permit)
     return permitted.claim if permitted is not None else None
 
 
@@ -320,12 +320,12 @@ def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made)
         made.actuation.body, asset=ASSET, partition="09999"
     )
     before = time.process_time()
-    assert all(item_filled(actuation, intent, permit).claim is whole for _ in range(500))
+    assert all(match_permitted_partition(actuation, intent, permit).claim is whole for _ in range(500))
     assert time.process_time() - before < 1.0
     # Whoever wrote them in another order is judged alike.
     mixed: Intent = msgspec.structs.replace(intent, classes=(PartitionGroup(ASSET, items[::-1]),))
-    assert item_filled(actuation, mixed, permit).claim is whole
-    assert item_filled(msgspec.structs.replace(actuation, generation=2), mixed, permit) is None
+    assert match_permitted_partition(actuation, mixed, permit).claim is whole
+    assert match_permitted_partition(msgspec.structs.replace(actuation, generation=2), mixed, permit) is None
 
 
 # What flows on
@@ -338,10 +338,10 @@ def flowing(made: Made, **changes: Any) -> VerifiedInput:
 
 def test_a_preview_stays_in_its_preview(made: Made) -> None:
     production, preview = flowing(made), flowing(made, realm="preview/x")
-    assert realm_problem("production", [production]) is None
-    assert realm_problem("preview/x", [production, preview]) is None
+    assert find_environment_problem("production", [production]) is None
+    assert find_environment_problem("preview/x", [production, preview]) is None
     for realm in ("production", "preview/y"):
-        found = realm_problem(realm, [production, preview])
+        found = find_environment_problem(realm, [production, preview])
         assert found is not None
         assert found.cause.parameters["realm"] == "preview/x"
 
@@ -351,7 +351,7 @@ def transitions(
 ) -> tuple[VerifiedRecord[Any], ...]:
     assert not made.north.holdings.admit(records).rejected
     relied = {record.id: made.held(record.id) for record in records}
-    return transitions_for(asset, purpose, relied, made.north.holdings.epoch, t)
+    return find_applicable_transitions(asset, purpose, relied, made.north.holdings.epoch, t)
 
 
 @pytest.mark.mostly_slow(6)
@@ -371,7 +371,7 @@ def test_trust_steps_down_where_every_owner_says_so(
 ) -> None:
     changes: dict[str, Any] = {"tier_to": tier_to} if kind == "trust" else {}
     records = [made.world[name].transition(OUTPUT, kind, **changes) for name in by]
-    found = slope_findings(1, OUTPUT, [flowing(made)], transitions(made, *records))
+    found = find_trust_downgrades(1, OUTPUT, [flowing(made)], transitions(made, *records))
     assert {str(need.parameters["member"]) for finding in found for need in finding.needs} == lacking
     assert all(finding.mode is OutcomeKind.DEFER for finding in found)
 
@@ -379,8 +379,8 @@ def test_trust_steps_down_where_every_owner_says_so(
 @pytest.mark.slow
 @pytest.mark.parametrize(("tier", "steps"), [(1, True), (2, False), (3, False)])
 def test_trust_that_stays_or_rises_needs_no_word(made: Made, tier: int, *, steps: bool) -> None:
-    assert bool(slope_findings(tier, OUTPUT, [flowing(made)], ())) == steps
-    both = slope_findings(tier, OUTPUT, [flowing(made, tier=0), flowing(made)], ())
+    assert bool(find_trust_downgrades(tier, OUTPUT, [flowing(made)], ())) == steps
+    both = find_trust_downgrades(tier, OUTPUT, [flowing(made, tier=0), flowing(made)], ())
     assert bool(both) == steps
 
 
@@ -417,19 +417,19 @@ def test_a_transition_is_the_organizations_own_word(made: Made) -> None:
     made.north.holdings.admit([record])
     relied = {record.id: made.held(record.id)}
     others = World((BOARD, NORTH, INSTITUTE))[NORTH].holdings.epoch
-    assert transitions_for(OUTPUT, "care", relied, others, START) == ()
-    assert transitions_for(OUTPUT, "care", {made.intent.id: made.intent}, others, START) == ()
+    assert find_applicable_transitions(OUTPUT, "care", relied, others, START) == ()
+    assert find_applicable_transitions(OUTPUT, "care", {made.intent.id: made.intent}, others, START) == ()
 
 
 def test_owners_are_inherited_until_they_release(made: Made) -> None:
     inputs = [flowing(made), flowing(made, owners=(BOARD,))]
     release = made.world[SOUTH].transition(OUTPUT)
     step = made.world[BOARD].transition(OUTPUT, "trust", tier_to=0)
-    assert owners_after(INSTITUTE, inputs, ()) == tuple(sorted(FOUR))
+    assert compute_output_owners(INSTITUTE, inputs, ()) == tuple(sorted(FOUR))
     held = transitions(made, release, step)
-    assert owners_after(INSTITUTE, inputs, held) == tuple(sorted((BOARD, INSTITUTE, NORTH)))
+    assert compute_output_owners(INSTITUTE, inputs, held) == tuple(sorted((BOARD, INSTITUTE, NORTH)))
     own = transitions(made, made.world[INSTITUTE].transition(OUTPUT))
-    assert INSTITUTE in owners_after(INSTITUTE, inputs, own), "a writer releases itself from nothing"
+    assert INSTITUTE in compute_output_owners(INSTITUTE, inputs, own), "a writer releases itself from nothing"
 
 
 # Consent
@@ -441,10 +441,10 @@ def test_the_newest_policy_of_each_owner_speaks() -> None:
     records += [made.world[NORTH].owner_policy(5)]
     made.north.holdings.admit(records)
     relied = {record.id: made.held(record.id) for record in records}
-    found = owner_policies({**relied, made.intent.id: made.intent}, made.north.holdings.epoch)
+    found = find_latest_owner_policies({**relied, made.intent.id: made.intent}, made.north.holdings.epoch)
     assert {member: policy.header.number for member, policy in found.items()} == {SOUTH: 12, NORTH: 5}
     left = World((BOARD, NORTH, INSTITUTE))[NORTH].holdings.epoch
-    assert set(owner_policies(relied, left)) == {NORTH}
+    assert set(find_latest_owner_policies(relied, left)) == {NORTH}
 
 
 def test_of_two_policies_with_one_number_the_one_with_the_smaller_id_is_read() -> None:
@@ -453,7 +453,7 @@ def test_of_two_policies_with_one_number_the_one_with_the_smaller_id_is_read() -
     records = [made.world[SOUTH].owner_policy(1, released=("standing", START + n)) for n in range(8)]
     made.north.holdings.admit(records)
     relied = {record.id: made.held(record.id) for record in records}
-    found = owner_policies(relied, made.north.holdings.epoch)
+    found = find_latest_owner_policies(relied, made.north.holdings.epoch)
     assert found[SOUTH].id == min(relied)
 
 
@@ -482,7 +482,7 @@ def policy(*consents: tuple[str, str, int]) -> OwnerPolicy:
 def test_an_owner_is_live_unless_it_stands_for_every_class(
     consents: tuple[tuple[str, str, int], ...], classes: tuple[str, ...], *, live: bool
 ) -> None:
-    assert is_live(policy(*consents), classes, START) == live
+    assert is_owner_vote_required(policy(*consents), classes, START) == live
 
 
 def test_every_owner_of_an_input_that_has_no_standing_consent_is_live() -> None:
@@ -491,5 +491,5 @@ def test_every_owner_of_an_input_that_has_no_standing_consent_is_live() -> None:
     made.north.holdings.admit([record])
     policies = {SOUTH: made.held(record.id)}
     inputs = [flowing(made), flowing(made, owners=(BOARD,))]
-    assert live_owners(inputs, {}, START) == tuple(sorted((BOARD, NORTH, SOUTH)))
-    assert live_owners(inputs, policies, START) == tuple(sorted((BOARD, NORTH)))
+    assert list_required_owners(inputs, {}, START) == tuple(sorted((BOARD, NORTH, SOUTH)))
+    assert list_required_owners(inputs, policies, START) == tuple(sorted((BOARD, NORTH)))

@@ -15,11 +15,11 @@ from comity.attestation.evaluation.tally import (
     PermitTally,
     RefusalTally,
     UndecidedTally,
-    countable,
-    permit_problem,
-    refusal_problem,
-    tally,
-    vote_problem,
+    find_permit_problem,
+    find_refusal_problem,
+    find_vote_problem,
+    select_countable_votes,
+    tally_votes,
 )
 from comity.protocol.bodies.execution import (
     Claim,
@@ -86,7 +86,7 @@ class Count:
             relied=(),
         )
         self.t = t
-        self.ask = self.verified(self.north.node.write("ask", body, START, subject=(self.intent.id,)))
+        self.ask = self.verified(self.north.node.create_record("ask", body, START, subject=(self.intent.id,)))
         scope = {"scope": self.epoch.coalition, "epoch": self.epoch.id}
         self.round = {"salt": NO_SALT, "intent": self.intent.id, "ask": self.ask.id, "t": t, **scope}
 
@@ -105,10 +105,10 @@ class Count:
             working=sha256(b"working"),
         )
         author = author or self.world[member].node
-        return self.verified(author.write("vote", msgspec.structs.replace(body, **changes), START))
+        return self.verified(author.create_record("vote", msgspec.structs.replace(body, **changes), START))
 
     def tally(self, *votes: Any) -> Any:
-        return tally(votes, self.ask, self.intent, self.epoch)
+        return tally_votes(votes, self.ask, self.intent, self.epoch)
 
     def permitted(self, *votes: Any) -> PermitTally:
         result = self.tally(*votes)
@@ -116,7 +116,7 @@ class Count:
         return result
 
     def problem(self, vote: Any, **changes: Any) -> str | None:
-        found = vote_problem(vote, self.ask.id, self.intent, self.t, changes.get("epoch", self.epoch))
+        found = find_vote_problem(vote, self.ask.id, self.intent, self.t, changes.get("epoch", self.epoch))
         return found.cause.code if found is not None else None
 
     def permit(self, *votes: Any, coalition: bytes | None = None, **changes: Any) -> str | None:
@@ -130,18 +130,20 @@ class Count:
         )
         author = changes.pop("author", self.north.node)
         held = changes.pop("held", {vote.id: vote for vote in votes})
-        record = self.verified(author.write("permit", msgspec.structs.replace(body, **changes), START))
+        record = self.verified(
+            author.create_record("permit", msgspec.structs.replace(body, **changes), START)
+        )
         record = headed(record, coalition=coalition) if coalition else record
-        found = permit_problem(record, self.intent, held, self.epoch)
+        found = find_permit_problem(record, self.intent, held, self.epoch)
         return found.cause.code if found is not None else None
 
     def refusal(self, *votes: Any, **changes: Any) -> str | None:
         body = Refusal(**self.round, votes=tuple(sorted(vote.id for vote in votes)))
         held = changes.pop("held", {vote.id: vote for vote in votes})
         record = self.verified(
-            self.north.node.write("refusal", msgspec.structs.replace(body, **changes), START)
+            self.north.node.create_record("refusal", msgspec.structs.replace(body, **changes), START)
         )
-        found = refusal_problem(record, self.intent, held, self.epoch)
+        found = find_refusal_problem(record, self.intent, held, self.epoch)
         return found.cause.code if found is not None else None
 
 
@@ -210,7 +212,7 @@ def test_a_vote_counts_under_the_keys_that_the_epoch_lists(count: Count) -> None
     members = dict(count.epoch.members)
     left = replace(count.epoch, members=MappingProxyType({m: b for m, b in members.items() if m != SOUTH}))
     assert count.problem(vote, epoch=left) == "vote_by_stranger"
-    members[SOUTH] = Member(SOUTH, (key("another key of South").public,), (SOUTH,))
+    members[SOUTH] = Member(SOUTH, (key("another key of South").public_key,), (SOUTH,))
     rekeyed = replace(count.epoch, members=MappingProxyType(members))
     assert count.problem(vote, epoch=rekeyed) == "vote_key_not_in_force"
 
@@ -240,19 +242,19 @@ def test_of_one_members_votes_the_one_with_the_smallest_id_counts(count: Count) 
     votes = [count.vote(SOUTH, expires=START + 100 + n) for n in range(5)]
     first = min(votes, key=lambda v: v.id)
     for order in (votes, votes[::-1]):
-        assert countable(order, count.ask, count.intent, count.epoch) == (first,)
+        assert select_countable_votes(order, count.ask, count.intent, count.epoch) == (first,)
 
 
 def test_a_vote_that_does_not_count_hides_none_that_does(count: Count) -> None:
     wrong = [count.vote(SOUTH, ask=sha256(b"%d" % n)) for n in range(5)]
     right = count.vote(SOUTH)
-    assert countable([*wrong, right], count.ask, count.intent, count.epoch) == (right,)
+    assert select_countable_votes([*wrong, right], count.ask, count.intent, count.epoch) == (right,)
     assert count.tally(*wrong).votes == ()
 
 
 def test_votes_that_count_are_in_the_order_of_their_members(count: Count) -> None:
     votes = [count.vote(name) for name in FOUR]
-    found = countable(votes, count.ask, count.intent, count.epoch)
+    found = select_countable_votes(votes, count.ask, count.intent, count.epoch)
     assert [vote.member for vote in found] == sorted(FOUR)
 
 
@@ -276,7 +278,7 @@ def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     shared = headed(votes[2], key=votes[1].header.key)
     given = [*votes[:2], shared]
-    assert len(countable(given, count.ask, count.intent, count.epoch)) == 2
+    assert len(select_countable_votes(given, count.ask, count.intent, count.epoch)) == 2
     assert isinstance(count.tally(*given), UndecidedTally)
     assert count.permit(*given) == "vote_twice"
     refusing = [count.vote(name, REFUSES) for name in (NORTH, SOUTH)]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.protocol.bodies.execution import Crossing, OutputPartition, PartitionGroup
-from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation
 from stories import crossing
 from world import NORTH, SOUTH, World
 
@@ -51,4 +51,7 @@ def test_the_stated_realm_and_tier_bind(world: World, state: dict[str, Any], cau
 
 def test_earlier_editions_have_no_crossings(world: World) -> None:
     body = decided(world, crossing(NORTH)).intent.body
-    assert [edition for edition in Edition if excess(body, edition)] == [Edition.FIRST, Edition.SECOND]
+    assert [edition for edition in Edition if find_limit_violation(body, edition)] == [
+        Edition.FIRST,
+        Edition.SECOND,
+    ]

@@ -16,9 +16,9 @@ from asked import Asked
 from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, signed
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds
-from comity.attestation.evaluation.evidence import EvidenceResult, appraise
-from comity.attestation.evaluation.unblocking_needs import explain
-from comity.attestation.policy.lint import lint
+from comity.attestation.evaluation.evidence import EvidenceResult, appraise_evidence
+from comity.attestation.evaluation.unblocking_needs import explain_deferral
+from comity.attestation.policy.lint import lint_rules
 from comity.attestation.state_machines.requester import (
     EVIDENCE_WAIT_S,
     EvidenceArrived,
@@ -119,7 +119,7 @@ def test_an_ask_has_the_oldest_endorsements_if_its_evidence_needs_them() -> None
         made_evidence.snp(b"", START, machine=str(number)).quoted.certificates[0] for number in range(16)
     )
     later = [
-        world[BOARD].owner.write(
+        world[BOARD].owner.create_record(
             "endorsement", Endorsement(NO_SALT, "snp", "", each, 0, START + 60), START - 1
         )
         for each in fleet
@@ -141,9 +141,13 @@ def test_bytes_that_are_no_evidence_get_a_verdict() -> None:
     asked = Asked(world=world_of())
     body = asked.verified(attested(asked.institute, asked.intent.id, device("nitro")).attestation).body
     for blob in (b"", body.blob[:-1], body.blob + b"\0"):
-        record = asked.institute.node.write("attestation", msgspec.structs.replace(body, blob=blob), START)
+        record = asked.institute.node.create_record(
+            "attestation", msgspec.structs.replace(body, blob=blob), START
+        )
         epoch = asked.institute.holdings.epoch
-        found, _ = appraise(asked.intent, {record.id: asked.verified(record)}, epoch, START, Edition.THIRD)
+        found, _ = appraise_evidence(
+            asked.intent, {record.id: asked.verified(record)}, epoch, START, Edition.THIRD
+        )
         assert decided_by(found) == (0, "form")
 
 
@@ -193,7 +197,7 @@ def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bou
     assert appraised(None, twice, asked=asked).freshness == "stale"
     asked.relied += [asked.institute.evidence(asked.intent.record), *challenges(asked.world, TWO)]
     assert asked.codes() == {"evidence_old"}
-    assert [[need.code for need in lift] for lift in explain(asked.case()).lifts] == [["fresh"]]
+    assert [[need.code for need in lift] for lift in explain_deferral(asked.case()).lifts] == [["fresh"]]
     assert asked.codes(granted=AssumedNeeds(tier=3)) == {"evidence_old"}
 
 
@@ -253,7 +257,7 @@ def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input
     ):
         world = world_of()
         permit = permitted(world).permit
-        assert permit.body.claims[0].state.context_key == CONTEXT_KEY.public.value
+        assert permit.body.claims[0].state.context_key == CONTEXT_KEY.public_key.value
         made = world[INSTITUTE].actuate(permit.record, **fields)
         assert (made.header.governance.tier, made.header.governance.context_key) == (3, b"")
         causes = permitted(world, "plain/next", inputs=(made.id,)).causes
@@ -301,13 +305,15 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         event = EvidenceArrived(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
         now = START + (3 if comes else EVIDENCE_WAIT_S)
         world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())
-        assert institute.requester.tracked(intent.id).permit.body.claims[0].state.tier == (3 if comes else 1)
+        assert institute.requester.get_tracked_intent(intent.id).permit.body.claims[0].state.tier == (
+            3 if comes else 1
+        )
 
 
 def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
     page = (Path(__file__).parents[3] / "docs" / "attestation.md").read_text()
     rules = page.partition("```cedar\n")[2].partition("```")[0].replace('"health"', '"plain"')
-    assert lint(RULES + rules) == lint(RULES)
+    assert lint_rules(RULES + rules) == lint_rules(RULES)
     asked = Asked(world=World(policy=policy_body(RULES + rules), publishers=(BOARD,), edition=Edition.THIRD))
     assert asked.codes() == {"tier_low", "evidence_old"}
     evidence = attested(asked.institute, asked.intent.id, device("tdx"), challenges(asked.world, TWO))
@@ -330,7 +336,7 @@ def result_of(asked: Asked, *records: Any, edition: Edition = Edition.THIRD) -> 
     """The appraisal of signed or verified records."""
     held = [asked.verified(each) if isinstance(each, SignedRecord) else each for each in records]
     epoch = asked.institute.holdings.epoch
-    found, problem = appraise(asked.intent, {each.id: each for each in held}, epoch, START, edition)
+    found, problem = appraise_evidence(asked.intent, {each.id: each for each in held}, epoch, START, edition)
     assert problem is None
     return found
 
@@ -352,7 +358,10 @@ def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> Non
     others = (evidence.attestation, recognising(board), recognising(board, **evidence.machines))
     bodies = (msgspec.structs.replace(decode_body(each), **changes) for each in evidence.endorsements)
     assert result_of(asked, *others, *evidence.endorsements).tier == 3
-    assert result_of(asked, *others, *(board.owner.write("endorsement", b, START) for b in bodies)).tier == 0
+    assert (
+        result_of(asked, *others, *(board.owner.create_record("endorsement", b, START) for b in bodies)).tier
+        == 0
+    )
 
 
 @pytest.mark.slow
@@ -380,7 +389,7 @@ def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_re
     locked = msgspec.structs.replace(body, context=msgspec.structs.replace(CONTEXT, lock=sha256(b"lock")))
     assert (
         result_of(
-            asked, asked.institute.node.write("attestation", locked, START), edition=Edition.SECOND
+            asked, asked.institute.node.create_record("attestation", locked, START), edition=Edition.SECOND
         ).tier
         == 1
     )
@@ -390,5 +399,5 @@ def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_re
 def test_another_member_cannot_crowd_out_the_endorsements_of_the_requester() -> None:
     world = world_of()
     junk = (Endorsement(NO_SALT, "snp", "", b"%d" % n, START - 1, START + 600) for n in range(20))
-    world.tell(*(world[NORTH].owner.write("endorsement", each, START) for each in junk))
+    world.tell(*(world[NORTH].owner.create_record("endorsement", each, START) for each in junk))
     assert permitted(world).standing == "permitted"

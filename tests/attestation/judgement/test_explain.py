@@ -11,10 +11,15 @@ import pytest
 
 from comity.attestation.evaluation import unblocking_needs as explaining
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds, EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.evaluator import judge
-from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain, grant, supposing
-from comity.attestation.state_machines.evaluation_context import build_case
-from comity.attestation.state_machines.vote_request_records import gather
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.unblocking_needs import (
+    DeferralExplanation,
+    assume_need_met,
+    assume_needs_met,
+    explain_deferral,
+)
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
+from comity.attestation.state_machines.vote_request_records import gather_supporting_records
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.outcome import Need, OutcomeKind
 from comity.protocol.limits import LIFT_SEARCH_MAX
@@ -65,7 +70,9 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
     holdings.admit((*offered, intent))
     filed = holdings.get(intent.id)
     assert filed is not None
-    relied = gather(filed, holdings, START, [r for o in offered if (r := holdings.get(o.id)) is not None])
+    relied = gather_supporting_records(
+        filed, holdings, START, [r for o in offered if (r := holdings.get(o.id)) is not None]
+    )
     epoch = holdings.epoch
     body = VoteRequest(
         salt=bytes(32),
@@ -75,15 +82,15 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
         relied=tuple(sorted(relied.named)),
         lineage=bool(relied.lineage),
     )
-    ask = organization.node.write_verified(holdings.directory, body, at=START, subject=(intent.id,))
-    governance = holdings.governance()
+    ask = organization.node.create_verified_record(holdings.directory, body, at=START, subject=(intent.id,))
+    governance = holdings.get_governance()
     assert governance is not None
-    return build_case(governance, holdings, filed, ask, relied.all())
+    return build_evaluation_context(governance, holdings, filed, ask, relied.to_dict())
 
 
 def explained(rules: str, *assets: str) -> DeferralExplanation:
     world = World(policy=policy_body(rules))
-    return explain(case_of(world, world[INSTITUTE].intent(*assets)))
+    return explain_deferral(case_of(world, world[INSTITUTE].intent(*assets)))
 
 
 def codes(explanation: DeferralExplanation) -> list[set[str]]:
@@ -106,7 +113,7 @@ def test_what_executes_needs_no_lift() -> None:
 
 def test_what_is_refused_has_no_lift() -> None:
     world = World()
-    explanation = explain(case_of(world, world[NORTH].intent("forbidden/x")))
+    explanation = explain_deferral(case_of(world, world[NORTH].intent("forbidden/x")))
     assert modes(explanation) == [OutcomeKind.REFUSE]
     assert explanation.lifts == ()
 
@@ -131,7 +138,7 @@ def test_weight_and_ticket_are_supposed() -> None:
     world = World(policy=policy_body(BASE, weight_min=900_000))
     world.tell(world[INSTITUTE].credential("operator/7f3a"))
     intent = world[INSTITUTE].intent("plain/a", who="operator/7f3a")
-    lifts = codes(explain(case_of(world, intent)))
+    lifts = codes(explain_deferral(case_of(world, intent)))
     assert lifts == [{"corroboration:900000", "launch_ticket:spiffe://institute.example/operator/7f3a"}]
 
 
@@ -150,10 +157,10 @@ def test_a_refused_class_does_not_hinder_the_lift_of_another() -> None:
 def test_every_lift_is_confirmed_and_minimal() -> None:
     world = World()
     case = case_of(world, world[INSTITUTE].intent("pooled", "guarded"))
-    (lift,) = explain(case).lifts
+    (lift,) = explain_deferral(case).lifts
 
     def lifted(needs: Sequence[Need]) -> bool:
-        judgement = judge(replace(case, granted=supposing(needs)))
+        judgement = evaluate_vote_request(replace(case, granted=assume_needs_met(needs)))
         assert not isinstance(judgement, EvaluationFault)
         return all(each.outcome.mode is not OutcomeKind.DEFER for each in judgement.classes)
 
@@ -191,9 +198,9 @@ unless {{ context.approvals.contains("{name}") }};
 
     def counted(case: EvaluationContext) -> Any:
         judged.append(case.granted)
-        return judge(case)
+        return evaluate_vote_request(case)
 
-    monkeypatch.setattr(explaining, "judge", counted)
+    monkeypatch.setattr(explaining, "evaluate_vote_request", counted)
     explanation = explained(rules, "plain/a")
     assert not explanation.complete
     assert len(judged) == LIFT_SEARCH_MAX
@@ -213,15 +220,17 @@ unless {{ context.approvals.contains("{name}") }};
     ],
 )
 def test_what_nobody_can_suppose_is_not_granted(need: Need) -> None:
-    assert grant(need) is None
+    assert assume_need_met(need) is None
 
 
 def test_the_highest_tier_is_supposed() -> None:
-    assert supposing([Need("tier", {"at_least": 2}), Need("tier", {"at_least": 1})]).tier == 2
+    assert assume_needs_met([Need("tier", {"at_least": 2}), Need("tier", {"at_least": 1})]).tier == 2
 
 
 def test_a_supposition_never_reaches_a_vote() -> None:
     world = World()
     case = case_of(world, world[INSTITUTE].intent("pooled"))
     assert case.granted == AssumedNeeds()
-    assert msgspec.json.encode(judge(case).working) == msgspec.json.encode(explain(case).judgement.working)
+    assert msgspec.json.encode(evaluate_vote_request(case).working) == msgspec.json.encode(
+        explain_deferral(case).judgement.working
+    )

@@ -8,7 +8,7 @@ from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import build_extract_id
 from stories import permit_of
 from world import INSTITUTE, NORTH, World, policy_body
 
@@ -25,7 +25,7 @@ ENTRIES = (
     AssetRule("*/**", "internal"),
 )
 EXTRACT = PartitionGroup(
-    extract_of(NORTH, f"{INSTITUTE}/patients"), (OutputPartition(generation=1),), ("name", "days")
+    build_extract_id(NORTH, f"{INSTITUTE}/patients"), (OutputPartition(generation=1),), ("name", "days")
 )
 
 

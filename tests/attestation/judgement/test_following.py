@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
-from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.policy.rules import compile_rules
-from comity.attestation.state_machines.evaluation_context import build_case
-from comity.attestation.state_machines.stricter_policies import columns_withheld
-from comity.attestation.state_machines.vote_request_records import gather
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
+from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
+from comity.attestation.state_machines.vote_request_records import gather_supporting_records
 from comity.protocol.bodies.execution import (
     ColumnAnnotation,
     Content,
@@ -23,9 +23,9 @@ from comity.protocol.bodies.execution import (
     PartitionGroup,
 )
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.bodies.outcome import Obligation, OutcomeKind, indices_of
-from comity.protocol.decision_inputs.column_classes import column_key, names_without
-from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.bodies.outcome import Obligation, OutcomeKind, convert_ranges_to_indices
+from comity.protocol.decision_inputs.column_classes import compute_column_key, drop_withheld_columns
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation
 from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, share
 from world import INSTITUTE, NORTH, START, World, policy_body
@@ -86,8 +86,10 @@ class Clinic:
     def case(self, group: PartitionGroup) -> Any:
         tracked = self.world.decide(self.intent(group))
         holdings = self.world[tracked.intent.member].holdings
-        relied = gather(tracked.intent, holdings, START, ()).all()
-        return build_case(holdings.governance(), holdings, tracked.intent, tracked.ask, relied)
+        relied = gather_supporting_records(tracked.intent, holdings, START, ()).to_dict()
+        return build_evaluation_context(
+            holdings.get_governance(), holdings, tracked.intent, tracked.ask, relied
+        )
 
 
 def output(
@@ -99,13 +101,15 @@ def output(
 
 
 def kept(group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
-    return [group.columns[i] for i in sorted(indices_of(judged.outcome.extent.columns))]
+    return [group.columns[i] for i in sorted(convert_ranges_to_indices(judged.outcome.extent.columns))]
 
 
 def under(case: Any, *policies: Any) -> GroupEvaluation:
     edition = case.governance.edition
     bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
-    return judge(replace(case, governance=replace(case.governance, bundles=bundles))).classes[0]
+    return evaluate_vote_request(replace(case, governance=replace(case.governance, bundles=bundles))).classes[
+        0
+    ]
 
 
 @pytest.fixture
@@ -153,15 +157,17 @@ def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
     noted = msgspec.structs.replace(
         intent, classes=(output("a", column_notes=(ColumnAnnotation("x", ("y",)),)),)
     )
-    assert excess(noted, Edition.SECOND) is not None
-    assert excess(noted, Edition.THIRD) is None
+    assert find_limit_violation(noted, Edition.SECOND) is not None
+    assert find_limit_violation(noted, Edition.THIRD) is None
 
 
 def test_a_version_of_an_older_edition_has_the_classes_of_its_entry() -> None:
     old = Clinic(edition=Edition.SECOND)
     group = output("out/x", ("name", "time"), old.patients)
     case = old.case(group)
-    judged = judge(replace(case, governance=replace(case.governance, edition=Edition.THIRD))).classes[0]
+    judged = evaluate_vote_request(
+        replace(case, governance=replace(case.governance, edition=Edition.THIRD))
+    ).classes[0]
     assert kept(group, judged) == ["time"]
 
 
@@ -297,7 +303,7 @@ def test_origins_are_left_out_before_a_class_is_lost() -> None:
     clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
     tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
     (merged,) = clinic.judged(*tables, output("all", parents=tuple(range(40))))[-1].state.column_classes
-    assert (merged.origin, merged.key_set()) == (None, {column_key(f"c{n}") for n in range(40)})
+    assert (merged.origin, merged.to_key_set()) == (None, {compute_column_key(f"c{n}") for n in range(40)})
 
 
 def test_more_classes_than_a_state_holds_refuse(clinic: Clinic) -> None:
@@ -312,7 +318,9 @@ def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic:
     made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
     stricter = policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
     bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
-    assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == ("name",)
+    assert find_newly_withheld_columns(
+        holdings, replace(holdings.get_governance(), bundles=bundles), made
+    ) == ("name",)
 
 
 def naming(rule: AssetRule, *names: str) -> AssetRule:
@@ -332,9 +340,9 @@ def test_an_entry_classes_columns_by_their_last_words() -> None:
     (judged,) = clinic.judged(output("export", (), clinic.make("read", has=("contact_email", "days"))))
     assert judged.outcome.obligations == (WITHOUT,)
     (classed,) = judged.state.column_classes
-    assert names_without((*MAILS, *OTHERS), classed.keys) == list(OTHERS)
+    assert drop_withheld_columns((*MAILS, *OTHERS), classed.keys) == list(OTHERS)
     # Voters compare the columns of a version with exact keys.
-    assert column_key("contact_email") in classed.key_set()
+    assert compute_column_key("contact_email") in classed.to_key_set()
 
 
 @pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
@@ -363,4 +371,7 @@ def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None
     stricter = policy_body(RULES, assets=(naming(entry("a", "outgoing"), *NAMES),))
     for edition, columns in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
         bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
-        assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == columns
+        assert (
+            find_newly_withheld_columns(holdings, replace(holdings.get_governance(), bundles=bundles), made)
+            == columns
+        )

@@ -102,5 +102,5 @@ def test_a_bundle_has_the_parents() -> None:
     child = north.actuate(permit, 1, inputs=(parent.id,))
     story = Pooled(world, child, None)
     bundle = export_bundle((child.id,), north.holdings)
-    assert verify_bundle(bundle.encoded(), story.roots(), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.to_bytes(), story.roots(), ENGINES).level == "re-judged"
     assert parent in bundle.records

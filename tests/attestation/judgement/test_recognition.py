@@ -11,18 +11,18 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.recognition import accept_voucher
-from comity.attestation.state_machines.voucher_lookup import standing_vouchers
+from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.attestation.state_machines.voucher_planning import RENEW_S, SMALL_MAX
-from comity.node.messages.coded_reasons import cause_form
+from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.execution import Crossing, OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import Revocation
-from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.decision_inputs.editions import Edition, find_limit_violation
 from comity.protocol.decision_inputs.vouchers import (
     Destination,
     RecognizedEpoch,
     VoucherCandidate,
-    origin_of,
-    stand_in,
+    build_placeholder_owner,
+    compute_origin_digest,
 )
 from comity.protocol.exchange.frames import RecordsFrame
 from comity.protocol.limits import VOUCHER_S
@@ -92,7 +92,9 @@ MISSING = ("deferred", {"voucher_missing"})
 def rewritten(story, voucher, by=NORTH, **changes):
     """A voucher that a member has changed and signed anew. Every member above gets it."""
     body = replace(decode_body(voucher), salt=NO_SALT, **changes)
-    said = story.border.upper[by].node.write("voucher", body, START + 1, subject=voucher.header.subject)
+    said = story.border.upper[by].node.create_record(
+        "voucher", body, START + 1, subject=voucher.header.subject
+    )
     story.border.upper.tell(said)
     return said
 
@@ -100,11 +102,11 @@ def rewritten(story, voucher, by=NORTH, **changes):
 def collected(story, **changes):
     """A voucher that nobody above holds, after they got its epochs."""
     carrier = story.border.carrier
-    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     collection.request = replace(
         collection.request, statement=replace(collection.request.statement, **changes)
     )
-    *epochs, voucher = carrier.voucher(story.border.fill(collection), START)
+    *epochs, voucher = carrier.assemble_voucher(story.border.fill(collection), START)
     story.border.upper.tell(*epochs)
     return voucher
 
@@ -113,7 +115,7 @@ def test_data_count_as_the_quorum_states_them(story):
     assert codes(story.decided(run="before")) == MISSING
     story.border.carry(story.wanted)
     (claim,) = story.decided().permit.body.claims
-    assert claim.state.owners == (NORTH, stand_in(story.border.lower.genesis.id, "region"))
+    assert claim.state.owners == (NORTH, build_placeholder_owner(story.border.lower.genesis.id, "region"))
     assert claim.state.vouched
     assert [each.code for each in claim.state.restrictions] == ["min_group_rows"]
 
@@ -187,7 +189,7 @@ def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story
     lied = replace(crossed, state=state, vouched=replace(crossed.vouched, state=false))
     assert "voucher_missing" in codes(story.decided(lied))[1]
     carrier, asked = story.border.carrier, replace(wanted, state=false)
-    (honest,) = carrier.plan(carrier.look([story.wanted], START), START)
+    (honest,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     statement = replace(honest.request.statement, entries=(asked.entry(story.border.upper.genesis.id),))
     answer = answer_of(
         story.border.lower[SOUTH], replace(honest.request, statement=statement, crossings=(asked,)), START
@@ -197,7 +199,7 @@ def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story
 
 def test_a_voucher_is_for_one_version_output_and_purpose(story):
     story.border.carry(story.wanted)
-    other = replace(story.crossing, origin=origin_of(story.border.upper.genesis.id, [bytes(32)]))
+    other = replace(story.crossing, origin=compute_origin_digest(story.border.upper.genesis.id, [bytes(32)]))
     assert codes(story.decided(other)) == MISSING
     assert codes(story.decided(asset="shared/other")) == MISSING
     assert codes(story.decided(purpose="survival_study")) == MISSING
@@ -218,7 +220,7 @@ def test_a_voucher_is_for_one_coalition_and_one_carrier():
     second = Border(story.border.lower, above((NORTH, BOARD), recognition_of(story.border.lower)), NORTH)
     body = decode_body(voucher)
     brought = story.border.upper[NORTH].holdings.get(body.epochs[0]).body
-    second.upper.tell(epoch := second.upper[NORTH].node.write("recognised_epoch", brought, START))
+    second.upper.tell(epoch := second.upper[NORTH].node.create_record("recognised_epoch", brought, START))
     elsewhere = Story(second, story.version, story.crossing, story.wanted)
     rewritten(elsewhere, voucher, epochs=(epoch.id,))
     rewritten(
@@ -244,7 +246,9 @@ def test_only_the_carrier_revokes_its_voucher(story):
     (voucher,), upper = story.border.carry(story.wanted), story.border.upper
     for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
         upper.tell(
-            upper[member].node.write("revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,))
+            upper[member].node.create_record(
+                "revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,)
+            )
         )
         assert story.decided(run=member).standing == standing
 
@@ -282,7 +286,7 @@ def test_a_carrier_cannot_found_a_region_of_its_own(story):
     )
     (voucher,) = false.carry(wanted)
     statement = decode_body(voucher).statement
-    region, entries = story.border.lower.genesis.id, (story.wanted.entry(statement.to),)
+    region, entries = story.border.lower.genesis.id, (story.wanted.compute_entry_digest(statement.to),)
     rewritten(story, voucher, statement=replace(statement, coalition=region, entries=entries))
     assert codes(story.decided()) == MISSING
 
@@ -290,7 +294,7 @@ def test_a_carrier_cannot_found_a_region_of_its_own(story):
 @pytest.mark.quick
 def test_members_sign_for_a_day_at_most(story):
     carrier = story.border.carrier
-    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     longer = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
     assert (
         answer_of(story.border.lower[SOUTH], replace(collection.request, statement=longer), START).code
@@ -301,13 +305,16 @@ def test_members_sign_for_a_day_at_most(story):
 @pytest.mark.quick
 def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     carrier = story.border.carrier
-    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     honest = answer_of(story.border.lower[SOUTH], collection.request, START)
     for answer in (honest, RecordsFrame((b"a", b"b")), RecordsFrame((bytes(40_000),) * 2), RecordsFrame()):
-        collection.take(EAST, answer)
+        collection.handle_response(EAST, answer)
     assert collection.words == {}
     story.border.fill(collection, down=(EAST, WEST))
-    assert collection.lack().parameters["members"] == f"{EAST} (answer_unreadable), {WEST} (silent)"
+    assert (
+        collection.describe_missing_signatures().parameters["members"]
+        == f"{EAST} (answer_unreadable), {WEST} (silent)"
+    )
 
 
 def test_all_absent_members_of_a_large_region_are_named():
@@ -315,8 +322,10 @@ def test_all_absent_members_of_a_large_region_are_named():
     region = World((NORTH, *absent), edition=Edition.FOURTH)
     border = Border(region, above((NORTH, INSTITUTE), recognition_of(region)), NORTH)
     _, wanted = border.crossing(region[NORTH].actuate(permit_of(region, region[NORTH].intent("plain/x"))))
-    (collection,) = border.carrier.plan(border.carrier.look([wanted], START), START)
-    said = cause_form(border.fill(collection, down=absent).lack()).in_words()
+    (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([wanted], START), START)
+    said = convert_cause_to_reason(
+        border.fill(collection, down=absent).describe_missing_signatures()
+    ).describe()
     assert said.endswith(", ".join(f"{name} (silent)" for name in absent))
 
 
@@ -329,15 +338,15 @@ def test_any_member_can_bring_the_epoch_that_a_carrier_hides(ballots):
     chosen = commits(region, later, REGION[:3] * ballots)
 
     def brought(epoch, *chosen):
-        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(each.encoded() for each in chosen))
-        return upper[BOARD].node.write("recognised_epoch", body, START, subject=(region.genesis.id,))
+        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(each.to_bytes() for each in chosen))
+        return upper[BOARD].node.create_record("recognised_epoch", body, START, subject=(region.genesis.id,))
 
     upper.tell(brought(region.genesis), brought(later, *chosen[:2]) if ballots else brought(upper.genesis))
     assert story.decided(run="not chosen").standing == "permitted"
     upper.tell(brought(later, *chosen), only=[BOARD, INSTITUTE])
     assert codes(story.decided(run="hidden")) == ("deferred", {"voucher_missing", "voucher_struck"})
     for member in region.members.values():
-        member.holdings.adopt(later, commits=chosen)
+        member.holdings.adopt_epoch(later, commits=chosen)
     (renewed,) = story.border.carry(story.wanted)
     assert len(decode_body(renewed).epochs) == 2
     assert story.decided().standing == "permitted"
@@ -389,7 +398,7 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
     # What was made stays verifiable.
     pooled = upper[INSTITUTE].actuate(late.permit.record)
     report = verify_bundle(
-        export_bundle([pooled.id], upper[INSTITUTE].holdings).encoded(),
+        export_bundle([pooled.id], upper[INSTITUTE].holdings).to_bytes(),
         roots_of(upper),
         {ENGINE: Edition.FOURTH},
     )
@@ -405,13 +414,13 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
 def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why):
     story = told()
     region = story.border.lower
-    (agreed,) = region[SOUTH].holdings.state.of_kind("transition")
+    (agreed,) = region[SOUTH].holdings.state.list_by_kind("transition")
     regional = story.regional()
-    wrong = story.version.id if why == "wrong" else decode_body(story.version).inputs[0]
+    wrong = story.version.id if why == "wrong" else decode_body(story.version).collect_input_ids[0]
     share(region, SOUTH, EAST)
     share(region, SOUTH, NORTH)
-    request = story.border.carrier.plan(
-        story.border.carrier.look([story.wanted], START + RENEW_S), START + RENEW_S
+    request = story.border.carrier.plan_vouchers(
+        story.border.carrier.check_crossings([story.wanted], START + RENEW_S), START + RENEW_S
     )[0].request
     region.tell(
         region[SOUTH].revoke(agreed.id)
@@ -433,21 +442,23 @@ def test_owners_agree_at_every_level(story):
     crossed, wanted = second.crossing(pooled)
 
     def objection(now=START):
-        found = second.carrier.look([wanted], now)[wanted.entry(second.upper.genesis.id)].objection
+        found = second.carrier.check_crossings([wanted], now)[
+            wanted.compute_entry_digest(second.upper.genesis.id)
+        ].objection
         return found and found.parameters["member"]
 
     assert objection() == NORTH
     second.agree(NORTH)
     story.border.carry(story.wanted)
-    assert objection() == stand_in(region.genesis.id, "region")
+    assert objection() == build_placeholder_owner(region.genesis.id, "region")
     story.border.agree(SOUTH, to=second.upper, asset="*/shared/other")
     assert story.border.carry(story.wanted) == []
     (agreed,) = story.border.agree(SOUTH, to=second.upper)
     story.border.carry(story.wanted)
     assert len(second.carry(wanted)) == 1
     state = second.upper.decide(second.intent(crossed)).permit.body.claims[0].state
-    assert state.owners == (stand_in(alliance.genesis.id, "alliance"), INSTITUTE)
-    (ended,) = second.carrier.look([wanted], START + VOUCHER_S).values()
+    assert state.owners == (build_placeholder_owner(alliance.genesis.id, "alliance"), INSTITUTE)
+    (ended,) = second.carrier.check_crossings([wanted], START + VOUCHER_S).values()
     assert (ended.objection.code, ended.objection.parameters["member"]) == ("voucher_missing", NORTH)
     region.tell(region[SOUTH].revoke(agreed.id))
     story.border.carry(story.wanted)
@@ -469,12 +480,14 @@ def test_many_small_vouchers_become_one(story):
     (joined,) = story.border.carry(*wanted, now=START + 1)
     assert len(decode_body(joined).statement.entries) == len(wanted)
     assert story.border.carry(*wanted, now=START + 2) == []
-    assert next(standing_vouchers(story.border.upper[BOARD].holdings, NORTH, START)).record.id == joined.id
+    assert next(iter_valid_vouchers(story.border.upper[BOARD].holdings, NORTH, START)).record.id == joined.id
 
 
 def test_earlier_editions_know_no_recognition(story):
     for body in (story.border.upper.policy, decode_body(collected(story))):
-        assert all(bool(excess(body, edition)) == (edition < Edition.FOURTH) for edition in Edition)
+        assert all(
+            bool(find_limit_violation(body, edition)) == (edition < Edition.FOURTH) for edition in Edition
+        )
 
 
 def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story):
@@ -488,6 +501,6 @@ def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story)
         for name, each in (("mon", story.crossing), ("tue", other))
     )
     made = upper[NORTH].actuate(upper.decide(upper[NORTH].intent(groups=groups)).permit.record, 1)
-    bundle = export_bundle([made.id], upper[NORTH].holdings).encoded()
+    bundle = export_bundle([made.id], upper[NORTH].holdings).to_bytes()
     (said,) = verify_bundle(bundle, roots_of(upper), {ENGINE: Edition.FOURTH}).vouched
     assert said.origins == (other.origin,)

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from comity.attestation.policy.lint import lint
-from comity.node.coalition.policy_editions import require_known_rules
+from comity.attestation.policy.lint import lint_rules
+from comity.node.coalition.policy_editions import require_supported_rules
 from comity.protocol.bodies.execution import CodeReference, OutputPartition, PartitionGroup
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
 from comity.protocol.decision_inputs.editions import Edition
@@ -175,9 +175,9 @@ def test_from_tier_one_on_the_evidence_has_the_reviewed_code(story, measured, mo
 
 
 def test_a_coalition_of_an_earlier_edition_is_told_which_rule_needs_the_upgrade():
-    require_known_rules(RULES + OF_CODE, Edition.FOURTH, "policy")
+    require_supported_rules(RULES + OF_CODE, Edition.FOURTH, "policy")
     with pytest.raises(ConfigError, match=r"agents-code reads context.code_by_agent.*coalition upgrade"):
-        require_known_rules(RULES + OF_CODE, Edition.THIRD, "policy")
+        require_supported_rules(RULES + OF_CODE, Edition.THIRD, "policy")
 
 
 @pytest.mark.parametrize("edition", [Edition.THIRD, Edition.FOURTH])
@@ -201,4 +201,4 @@ def test_lint_warns_of_a_need_that_no_review_meets(need, condition, warned):
         f'@id("r") @mode("defer") @reason("r") @needs("{need}") forbid(principal, action, resource)'
         f" when {{ {condition} }};"
     )
-    assert [each.code for each in lint(rules)] == warned
+    assert [each.code for each in lint_rules(rules)] == warned

@@ -14,15 +14,15 @@ from comity.attestation.logs.notes import (
     SignatureLine,
     SignedNote,
     Verifier,
-    checkpoint_of,
     cosign,
+    parse_checkpoint,
     parse_note,
     parse_verifier,
     sign_note,
     to_base64,
 )
-from comity.attestation.logs.origins import is_in, origin_of, signed_checkpoint
-from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
+from comity.attestation.logs.origins import build_log_origin, is_origin_in_coalition, verify_checkpoint
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_add_checkpoint_request
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
@@ -30,10 +30,13 @@ from made_logs import COALITION, KEY, MEMBER, ORIGIN, OTHER_KEY, certificate, fl
 
 (ROOT,) = ids(1)
 SIGNED = signed(7, ROOT)
-LOG, WITNESS = Verifier(ORIGIN, SIGNS, KEY.public), Verifier("witness.example", COSIGNS, OTHER_KEY.public)
+LOG, WITNESS = (
+    Verifier(ORIGIN, SIGNS, KEY.public_key),
+    Verifier("witness.example", COSIGNS, OTHER_KEY.public_key),
+)
 AT = 1_800_000_000
 LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, AT)
-NOTE = SIGNED.note.with_lines(LINE)
+NOTE = SIGNED.note.with_signatures(LINE)
 PIECES = [each.encode() for each in ("", *"\n\r\t\0 +=/-0A—\x85\u2028٣", "\n\n", "9" * 20)] + [b"\xff"]
 
 
@@ -52,10 +55,10 @@ def mutations(data, count):
 @pytest.mark.parametrize(
     ("data", "again"),
     [
-        (NOTE.encoded(), lambda data: parse_note(data).encoded()),
+        (NOTE.to_bytes(), lambda data: parse_note(data).to_bytes()),
         (
-            AddCheckpointRequest(3, tuple(ids(3)), b"note").encoded(),
-            lambda data: parse_request(data).encoded(),
+            AddCheckpointRequest(3, tuple(ids(3)), b"note").to_bytes(),
+            lambda data: parse_add_checkpoint_request(data).to_bytes(),
         ),
         (str(WITNESS).encode(), lambda data: str(parse_verifier(as_text(data))).encode()),
     ],
@@ -77,10 +80,10 @@ def as_text(data):
 
 def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
     checkpoints, times = set(), set()
-    for changed in mutations(NOTE.encoded(), 200_000 if thorough else 2_000):
-        checkpoints.add(found := signed_checkpoint(changed, [certificate()]))
+    for changed in mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
+        checkpoints.add(found := verify_checkpoint(changed, [certificate()]))
         if found is not None:
-            times.add(parse_note(changed).cosignature(WITNESS))
+            times.add(parse_note(changed).find_valid_cosignature(WITNESS))
     assert (checkpoints, times) == ({None, SIGNED}, {None, (AT, LINE)})
 
 
@@ -91,40 +94,40 @@ def test_a_changed_note_never_gives_another_checkpoint_or_time(thorough):
 )
 def test_a_malformed_checkpoint_is_refused(text):
     with pytest.raises(DecodeError):
-        checkpoint_of(SignedNote(text.format(root=to_base64(ROOT)), ()))
+        parse_checkpoint(SignedNote(text.format(root=to_base64(ROOT)), ()))
 
 
 def test_a_note_has_bounds_and_holds_sixteen_large_signatures():
     many = [SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
-    full = NOTE.with_lines(LINE, *many)
-    assert parse_note(full.encoded()).lines == (*NOTE.lines, *many[:-2])
-    large = NOTE.with_lines(*(replace(each, signature=bytes(8 + 2_420)) for each in many[:16]))
-    assert parse_note(large.encoded()) == large
+    full = NOTE.with_signatures(LINE, *many)
+    assert parse_note(full.to_bytes()).lines == (*NOTE.lines, *many[:-2])
+    large = NOTE.with_signatures(*(replace(each, signature=bytes(8 + 2_420)) for each in many[:16]))
+    assert parse_note(large.to_bytes()) == large
     for over in (
         SignedNote(NOTE.text, (*full.lines, LINE)),
         SignedNote("x" * NOTE_BYTES_MAX + "\n", NOTE.lines),
     ):
         with pytest.raises(DecodeError, match="at most"):
-            parse_note(over.encoded())
+            parse_note(over.to_bytes())
 
 
 def test_only_the_first_line_of_a_key_counts():
     wrong = tuple(replace(each, signature=flipped(each.signature, -1)) for each in NOTE.lines)
     before, after = SignedNote(NOTE.text, wrong + NOTE.lines), SignedNote(NOTE.text, NOTE.lines + wrong)
-    assert (before.is_signed_by(LOG), before.cosignature(WITNESS)) == (False, None)
-    assert (after.is_signed_by(LOG), after.cosignature(WITNESS)) == (True, (AT, LINE))
+    assert (before.is_signed_by(LOG), before.find_valid_cosignature(WITNESS)) == (False, None)
+    assert (after.is_signed_by(LOG), after.find_valid_cosignature(WITNESS)) == (True, (AT, LINE))
 
 
 def test_a_key_verifies_only_signatures_of_its_type():
     signs, cosigns = replace(WITNESS, type=SIGNS), replace(LOG, type=COSIGNS)
     note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
-    assert (note.is_signed_by(cosigns), note.cosignature(signs)) == (False, None)
+    assert (note.is_signed_by(cosigns), note.find_valid_cosignature(signs)) == (False, None)
 
 
 @pytest.mark.parametrize(("at", "counts"), [(0, False), (1, True), (INT_MAX, True), (INT_MAX + 1, False)])
 def test_a_cosignature_needs_a_time(at, counts):
-    note = SIGNED.note.with_lines(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, at))
-    assert (note.cosignature(WITNESS) is not None) == counts
+    note = SIGNED.note.with_signatures(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, at))
+    assert (note.find_valid_cosignature(WITNESS) is not None) == counts
 
 
 def test_a_key_of_small_order_is_no_verifier():
@@ -135,26 +138,26 @@ def test_a_key_of_small_order_is_no_verifier():
 
 def test_only_the_member_and_the_key_of_an_origin_sign_its_checkpoints():
     known = [certificate(OTHER_KEY), certificate(member="south.example"), certificate()]
-    assert signed_checkpoint(NOTE.encoded(), known) == SIGNED
-    assert signed_checkpoint(NOTE.encoded(), known[:2]) is None
+    assert verify_checkpoint(NOTE.to_bytes(), known) == SIGNED
+    assert verify_checkpoint(NOTE.to_bytes(), known[:2]) is None
     for wrong in (
         signed(7, ROOT, key=OTHER_KEY).note,
         signed(0, ROOT).note,
         signed(7, ROOT, f"{ORIGIN}/more").note,
         sign_note(f"{NOTE.text}extension\n", ORIGIN, KEY),
     ):
-        assert signed_checkpoint(wrong.encoded(), known) is None
+        assert verify_checkpoint(wrong.to_bytes(), known) is None
 
 
 def test_the_longest_origin_fits_a_parameter_and_verifies():
     member = ".".join(["m" * 56] * 4)
-    origin = origin_of(member, COALITION, KEY.public, anew=10**12 - 1)
+    origin = build_log_origin(member, COALITION, KEY.public_key, anew=10**12 - 1)
     assert len(origin) <= NAME_BYTES_MAX
-    assert signed_checkpoint(signed(7, ROOT, origin).note.encoded(), [certificate(member=member)])
+    assert verify_checkpoint(signed(7, ROOT, origin).note.to_bytes(), [certificate(member=member)])
 
 
 def test_coalitions_whose_ids_begin_alike_have_different_logs():
     """A founder can search for two such ids. An honest member of both would then sign two histories of one origin."""
     alike = flipped(COALITION, 15)
-    assert origin_of(MEMBER, alike, KEY.public) != ORIGIN
-    assert (is_in(ORIGIN, COALITION), is_in(ORIGIN, alike)) == (True, False)
+    assert build_log_origin(MEMBER, alike, KEY.public_key) != ORIGIN
+    assert (is_origin_in_coalition(ORIGIN, COALITION), is_origin_in_coalition(ORIGIN, alike)) == (True, False)

@@ -16,16 +16,16 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier, sign_note
+from comity.attestation.logs.notes import parse_checkpoint, parse_note, parse_verifier, sign_note
 from comity.attestation.logs.tree import (
     IncrementalMerkleTree,
-    consistency_proof,
-    inclusion_proof,
+    build_consistency_proof,
+    build_inclusion_proof,
+    hash_leaf,
     is_consistent,
     is_included,
-    leaf_hash,
 )
-from comity.attestation.logs.witness import parse_request
+from comity.attestation.logs.witness import parse_add_checkpoint_request
 from comity.protocol.errors import DecodeError
 from machine_tools import ROOT, cannot
 from made_logs import hashes_of
@@ -57,18 +57,18 @@ def test_the_roots_and_proofs_of_certificate_transparency():
 
     leaves, roots = (
         hashes_in(source["getInputs"]),
-        [IncrementalMerkleTree().root(), *hashes_in(source["getRoots"])],
+        [IncrementalMerkleTree().compute_root(), *hashes_in(source["getRoots"])],
     )
     paths, consistent = proofs("getInclusionTestVector"), proofs("getConsistencyProofs")
     assert (len(leaves), len(paths), len(consistent)) == (8, 6, 4)
-    assert [IncrementalMerkleTree(leaves[:size]).root() for size in range(9)] == roots
+    assert [IncrementalMerkleTree(leaves[:size]).compute_root() for size in range(9)] == roots
     # These vectors count leaves from 1, and the first one is invalid.
     for number, size, proof in paths:
-        assert is_included(leaf_hash(leaves[number - 1]), number - 1, size, proof, roots[size]) == (size > 0)
-        assert inclusion_proof(number - 1, size, hashes_of(leaves)) == proof
+        assert is_included(hash_leaf(leaves[number - 1]), number - 1, size, proof, roots[size]) == (size > 0)
+        assert build_inclusion_proof(number - 1, size, hashes_of(leaves)) == proof
     for old, size, proof in consistent:
         assert is_consistent(old, size, proof, roots[old], roots[size])
-        assert consistency_proof(old, size, hashes_of(leaves)) == proof
+        assert build_consistency_proof(old, size, hashes_of(leaves)) == proof
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +97,7 @@ def test_the_verifier_keys_of_go(go_notes):
 def test_a_note_is_signed_as_go_signs_it(go_notes):
     *_, name, _, secret = go_value(go_notes["TestSign"], "skey").split("+", 4)
     key, wanted = SigningKey.from_seed(base64.b64decode(secret)[1:]), go_value(go_notes["TestSign"], "want")
-    assert sign_note(wanted.partition("\n\n")[0] + "\n", name, key).encoded() == wanted.encode()
+    assert sign_note(wanted.partition("\n\n")[0] + "\n", name, key).to_bytes() == wanted.encode()
 
 
 def test_the_notes_that_go_opens_and_refuses(go_notes):
@@ -149,7 +149,7 @@ def test_the_examples_of_c2sp(checkouts):
 
     def notes(name):
         blocks = re.findall(r"^```\n(.*?)^```", page(name), re.MULTILINE | re.DOTALL)
-        assert [parse_note(each.encode()).encoded().decode() for each in blocks] == blocks
+        assert [parse_note(each.encode()).to_bytes().decode() for each in blocks] == blocks
         return [parse_note(each.encode()) for each in blocks]
 
     key = parse_verifier(re.search(r"^    (example\.com/foo\+\S+)$", page("signed-note"), re.MULTILINE)[1])
@@ -158,6 +158,8 @@ def test_the_examples_of_c2sp(checkouts):
     body = textwrap.dedent(
         re.search(r"Example request body:\n\n(.*?\n)\n(?=\S)", page("tlog-witness"), re.DOTALL)[1]
     )
-    request = parse_request(body.encode())
-    assert (request.encoded().decode(), len(request.proof)) == (body, 4)
-    assert {str(checkpoint_of(each)) for each in (plain, cosigned, parse_note(request.note))} == {plain.text}
+    request = parse_add_checkpoint_request(body.encode())
+    assert (request.to_bytes().decode(), len(request.proof)) == (body, 4)
+    assert {str(parse_checkpoint(each)) for each in (plain, cosigned, parse_note(request.note))} == {
+        plain.text
+    }

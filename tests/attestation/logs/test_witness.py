@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.logs.notes import Checkpoint
-from comity.attestation.logs.tree import EMPTY, consistency_proof, roots_by
+from comity.attestation.logs.tree import EMPTY, build_consistency_proof, compute_roots_from_proof
 from comity.attestation.logs.witness import (
     AddCheckpointRequest,
-    continues,
-    parse_request,
-    two_histories,
-    with_two_histories,
+    build_fork_proof,
+    can_cosign,
+    parse_add_checkpoint_request,
+    verify_fork_proof,
 )
 from comity.protocol.errors import DecodeError
 from made_logs import ORIGIN, OTHER_KEY, certificate, flipped, ids, rfc_proof, rfc_root, signed, wrong_proofs
@@ -34,7 +34,7 @@ def forked(size, at):
 
 def proof_against(held, leaves, **changes):
     old = held.checkpoint.size
-    return two_histories(held, over(leaves, **changes), rfc_proof(old, leaves), rfc_root(leaves[:old]))
+    return build_fork_proof(held, over(leaves, **changes), rfc_proof(old, leaves), rfc_root(leaves[:old]))
 
 
 def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
@@ -46,25 +46,25 @@ def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
                 AddCheckpointRequest(old, tuple(rfc_proof(old, leaves)), b""),
                 over(leaves).checkpoint,
             )
-            assert continues(held, request, new) == (at >= old)
-        assert not continues(held, AddCheckpointRequest(0, (), b""), new)
-        assert not continues(new, AddCheckpointRequest(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
+            assert can_cosign(held, request, new) == (at >= old)
+        assert not can_cosign(held, AddCheckpointRequest(0, (), b""), new)
+        assert not can_cosign(new, AddCheckpointRequest(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
 
 
 def test_the_first_checkpoint_comes_from_the_size_zero_without_a_proof():
     new, first = over(LEAVES).checkpoint, AddCheckpointRequest(0, (), b"")
-    assert continues(None, first, new)
-    assert continues(None, first, Checkpoint(ORIGIN, 0, EMPTY))
-    assert not continues(None, first, Checkpoint(ORIGIN, 0, new.root))
-    assert not continues(None, AddCheckpointRequest(0, (new.root,), b""), new)
-    assert not continues(None, AddCheckpointRequest(new.size, (), b""), new)
+    assert can_cosign(None, first, new)
+    assert can_cosign(None, first, Checkpoint(ORIGIN, 0, EMPTY))
+    assert not can_cosign(None, first, Checkpoint(ORIGIN, 0, new.root))
+    assert not can_cosign(None, AddCheckpointRequest(0, (new.root,), b""), new)
+    assert not can_cosign(None, AddCheckpointRequest(new.size, (), b""), new)
 
 
 def test_a_request_has_at_most_63_hashes():
     longest = AddCheckpointRequest(1, tuple(ids(63)), b"note")
-    assert parse_request(longest.encoded()) == longest
+    assert parse_add_checkpoint_request(longest.to_bytes()) == longest
     with pytest.raises(DecodeError):
-        parse_request(AddCheckpointRequest(1, tuple(ids(64)), b"note").encoded())
+        parse_add_checkpoint_request(AddCheckpointRequest(1, tuple(ids(64)), b"note").to_bytes())
 
 
 @pytest.mark.slow
@@ -72,7 +72,7 @@ def test_any_changed_leaf_gives_a_proof_that_readers_accept():
     for old, size in SIZES:
         held = over(LEAVES[:old])
         for at in range(old):
-            assert with_two_histories(proof_against(held, forked(size, at)), KNOWN) == held
+            assert verify_fork_proof(proof_against(held, forked(size, at)), KNOWN) == held
 
 
 def test_no_proof_is_made_or_accepted_against_one_history():
@@ -82,12 +82,12 @@ def test_no_proof_is_made_or_accepted_against_one_history():
         proofs = [right, rfc_proof(old, forked(size, 0)), *wrong_proofs(right)]
         roots = [held.checkpoint.root, new.checkpoint.root, rfc_root(forked(old, 0))]
         for proof, root in product(proofs, roots):
-            assert two_histories(held, new, proof, root) is None
-            assert two_histories(new, held, proof, root) is None
+            assert build_fork_proof(held, new, proof, root) is None
+            assert build_fork_proof(new, held, proof, root) is None
         for proof, root in product(proofs[:2], roots):
-            shown = AddCheckpointRequest(old, (root, *proof), new.note.encoded())
-            assert not with_two_histories(
-                replace(form, records=(held.note.encoded(), shown.encoded())), KNOWN
+            shown = AddCheckpointRequest(old, (root, *proof), new.note.to_bytes())
+            assert not verify_fork_proof(
+                replace(form, records=(held.note.to_bytes(), shown.to_bytes())), KNOWN
             )
 
 
@@ -96,8 +96,8 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
     proof = proof_against(held, other)
     assert proof_against(held, other, origin=f"{ORIGIN}/1800000000") is None
     both = [*KNOWN, certificate(OTHER_KEY)]
-    assert with_two_histories(proof, both) == held
-    assert with_two_histories(proof, both[1:]) is None
+    assert verify_fork_proof(proof, both) == held
+    assert verify_fork_proof(proof, both[1:]) is None
     for wrong in (
         proof_against(held, other, key=OTHER_KEY),
         proof_against(over(LEAVES[:5], key=OTHER_KEY), other),
@@ -105,18 +105,18 @@ def test_a_proof_needs_one_log_and_the_signatures_of_its_key():
         replace(proof, records=proof.records[::-1]),
         replace(
             proof,
-            records=(proof.records[0], AddCheckpointRequest(5, (), over(other).note.encoded()).encoded()),
+            records=(proof.records[0], AddCheckpointRequest(5, (), over(other).note.to_bytes()).to_bytes()),
         ),
     ):
-        assert with_two_histories(wrong, both) is None
+        assert verify_fork_proof(wrong, both) is None
 
 
 @pytest.mark.parametrize(("depth", "is_made"), [(62, True), (63, False)])
 def test_no_proof_is_made_that_is_too_long_for_its_readers(depth, is_made):
     """A liar needs only one path of a huge tree. A witness would publish an unreadable proof for each request."""
     size, (root, held_root) = 2 ** (depth - 1) + 1, ids(2)
-    path = consistency_proof(1, size, lambda *_: root)
-    new = signed(size, roots_by(1, size, path, root)[1])
-    proof = two_histories(signed(1, held_root), new, path, root)
+    path = build_consistency_proof(1, size, lambda *_: root)
+    new = signed(size, compute_roots_from_proof(1, size, path, root)[1])
+    proof = build_fork_proof(signed(1, held_root), new, path, root)
     assert len(path) == depth
-    assert with_two_histories(proof, KNOWN) if is_made else proof is None
+    assert verify_fork_proof(proof, KNOWN) if is_made else proof is None

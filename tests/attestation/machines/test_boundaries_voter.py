@@ -44,7 +44,7 @@ class Door:
             "relied": (self.credential.id,),
             **changes,
         }
-        return (author or self.north.node).write("ask", VoteRequest(salt=NO_SALT, t=t, **fields), t)
+        return (author or self.north.node).create_record("ask", VoteRequest(salt=NO_SALT, t=t, **fields), t)
 
     def effects(self, ask: SignedRecord, now: int = START, *attached: SignedRecord) -> tuple[Any, ...]:
         return self.south.voter.handle(now, VoteRequestArrived(ask, attached or (self.intent,)))
@@ -138,7 +138,7 @@ def test_an_ask_whose_signature_is_wrong_is_unreadable(door: Door) -> None:
 def test_without_taxonomy_or_policies_there_is_no_vote(door: Door) -> None:
     for lacking in ("taxonomy", "policy"):
         holdings = RecordSet(ENGINES)
-        holdings.adopt(door.world.genesis)
+        holdings.adopt_epoch(door.world.genesis)
         holdings.admit([r for r in door.world.common if r.header.kind != lacking])
         door.south.voter = Voter(door.south.node, holdings, START - 3_600)
         assert door.answer(door.ask()) == "governance_missing"
@@ -176,7 +176,7 @@ def test_an_intent_is_an_intent(door: Door) -> None:
 def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
     fault = EvaluationFault("policy_fault", "policy_rule_error")
-    monkeypatch.setattr("comity.attestation.state_machines.voter.judge", lambda case: fault)
+    monkeypatch.setattr("comity.attestation.state_machines.voter.evaluate_vote_request", lambda case: fault)
     assert door.answer(door.ask()) == "policy_fault"
 
 
@@ -187,10 +187,10 @@ def test_a_voter_that_catches_up_goes_through_all_but_its_own_of_a_quorum(member
     voter = Voter(world[own].node, world[own].holdings, START - 3_600, catches_up=True)
     due = world[own].holdings.epoch.quorum - 1
     for name in others[:due]:
-        assert not voter.votes(START)
-        voter.caught_up_with(own)
-        voter.caught_up_with("stranger.example")
-        voter.caught_up_with(name)
-        voter.caught_up_with(name)
-    assert voter.votes(START)
-    assert not voter.votes(START - 3_600)
+        assert not voter.is_ready_to_vote(START)
+        voter.mark_synced(own)
+        voter.mark_synced("stranger.example")
+        voter.mark_synced(name)
+        voter.mark_synced(name)
+    assert voter.is_ready_to_vote(START)
+    assert not voter.is_ready_to_vote(START - 3_600)

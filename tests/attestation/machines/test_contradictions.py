@@ -14,11 +14,20 @@ from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.signing import sign_record
 from comity.attestation.state_machines.record_set import CONTRADICTIONS_MAX, RecordSet
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import accused_by, contradict, proof_of
+from comity.protocol.bodies.contradictions import (
+    are_contradictory,
+    build_misbehavior_proof,
+    get_accused_members,
+)
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, VOTE_BYTES_MAX
 from comity.protocol.serialization.encoding import decode_value, encode
-from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, decode_record
+from comity.protocol.serialization.envelope import (
+    SignedRecord,
+    assemble_record,
+    build_body_reference,
+    decode_record,
+)
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
 from stories import permit_of
@@ -44,27 +53,27 @@ class Story:
         body = msgspec.structs.replace(
             self.vote.body, **{"salt": NO_SALT, "expires": self.vote.body.expires - 1, **changes}
         )
-        return (by or self.world[SOUTH].node).write("vote", body, START, subject=(body.intent,))
+        return (by or self.world[SOUTH].node).create_record("vote", body, START, subject=(body.intent,))
 
     def another_ask(self, by: SigningIdentity | None = None, **changes: Any) -> SignedRecord:
         body = msgspec.structs.replace(
             self.tracked.ask.body, **{"salt": NO_SALT, "relied": (sha256(b"x"),), **changes}
         )
-        return (by or self.institute.node).write("ask", body, START, subject=(body.intent,))
+        return (by or self.institute.node).create_record("ask", body, START, subject=(body.intent,))
 
     def proof(self, one: SignedRecord, other: SignedRecord, **changes: Any) -> SignedRecord:
         """A proof by the north, whatever it shows."""
         said = sorted((one, other), key=lambda r: r.id)
         rule = {"vote": "two_votes", "ask": "two_asks"}.get(one.header.kind, "two_actuations")
-        body = MisbehaviorProof(salt=NO_SALT, rule=rule, records=tuple(r.encoded() for r in said))
+        body = MisbehaviorProof(salt=NO_SALT, rule=rule, records=tuple(r.to_bytes() for r in said))
         subject = changes.pop("subject", (one.id, other.id))
         body = msgspec.structs.replace(body, **changes)
-        return self.world[NORTH].node.write("misbehaviour", body, START, subject=subject)
+        return self.world[NORTH].node.create_record("misbehaviour", body, START, subject=subject)
 
 
 def holdings_of(world: World, records: Sequence[SignedRecord] = ()) -> RecordSet:
     holdings = RecordSet(ENGINES)
-    holdings.adopt(world.genesis)
+    holdings.adopt_epoch(world.genesis)
     holdings.admit(world.common)
     holdings.admit(records)
     return holdings
@@ -93,17 +102,17 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other(story: Stor
         ),
     ]
     for (one, other), rule in zip(twins, ("two_votes", "two_asks", "two_actuations"), strict=True):
-        assert contradict(one, other)
-        assert contradict(other, one)
-        assert not contradict(one, one)
-        body = proof_of(one, other)
+        assert are_contradictory(one, other)
+        assert are_contradictory(other, one)
+        assert not are_contradictory(one, one)
+        body = build_misbehavior_proof(one, other)
         assert body is not None
         assert body.rule == rule
-        assert proof_of(other, one) == body
-        assert accused_by(body) == {one.member}
-        proof = story.world[NORTH].node.write("misbehaviour", body, START, subject=(one.id, other.id))
+        assert build_misbehavior_proof(other, one) == body
+        assert get_accused_members(body) == {one.member}
+        proof = story.world[NORTH].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
         assert [r.id for r in holdings_of(story.world).admit([proof]).admitted] == [proof.id]
-    assert proof_of(story.vote, story.tracked.ask) is None
+    assert build_misbehavior_proof(story.vote, story.tracked.ask) is None
 
 
 @pytest.mark.slow
@@ -121,23 +130,25 @@ def test_what_may_be_said_beside_each_other(story: Story, name: str) -> None:
     elif name == "member":
         by = story.world[NORTH].node
     other = story.another_ask() if name == "kind" else story.another_vote(by, **changes)
-    assert not contradict(story.vote, story.held(other))
+    assert not are_contradictory(story.vote, story.held(other))
     if name not in ("key", "kind"):
         assert reason_of(story.world, story.proof(story.vote.record, other)) == "proof_wrong"
 
 
 def test_a_proof_that_shows_nothing_is_none(story: Story) -> None:
     one, other = story.vote.record, story.another_vote()
-    broken = assemble(other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),))
+    broken = assemble_record(
+        other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),)
+    )
     foreign = SigningIdentity(
         SOUTH, story.world[SOUTH].node.signer, bytes(32), story.world[SOUTH].certificate.id, sha256(b"x")
     )
     wrong = {
-        "the same twice": story.proof(one, one, records=(one.encoded(), one.encoded()), subject=(one.id,)),
+        "the same twice": story.proof(one, one, records=(one.to_bytes(), one.to_bytes()), subject=(one.id,)),
         "another rule": story.proof(one, other, rule="two_asks"),
         "no records": story.proof(one, other, records=(b"one", b"two")),
         "a broken signature": story.proof(one, broken),
-        "without its body": story.proof(one, assemble(other.header_bytes, None, other.signatures)),
+        "without its body": story.proof(one, assemble_record(other.header_bytes, None, other.signatures)),
         "of another coalition": story.proof(one, story.another_vote(foreign)),
         "about something else": story.proof(one, other, subject=(one.id, sha256(b"x"))),
         "about one more": story.proof(one, other, subject=(one.id, other.id, sha256(b"x"))),
@@ -158,20 +169,20 @@ def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing(story: S
     )
     holdings = holdings_of(story.world)
     (held,) = holdings.admit([proof]).admitted
-    assert accused_by(held.body) == frozenset()
-    assert holdings.discounted(story.world.genesis.id) == frozenset()
+    assert get_accused_members(held.body) == frozenset()
+    assert holdings.find_double_voters(story.world.genesis.id) == frozenset()
 
 
 def test_a_proof_waits_for_who_vouches_for_what_it_shows(story: Story) -> None:
     proof = story.proof(story.vote.record, story.another_vote())
     holdings = RecordSet(ENGINES)
-    holdings.adopt(story.world.genesis)
+    holdings.adopt_epoch(story.world.genesis)
     holdings.admit([r for r in story.world.common if r.header.member != SOUTH])
     assert holdings.admit([proof]).parked == (proof,)
-    assert holdings.authorities_wanted() == (story.world[SOUTH].certificate.id,)
+    assert holdings.list_missing_authorities() == (story.world[SOUTH].certificate.id,)
     admitted = holdings.admit([story.world[SOUTH].certificate]).admitted
     assert proof.id in {record.id for record in admitted}
-    assert holdings.discounted(story.world.genesis.id) == {SOUTH}
+    assert holdings.find_double_voters(story.world.genesis.id) == {SOUTH}
 
 
 @pytest.mark.slow
@@ -181,13 +192,13 @@ def test_what_is_noticed_does_not_depend_on_the_order(story: Story) -> None:
     everything = [story.tracked.intent.record, story.tracked.ask.record, *votes]
     for ordered in permutations(everything):
         holdings = holdings_of(story.world, ordered)
-        (pair,) = holdings.take_contradictions()
+        (pair,) = holdings.drain_contradictions()
         assert {record.id for record in pair} == {vote.id for vote in votes}
-        assert holdings.take_contradictions() == ()
+        assert holdings.drain_contradictions() == ()
     for ordered in permutations([proof, *votes]):
         holdings = holdings_of(story.world, ordered)
-        assert holdings.take_contradictions() == (), "what is proved needs no other proof"
-        assert holdings.discounted(story.world.genesis.id) == {SOUTH}
+        assert holdings.drain_contradictions() == (), "what is proved needs no other proof"
+        assert holdings.find_double_voters(story.world.genesis.id) == {SOUTH}
 
 
 def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: Story) -> None:
@@ -199,9 +210,9 @@ def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: S
     holdings = RecordSet(
         ENGINES, stored.get, load_slot=lambda slot: [one] if slot[1].endswith("plain/b") else []
     )
-    holdings.adopt(story.world.genesis)
+    holdings.adopt_epoch(story.world.genesis)
     holdings.admit([*story.world.common, two])
-    (pair,) = holdings.take_contradictions()
+    (pair,) = holdings.drain_contradictions()
     assert {record.id for record in pair} == {one.id, two.id}
 
 
@@ -209,13 +220,13 @@ def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: S
 def test_who_contradicts_itself_without_end_fills_nothing(story: Story) -> None:
     votes = [story.another_vote(expires=START + 1 + number) for number in range(CONTRADICTIONS_MAX + 20)]
     holdings = holdings_of(story.world, votes)
-    assert len(holdings.take_contradictions()) == CONTRADICTIONS_MAX
+    assert len(holdings.drain_contradictions()) == CONTRADICTIONS_MAX
     north = story.world[NORTH]
     other = story.world.decide(north.intent("plain/n")).votes[BOARD]
     body = msgspec.structs.replace(other.body, salt=NO_SALT, expires=other.body.expires - 1)
-    twin = story.world[BOARD].node.write("vote", body, START, subject=(body.intent,))
+    twin = story.world[BOARD].node.create_record("vote", body, START, subject=(body.intent,))
     holdings = holdings_of(story.world, [other.record, twin, *votes])
-    assert BOARD in {one.member for one, _ in holdings.take_contradictions()}
+    assert BOARD in {one.member for one, _ in holdings.drain_contradictions()}
 
 
 def test_a_record_that_shows_nothing_is_no_proof_of_anything(story: Story) -> None:
@@ -224,7 +235,7 @@ def test_a_record_that_shows_nothing_is_no_proof_of_anything(story: Story) -> No
     blank = story.proof(*votes, rule="two_of_something", records=(b"", b""))
     for ordered in permutations([blank, *votes]):
         holdings = holdings_of(story.world, ordered)
-        (pair,) = holdings.take_contradictions()
+        (pair,) = holdings.drain_contradictions()
         assert {record.id for record in pair} == {vote.id for vote in votes}
 
 
@@ -236,14 +247,14 @@ def test_a_key_that_counts_no_more_discounts_nobody(story: Story) -> None:
         one, other = (story.another_vote(**changes, expires=START + number) for number in (1, 2))
         holdings = holdings_of(story.world)
         assert holdings.admit([story.proof(one, other)]).admitted
-        assert holdings.discounted(epoch) == frozenset(), changes
+        assert holdings.find_double_voters(epoch) == frozenset(), changes
     lapsed = story.world[SOUTH].certify("n2", not_after=START)
     by = story.world[SOUTH].node_author("n2", lapsed)
     one, other = (story.another_vote(by, expires=START + number) for number in (1, 2))
     holdings = holdings_of(story.world)
     assert holdings.admit([lapsed, story.proof(one, other)]).admitted
-    assert holdings.discounted(epoch) == frozenset()
-    assert holdings.discounted(sha256(b"no epoch")) == frozenset()
+    assert holdings.find_double_voters(epoch) == frozenset()
+    assert holdings.find_double_voters(sha256(b"no epoch")) == frozenset()
 
 
 @pytest.mark.slow
@@ -260,8 +271,8 @@ def test_two_of_the_largest_fit_into_a_proof(story: Story) -> None:
     for kind, (record, author) in largest.items():
         twins = [padded(record.record, author, extra) for extra in (0, 1)]
         one, other = (story.held(twin) for twin in twins)
-        assert contradict(one, other), kind
-        assert proof_of(one, other) is not None, kind
+        assert are_contradictory(one, other), kind
+        assert build_misbehavior_proof(one, other) is not None, kind
         too_large = padded(record.record, author, -1)
         assert institute.holdings.admit([too_large]).rejected, kind
 
@@ -277,7 +288,7 @@ def padded(record: SignedRecord, author: Organization, extra: int) -> SignedReco
     room = limit - len(encode({**fields, "zz": bytes(usual)})) + usual + (1 if extra < 0 else 0)
     body = encode({**fields, "zz": bytes([max(extra, 0)]) * room})
     assert len(body) == limit + (1 if extra < 0 else 0)
-    header = msgspec.structs.replace(record.header, body=body_reference(body))
+    header = msgspec.structs.replace(record.header, body=build_body_reference(body))
     return sign_record(header, body, author.node.signer)
 
 
@@ -285,6 +296,6 @@ def test_what_a_proof_shows_is_read_from_its_own_records(story: Story) -> None:
     """Whoever holds the proof needs neither of both records."""
     proof = story.proof(story.vote.record, story.another_vote())
     held = holdings_of(story.world)
-    (verified,) = held.admit([decode_record(proof.encoded())]).admitted
-    assert accused_by(verified.body) == {SOUTH}
+    (verified,) = held.admit([decode_record(proof.to_bytes())]).admitted
+    assert get_accused_members(verified.body) == {SOUTH}
     assert held.get(story.vote.id) is None

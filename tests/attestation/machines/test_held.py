@@ -81,7 +81,7 @@ class Waiting:
 
     @property
     def tracked(self) -> TrackedIntent:
-        found = self.requester.tracked(self.intent.id)
+        found = self.requester.get_tracked_intent(self.intent.id)
         assert found is not None
         return found
 
@@ -239,7 +239,7 @@ def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
     held.down = frozenset({SOUTH})
     held.now += 2
     held.tell(UpdatesArrived((BOARD,)))
-    (tracked,) = held.requester.tracked_intents()
+    (tracked,) = held.requester.list_tracked_intents()
     assert tracked.standing == "permitted"
 
 
@@ -354,7 +354,7 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
     holder, _ = world[SOUTH].credentials["operator/dpo"]
     shown = held.intent.header.body.digest
     body = Observation(salt=NO_SALT, claim=DECLINED, shown=shown, parameters={"reason": "too early"})
-    said = holder.write("observation", body, START, subject=(held.intent.id,), outcome="observed")
+    said = holder.create_record("observation", body, START, subject=(held.intent.id,), outcome="observed")
     world.tell(said)
     assert world[NORTH].holdings.get(said.id) is not None
     held.now += 3600

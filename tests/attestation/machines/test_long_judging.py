@@ -30,7 +30,7 @@ def test_answers_that_came_while_this_node_judged_count() -> None:
     late = START + VOTES_WAIT_S + 3
     for member in (NORTH, *OTHERS):
         requester.handle(late, vote_of(world, member, ask))
-    tracked = requester.tracked(intent.id)
+    tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
     assert tracked.standing == "permitted"
 
@@ -39,7 +39,7 @@ def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
     world = World()
     requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
     now, effects = float(START), requester.handle(START, IntentFiled(intent))
-    tracked = requester.tracked(intent.id)
+    tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
     for _ in range(3):
         (ask,) = (each for each in effects if isinstance(each, SendVoteRequest))

@@ -13,8 +13,8 @@ from comity.attestation.state_machines import invalidation
 from comity.attestation.state_machines.invalidation import (
     VersionFindings,
     VersionValidity,
-    take_back,
-    version_findings,
+    get_version_findings,
+    retract_failed_version,
 )
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
@@ -139,7 +139,7 @@ def test_a_stranger_judges_a_marked_use_again() -> None:
     target = institute.actuate(permit_of(world, intent))
     bundle = export_bundle((target.id,), institute.holdings)
     assert revocation.id in {record.id for record in bundle.records}
-    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES).level == "re-judged"
 
 
 def mark(world: World, who: str, subject: bytes, weight: int = 0) -> SignedRecord:
@@ -205,7 +205,7 @@ def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
     target = institute.actuate(permit_of(world, institute.intent("plain/used", inputs=(made,))))
     bundle = export_bundle((target.id,), institute.holdings)
     assert said.id in {record.id for record in bundle.records}
-    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES).level == "re-judged"
 
 
 @pytest.mark.quick
@@ -217,7 +217,7 @@ def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() 
     world.tell(said, institute.suspend(said.id, START))
     version = institute.holdings.get(made.id)
     assert version is not None
-    before, after = (version_findings(institute.holdings, version, now) for now in (START - 1, START))
+    before, after = (get_version_findings(institute.holdings, version, now) for now in (START - 1, START))
     assert before == VersionFindings()
     assert after == VersionFindings(frozenset({"verification_failed"}))
     assert "verification_failed" in codes(asked(world, made.id))
@@ -258,7 +258,7 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
     world.tell(institute.verified(previous, outcome="failed"))
     version = institute.holdings.get(previous)
     assert version is not None
-    answer = take_back(
+    answer = retract_failed_version(
         institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
     )
     assert answer is not None
@@ -288,7 +288,7 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
     for made in previous.values():
         version = institute.holdings.get(made)
         assert version is not None
-        answer = take_back(
+        answer = retract_failed_version(
             institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
         )
         outcomes.append(answer.header.outcome if answer is not None else None)
@@ -300,6 +300,6 @@ def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -
     world, made = consumer()
     north = world[NORTH]
     about = (north.holdings, north.node, north.holdings.get(made), START)
-    world.tell(*invalidation.mark(*about, [(VersionValidity.WRONG, bytes(32))]))
-    assert invalidation.mark(*about, knows_origins=False) == ()
-    assert [each.header.kind for each in invalidation.mark(*about)] == ["revocation"]
+    world.tell(*invalidation.update_taint_records(*about, [(VersionValidity.WRONG, bytes(32))]))
+    assert invalidation.update_taint_records(*about, knows_origins=False) == ()
+    assert [each.header.kind for each in invalidation.update_taint_records(*about)] == ["revocation"]

@@ -20,7 +20,7 @@ from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR
 
 def reference_values(here: Waiting) -> SignedRecord:
     body = ReferenceValues(salt=NO_SALT, distributions=(CONTEXT.distributions,), code=(CONTEXT.code,))
-    return here.world[BOARD].owner.write("reference_values", body, START, name="values")
+    return here.world[BOARD].owner.create_record("reference_values", body, START, name="values")
 
 
 NEWS: dict[str, Callable[[Waiting], SignedRecord]] = {
@@ -49,7 +49,7 @@ def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
         return asked, here.considered()
 
     quick = heard()
-    monkeypatch.setattr(machine.NewRecordIndex, "concerns", lambda *_: True)
+    monkeypatch.setattr(machine.NewRecordIndex, "may_affect", lambda *_: True)
     assert quick == heard()
 
 
@@ -71,8 +71,8 @@ def test_one_approval_has_two_of_many_looked_at(monkeypatch: pytest.MonkeyPatch)
         looked.append(intent.id)
         return requester_gather(intent, *more)
 
-    requester_gather = requester.gather
-    monkeypatch.setattr(requester, "gather", gather)
+    requester_gather = requester.gather_supporting_records
+    monkeypatch.setattr(requester, "gather_supporting_records", gather)
     approved = here.intents[5]
     assert here.hear(here.world[SOUTH].approve("operator/dpo", approved)) == [approved.id]
     # The approved one is looked at and asked for, and another one is looked at in turn.
@@ -88,13 +88,13 @@ def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) ->
     """Looking at hundreds of intents takes a second, in which the node would answer nobody."""
     here = Waiting(12)
     looked: list[bytes] = []
-    hear = requester.Requester._hear
+    hear = requester.Requester._request_votes_if_changed
 
     def heard(machine: Any, now: float, tracked: Any, back: set[str]) -> Any:
         looked.append(tracked.intent.id)
         return hear(machine, now, tracked, back)
 
-    monkeypatch.setattr(requester.Requester, "_hear", heard)
+    monkeypatch.setattr(requester.Requester, "_request_votes_if_changed", heard)
     counts = [len(looked) for _ in here.events(here.world[NORTH].observe(here.inputs[0], "failed"))]
     assert all(now - before < 5 for before, now in pairwise([0, *counts]))
     assert set(looked) == {intent.id for intent in here.intents}

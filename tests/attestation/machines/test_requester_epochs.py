@@ -26,7 +26,7 @@ def next_epoch(world: World, rules: str, started: int) -> tuple[SignedRecord, Si
         state.body, previous=state.id, started=started, policies=(sha256(encode(policy)),)
     )
     author = world[NORTH].owner
-    record = author.write_exact("epoch", body, started, number=state.number + 1)
+    record = author.create_presalted_record("epoch", body, started, number=state.number + 1)
     for name in world.members:
         record = add_signature(record, key(name))
     return record, write_exact(author, "policy", policy)
@@ -40,12 +40,12 @@ def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
     assert north.requester.handle(START + 10, UpdatesArrived()) == ()
     epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
     for member in world.members.values():
-        member.holdings.adopt(epoch)
+        member.holdings.adopt_epoch(epoch)
     world.tell(policy)
     effects = north.requester.handle(START + 20, UpdatesArrived())
     assert any(isinstance(effect, SendVoteRequest) for effect in effects)
     world.carry(north.requester, effects, START + 20, frozenset())
-    tracked = north.requester.tracked(intent.id)
+    tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     assert tracked.standing == "permitted"
 
@@ -59,7 +59,7 @@ def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() ->
     tracked.backoff = 160
     epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
     world.tell(policy)
-    north.holdings.adopt(epoch)
+    north.holdings.adopt_epoch(epoch)
     now = START + 20
     world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
     assert set(tracked.declined.values()) == {"epoch_other"}

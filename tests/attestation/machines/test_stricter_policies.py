@@ -9,7 +9,7 @@ import pytest
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
 from comity.attestation.policy.rules import compile_rules
-from comity.attestation.state_machines.stricter_policies import columns_withheld
+from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
 from comity.protocol.decision_inputs.editions import Edition
 from stories import permit_of, released, share
@@ -55,26 +55,26 @@ def story() -> tuple[World, Any]:
 def test_writer_and_reader_find_the_columns_that_a_new_policy_withholds(who: str) -> None:
     world, made = story()
     holdings = world[who].holdings
-    version, present = holdings.get(made.id), holdings.governance()
+    version, present = holdings.get(made.id), holdings.get_governance()
     assert present is not None
     assert version.body.content.columns == ("time", "status", "sex", "ph_ecog", "age_decade")
-    assert columns_withheld(holdings, present, version) == ()
+    assert find_newly_withheld_columns(holdings, present, version) == ()
     stricter = under(present, classed(sex="quasi_identifier", time="quasi_identifier"))
-    assert columns_withheld(holdings, stricter, version) == ("time", "sex")
+    assert find_newly_withheld_columns(holdings, stricter, version) == ("time", "sex")
     without = under(present, policy_body(assets=(AssetRule("other/**", "other"),)))
-    assert columns_withheld(holdings, without, version) == (), "no policy covers the asset"
+    assert find_newly_withheld_columns(holdings, without, version) == (), "no policy covers the asset"
 
 
 def test_a_column_that_the_same_step_would_get_again_is_not_withheld() -> None:
     """Nobody would get rid of such a finding by making the version again."""
     world, made = story()
     holdings = world[NORTH].holdings
-    version, present = holdings.get(made.id), holdings.governance()
+    version, present = holdings.get(made.id), holdings.get_governance()
     assert present is not None
-    assert columns_withheld(holdings, under(present, classed(RULES + OFFICER)), version) == ()
-    assert columns_withheld(holdings, under(present, classed(RULES + CHECKED, sex="checked")), version) == (
-        "sex",
-    )
+    assert find_newly_withheld_columns(holdings, under(present, classed(RULES + OFFICER)), version) == ()
+    assert find_newly_withheld_columns(
+        holdings, under(present, classed(RULES + CHECKED, sex="checked")), version
+    ) == ("sex",)
 
 
 @pytest.mark.slow
@@ -86,9 +86,9 @@ def test_a_passed_check_is_not_asked_for_again() -> None:
     world.tell(clinic.checked(patients.id, "counted"))
     intent = clinic.intent("released", inputs=(patients.id,), columns=COLUMNS, purpose="survival_study")
     version = clinic.holdings.get(clinic.actuate(permit_of(world, intent)).id)
-    present = clinic.holdings.governance()
+    present = clinic.holdings.get_governance()
     assert present is not None
     assert version is not None
     assert "sex" in version.body.content.columns
     changed = under(present, classed(RULES + CHECKED, sex="checked", time="quasi_identifier"))
-    assert columns_withheld(clinic.holdings, changed, version) == ("time",)
+    assert find_newly_withheld_columns(clinic.holdings, changed, version) == ("time",)

@@ -23,7 +23,7 @@ from comity.attestation.state_machines.next_epoch import (
     BALLOT_S,
     DRAFTS_PER_MEMBER_MAX,
     EpochDrafts,
-    proposal_of,
+    read_proposal,
 )
 from comity.protocol.bodies.governance import Comment, Commit, Member, Prepare
 from comity.protocol.errors import VerificationError
@@ -47,7 +47,7 @@ def say(world: World, member: str, kind: str, ballot: int, epoch: bytes = X, **h
     author = replace(world[member].node, authority=None)
     previous, certificate = header.pop("previous", world.genesis.id), header.pop("certificate", b"")
     body = form(NO_SALT, previous, ballot, epoch, certificate)
-    return author.write(kind, body, START, **{"subject": (epoch,), **header})
+    return author.create_record(kind, body, START, **{"subject": (epoch,), **header})
 
 
 def ballots_of(world: World, *records: SignedRecord) -> BallotTracker:
@@ -107,7 +107,7 @@ def test_the_order_of_arrival_does_not_matter(world: World) -> None:
     for order in permutations(held):
         ballots = BallotTracker(world[NORTH].holdings.epoch, order)
         assert ballots.prepared == {BallotChoice(4, X)}
-        assert ballots.stated_by(SOUTH) == MemberBallotState(6, BallotChoice(4, X))
+        assert ballots.get_member_state(SOUTH) == MemberBallotState(6, BallotChoice(4, X))
 
 
 def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world: World) -> None:
@@ -117,26 +117,26 @@ def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world
         say(world, SOUTH, "prepare", 2, subject=()),
         say(world, SOUTH, "prepare", 3, subject=(Y,)),
     )
-    assert ballots.stated_by(SOUTH) == MemberBallotState()
+    assert ballots.get_member_state(SOUTH) == MemberBallotState()
 
 
 def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: World) -> None:
     ballots = ballots_of(world, *(say(world, name, "commit", 7) for name in (NORTH, SOUTH)))
     ballots = ballots_of(world, say(world, BOARD, "commit", 8), say(world, NORTH, "commit", 7, name="again"))
-    assert not ballots.commits(X)
+    assert not ballots.get_quorum_commits(X)
     ballots = ballots_of(world, say(world, BOARD, "commit", 7))
-    assert {commit.header.member for commit in ballots.commits(X)} == {NORTH, SOUTH, BOARD}
+    assert {commit.header.member for commit in ballots.get_quorum_commits(X)} == {NORTH, SOUTH, BOARD}
 
 
 def test_a_member_pauses_until_a_quorum_takes_part_and_if_messages_are_slow(world: World) -> None:
     owned = [ballot for ballot in range(24) if sorted(FOUR)[ballot % 4] == NORTH]
     ballots = ballots_of(world, *(say(world, NORTH, "prepare", ballot) for ballot in owned))
-    assert ballots.pauses(NORTH) == 6
+    assert ballots.compute_backoff_exponent(NORTH) == 6
     ballots = ballots_of(world, *(say(world, name, "prepare", owned[1]) for name in (SOUTH, BOARD)))
-    assert ballots.pauses(NORTH) == 4
+    assert ballots.compute_backoff_exponent(NORTH) == 4
     ballots = ballots_of(world, *(say(world, name, "prepare", owned[-1]) for name in (SOUTH, BOARD)))
-    assert ballots.pauses(NORTH) == 2
-    assert ballots.opened(owned[1] + 1) == [BallotChoice(owned[1], X)]
+    assert ballots.compute_backoff_exponent(NORTH) == 2
+    assert ballots.list_opened_ballots(owned[1] + 1) == [BallotChoice(owned[1], X)]
 
 
 # Drafts
@@ -155,11 +155,11 @@ def machine(world: World, name: str) -> EpochDrafts:
 def test_signatures_of_several_copies_are_united(world: World) -> None:
     succession = machine(world, NORTH)
     first = draft(world, SOUTH)
-    assert succession.take(first)
-    assert not succession.take(first)
-    assert succession.take(add_signature(first, key(BOARD)))
+    assert succession.add_draft(first)
+    assert not succession.add_draft(first)
+    assert succession.add_draft(add_signature(first, key(BOARD)))
     assert not succession.drafts[0].is_signed
-    assert succession.take(add_signature(first, key(INSTITUTE)))
+    assert succession.add_draft(add_signature(first, key(INSTITUTE)))
     assert succession.drafts[0].is_signed
 
 
@@ -168,7 +168,7 @@ def test_an_author_has_a_few_drafts_beside_those_that_a_quorum_signed(world: Wor
     signed = draft(world, SOUTH, BOARD, INSTITUTE, started=START - 1_000)
     own = [draft(world, SOUTH, started=START + number) for number in range(DRAFTS_PER_MEMBER_MAX + 3)]
     for record in (signed, draft(world, NORTH, started=START - 900), *own):
-        succession.take(record)
+        succession.add_draft(record)
     held = {each.record.id for each in succession.drafts}
     assert signed.id in held
     assert len(held) == DRAFTS_PER_MEMBER_MAX + 2
@@ -177,17 +177,17 @@ def test_an_author_has_a_few_drafts_beside_those_that_a_quorum_signed(world: Wor
 
 def test_a_newcomer_drafts_no_epoch(world: World) -> None:
     body = world[NORTH].holdings.epoch.body
-    newcomer = Member("new.example", (key("new.example").public,), ("new.example",))
+    newcomer = Member("new.example", (key("new.example").public_key,), ("new.example",))
     wider = msgspec.structs.replace(
         body,
         previous=world.genesis.id,
         certificate="ballot",
         members=(*body.members, newcomer),
-        ballot_keys=(*body.ballot_keys, key("new.example/node/n1").public),
+        ballot_keys=(*body.ballot_keys, key("new.example/node/n1").public_key),
     )
     author = replace(world[NORTH].owner, member="new.example", signer=key("new.example"))
     with pytest.raises(VerificationError, match="cannot draft an epoch"):
-        machine(world, NORTH).take(author.write("epoch", wider, START, number=1))
+        machine(world, NORTH).add_draft(author.create_record("epoch", wider, START, number=1))
 
 
 # Statements that are due
@@ -196,7 +196,7 @@ def test_a_newcomer_drafts_no_epoch(world: World) -> None:
 def opener(world: World, now: int) -> str:
     """The member whose turn it is."""
     ballots = world[NORTH].holdings.ballots
-    return ballots.owner((now - ballots.epoch.body.started) // BALLOT_S)
+    return ballots.get_leader((now - ballots.epoch.body.started) // BALLOT_S)
 
 
 def spoken(world: World, names: Iterable[str], now: int) -> list[tuple[str, str]]:
@@ -205,12 +205,12 @@ def spoken(world: World, names: Iterable[str], now: int) -> list[tuple[str, str]
     machines = {name: machine(world, name) for name in names}
     signed = draft(world, NORTH, SOUTH, BOARD)
     for succession in machines.values():
-        succession.take(signed)
+        succession.add_draft(signed)
     busy = True
     while busy:
         busy = False
         for name, succession in machines.items():
-            said = succession.due(now)
+            said = succession.sign_next_ballot_vote(now)
             if said is not None:
                 busy = True
                 found.append((name, said.header.kind))
@@ -259,7 +259,7 @@ def test_a_clock_that_is_wrong_by_4_seconds_stops_nobody(world: World, off: int)
         for name in up:
             spoken(world, (name,), now + (off if name == NORTH else 0))
     chosen = draft(world, NORTH, SOUTH, BOARD)
-    assert world[SOUTH].holdings.ballots.commits(chosen.id)
+    assert world[SOUTH].holdings.ballots.get_quorum_commits(chosen.id)
 
 
 def test_nothing_is_due_for_an_epoch_that_begins_later(world: World) -> None:
@@ -267,9 +267,9 @@ def test_nothing_is_due_for_an_epoch_that_begins_later(world: World) -> None:
     while opener(world, now) != NORTH:
         now += BALLOT_S
     succession = machine(world, NORTH)
-    succession.take(draft(world, NORTH, SOUTH, BOARD, started=now + ASK_AHEAD_S + 1))
-    assert succession.due(now) is None
-    assert succession.due(now + 1) is not None or opener(world, now + 1) != NORTH
+    succession.add_draft(draft(world, NORTH, SOUTH, BOARD, started=now + ASK_AHEAD_S + 1))
+    assert succession.sign_next_ballot_vote(now) is None
+    assert succession.sign_next_ballot_vote(now + 1) is not None or opener(world, now + 1) != NORTH
 
 
 # Comments on a draft
@@ -277,27 +277,27 @@ def test_nothing_is_due_for_an_epoch_that_begins_later(world: World) -> None:
 
 def comment(world: World, member: str, code: str, about: bytes, **parameters: Any) -> None:
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
-    world.tell(world[member].node.write("comment", body, START, subject=(about,)))
+    world.tell(world[member].node.create_record("comment", body, START, subject=(about,)))
 
 
 def test_only_its_author_withdraws_a_draft_and_says_until_when_it_is_proposed(world: World) -> None:
     succession = machine(world, NORTH)
-    succession.take(draft(world, SOUTH, NORTH, BOARD))
+    succession.add_draft(draft(world, SOUTH, NORTH, BOARD))
     (held,) = succession.drafts
     holdings = world[NORTH].holdings
-    assert proposal_of(holdings, held.verified).until == START + SIGNING_S_MAX
+    assert read_proposal(holdings, held.verified).until == START + SIGNING_S_MAX
     comment(world, NORTH, "epoch_proposed", held.record.id, until=START + 1, reason="mine")
     comment(world, NORTH, "epoch_withdrawn", held.record.id, reason="mine")
     comment(world, NORTH, "epoch_declined", held.record.id, reason="too_soon")
     comment(world, SOUTH, "epoch_proposed", held.record.id, until=START + 3_600, reason="member_silent")
-    said = proposal_of(holdings, held.verified)
+    said = read_proposal(holdings, held.verified)
     assert (said.until, said.reason, said.withdrawn) == (START + 3_600, "member_silent", False)
     assert said.declined == {NORTH: "too_soon"}
     comment(world, SOUTH, "epoch_proposed", held.record.id, until=START + 7_200)
-    said = proposal_of(holdings, held.verified)
+    said = read_proposal(holdings, held.verified)
     assert (said.until, said.reason) == (START + 7_200, "member_silent")
     comment(world, SOUTH, "epoch_withdrawn", held.record.id, reason="mistake")
-    said = proposal_of(holdings, held.verified)
+    said = read_proposal(holdings, held.verified)
     assert (said.reason, said.withdrawn) == ("mistake", True)
 
 
@@ -320,9 +320,9 @@ def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_nam
     mute, heard = EpochDrafts(renewed, north.holdings), EpochDrafts(renewed, north.holdings, earlier)
     turns = range(START, START + len(FOUR) * BALLOT_S)
     for machine in (mute, heard):
-        machine.take(draft)
-    assert not any(mute.due(now) for now in turns)
-    said = next(record for now in turns if (record := heard.due(now)) is not None)
+        machine.add_draft(draft)
+    assert not any(mute.sign_next_ballot_vote(now) for now in turns)
+    said = next(record for now in turns if (record := heard.sign_next_ballot_vote(now)) is not None)
     assert said.header.key == north.node.signer.key_id
     world.tell(said)
 
@@ -330,8 +330,8 @@ def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_nam
 def renewed(world: World, node: str, at: int) -> EpochDrafts:
     """A node of Clinic North whose key is new, and certified at a time."""
     north, new = world[NORTH], key(f"a new key of {node}")
-    body: Any = decode_body(north.certify(node, key=new.public))
-    certificate = north.owner.write("node_certificate", body, at, name=node, number=at)
+    body: Any = decode_body(north.certify(node, key=new.public_key))
+    certificate = north.owner.create_record("node_certificate", body, at, name=node, number=at)
     world.tell(certificate)
     return EpochDrafts(replace(north.node, signer=new, authority=certificate.id), north.holdings)
 
@@ -345,24 +345,24 @@ def test_a_node_that_lost_its_key_goes_on_in_ballots_with_the_next_one(
     world: World, node: str, certified: int, *, is_heard: bool
 ) -> None:
     machine = renewed(world, node, certified)
-    machine.take(draft(world, NORTH, SOUTH, BOARD))
+    machine.add_draft(draft(world, NORTH, SOUTH, BOARD))
     turns = range(START, START + len(FOUR) * BALLOT_S)
-    said = next((record for now in turns if (record := machine.due(now)) is not None), None)
+    said = next((record for now in turns if (record := machine.sign_next_ballot_vote(now)) is not None), None)
     assert (said is not None) == is_heard
     if said is not None:
         world.tell(said)
-        assert world[SOUTH].holdings.ballots.stated_by(NORTH).last >= 0
+        assert world[SOUTH].holdings.ballots.get_member_state(NORTH).last >= 0
 
 
 def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: World) -> None:
     """Somebody who has stolen it still has its certificate."""
-    new = key("a new key").public
-    keys = [new if name == NORTH else key(f"{name}/node/n1").public for name in sorted(FOUR)]
+    new = key("a new key").public_key
+    keys = [new if name == NORTH else key(f"{name}/node/n1").public_key for name in sorted(FOUR)]
     epoch = draft(world, *FOUR, ballot_keys=tuple(keys))
     holdings = world[SOUTH].holdings
-    holdings.adopt(epoch, commits=commits(world, epoch, FOUR))
+    holdings.adopt_epoch(epoch, commits=commits(world, epoch, FOUR))
     stolen = say(
-        world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.encoded()
+        world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.to_bytes()
     )
     world.tell(stolen, only=[SOUTH])
-    assert holdings.ballots.stated_by(NORTH) == MemberBallotState()
+    assert holdings.ballots.get_member_state(NORTH) == MemberBallotState()

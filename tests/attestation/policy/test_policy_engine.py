@@ -24,13 +24,13 @@ from comity.attestation.policy.engine import (
     ContextFacts,
     PolicyFault,
     PolicyRequest,
-    classes_above,
-    context_json,
-    entities_json,
-    evaluate,
+    build_context_json,
+    build_entities_json,
+    evaluate_rules,
+    expand_class_ancestors,
 )
-from comity.attestation.policy.nesting_guard import on_deep_stack
-from comity.attestation.policy.rules import ACTIONS, compile_rules, schema_text
+from comity.attestation.policy.nesting_guard import run_on_deep_stack
+from comity.attestation.policy.rules import ACTIONS, compile_rules, read_cedar_schema
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
@@ -38,10 +38,10 @@ from comity.protocol.bodies.outcome import (
     Obligation,
     Outcome,
     OutcomeKind,
-    contains,
-    extent_within,
-    full_extent,
-    meet,
+    build_full_extent,
+    combine_outcomes,
+    contains_all_reasons,
+    is_extent_within,
 )
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.encoding import encode
@@ -57,7 +57,7 @@ from policy_worlds import (
     with_context,
 )
 
-FULL = full_extent(3, 5)
+FULL = build_full_extent(3, 5)
 PERMIT_ALL = "permit (principal, action, resource);"
 
 requests = st.integers(0, 2**32).map(lambda seed: any_request(random.Random(seed)))
@@ -121,7 +121,7 @@ def test_columns_that_nothing_permits_are_left_out() -> None:
 def test_an_output_without_columns_asks_for_no_permit_of_columns() -> None:
     rules = '@id("m") permit (principal, action == Action::"materialize", resource);'
     said = outcome(rules, replace(REQUEST, columns=()))
-    assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=full_extent(3, 0))
+    assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=build_full_extent(3, 0))
 
 
 # Each mode
@@ -332,7 +332,7 @@ def test_rules_about_columns_see_the_asset(condition: str, left_out: str) -> Non
 
 
 def test_classes_that_lie_within_each_other_come_to_an_end() -> None:
-    assert classes_above(("a/b",), {"a": "c", "c": "a/b"}) == ["a", "a/b", "c"]
+    assert expand_class_ancestors(("a/b",), {"a": "c", "c": "a/b"}) == ["a", "a/b", "c"]
 
 
 @pytest.mark.parametrize(
@@ -389,9 +389,9 @@ def test_a_forbid_more_never_raises_the_outcome(
     said = [outcome(numbered(*some, *rules[:count]), request) for count in range(len(rules) + 1)]
     for before, after in itertools.pairwise(said):
         assert after.mode.rank <= before.mode.rank
-        assert extent_within(after.extent, before.extent)
-        assert contains(after.obligations, before.obligations)
-        assert contains(after.needs, before.needs)
+        assert is_extent_within(after.extent, before.extent)
+        assert contains_all_reasons(after.obligations, before.obligations)
+        assert contains_all_reasons(after.needs, before.needs)
 
 
 @pytest.mark.slow
@@ -402,7 +402,7 @@ def test_a_permit_more_never_lowers_the_outcome(
     said = [outcome(numbered(*rules, *some[:count]), request) for count in range(len(some) + 1)]
     for before, after in itertools.pairwise(said):
         assert after.mode.rank >= before.mode.rank
-        assert extent_within(before.extent, after.extent)
+        assert is_extent_within(before.extent, after.extent)
 
 
 @pytest.mark.slow
@@ -412,10 +412,10 @@ def test_a_bundle_is_the_meet_of_its_forbids(
 ) -> None:
     lines = numbered(*some, *rules).splitlines()
     allowed, denied = lines[: len(some)], lines[len(some) :]
-    full = full_extent(request.items, len(request.columns))
+    full = build_full_extent(request.items, len(request.columns))
     combined = outcome("\n".join(allowed), request)
     for line in denied:
-        combined = meet(combined, outcome("\n".join([*allowed, line]), request), full)
+        combined = combine_outcomes(combined, outcome("\n".join([*allowed, line]), request), full)
     assert outcome("\n".join(lines), request) == combined
 
 
@@ -436,8 +436,8 @@ def test_what_the_engine_is_not_told_changes_nothing(
     groups = list(dict.fromkeys((column.column_class, column.named) for column in request.columns))
 
     def ask() -> list[list[str]]:
-        schema = cedarpy.Schema.from_str(schema_text())
-        entities = cedarpy.Entities.from_json_str(entities_json(request, groups, EVERYTHING), schema)
+        schema = cedarpy.Schema.from_str(read_cedar_schema())
+        entities = cedarpy.Entities.from_json_str(build_entities_json(request, groups, EVERYTHING), schema)
         found: list[list[str]] = []
         for action in ACTIONS:
             resources = [request.asset] if action == "materialize" else [str(n) for n in range(len(groups))]
@@ -450,7 +450,7 @@ def test_what_the_engine_is_not_told_changes_nothing(
                         "principal": {"type": "Subject", "id": request.subject},
                         "action": {"type": "Action", "id": action},
                         "resource": {"type": kind, "id": resource},
-                        "context": context_json(request, FACTS),
+                        "context": build_context_json(request, FACTS),
                     },
                     text,
                     entities,
@@ -461,7 +461,7 @@ def test_what_the_engine_is_not_told_changes_nothing(
                 found.append(sorted(part.rules[int(reason[6:])].id for reason in answer.diagnostics.reasons))
         return found
 
-    satisfied = on_deep_stack(ask)
+    satisfied = run_on_deep_stack(ask)
     said = outcome(numbered(*some, *rules), request)
     fired = {rule for each in satisfied for rule in each}
     effects = {rule.id: rule.effect for rule in compiled.rules}
@@ -476,15 +476,15 @@ def test_the_engine_is_asked_once_for_equal_facts() -> None:
 
     def asked(condition: str) -> int:
         rules = compile_rules(f'{BASE}@id("f") @mode("refuse") @reason("asked_once") {condition};')
-        before = engine._satisfied.cache_info().misses
+        before = engine._query_cedar.cache_info().misses
         for number in range(5):
-            evaluate(
+            evaluate_rules(
                 rules,
                 replace(
                     REQUEST, asset=f"clinic.example/{number}", subject=f"spiffe://clinic.example/{number}"
                 ),
             )
-        return engine._satisfied.cache_info().misses - before
+        return engine._query_cedar.cache_info().misses - before
 
     whole = 'forbid (principal, action == Action::"materialize", resource)'
     assert asked(f"{whole} when {{ context.tier > 2 }}") == 1
@@ -517,9 +517,9 @@ def test_a_fault_is_no_outcome() -> None:
         f'{BASE}@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'
         "when { context.weight * 9223372036854775807 > 1 };"
     )
-    said = evaluate(rules, with_context(weight=2))
+    said = evaluate_rules(rules, with_context(weight=2))
     assert said == PolicyFault("policy_rule_error")
-    assert isinstance(evaluate(rules, with_context(weight=1)), Outcome)
+    assert isinstance(evaluate_rules(rules, with_context(weight=1)), Outcome)
 
 
 @pytest.mark.slow

@@ -25,20 +25,20 @@ from comity.attestation.policy.nesting_guard import (
     TEXT_BYTES_MAX,
     UNARY_RUN_MAX,
     EngineError,
-    engine_call,
-    on_deep_stack,
-    read_statements,
+    call_engine,
+    run_on_deep_stack,
+    split_rule_statements,
 )
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
 
 RULE: Final = '@id("a") permit (principal, action, resource) when {{ {} }};'
-TOKENS: Final = len(read_statements(RULE.format("true")).statements[0].tokens)
+TOKENS: Final = len(split_rule_statements(RULE.format("true")).statements[0].tokens)
 TERMS: Final = (RULE_TOKENS_MAX - TOKENS) // 2
 
 
 def code_of(text: str) -> str | None:
-    problems = read_statements(text).problems
+    problems = split_rule_statements(text).problems
     return problems[0].code if problems else None
 
 
@@ -114,13 +114,13 @@ def test_words_that_only_look_like_operators_are_left_alone() -> None:
 
 
 def test_a_problem_names_line_and_column() -> None:
-    problem = read_statements('// é\r\n@id("a")\n  permit (principal, äction);').problems[0]
+    problem = split_rule_statements('// é\r\n@id("a")\n  permit (principal, äction);').problems[0]
     assert (problem.line, problem.column, problem.code) == (3, 22, "character_unexpected")
 
 
 def test_statements_keep_their_text_and_annotations() -> None:
     text = '// first\n@id("a") @flag permit (x); @id("b;") forbid (y);'
-    first, second = read_statements(text).statements
+    first, second = split_rule_statements(text).statements
     assert (first.text, second.text) == ('@id("a") @flag permit (x);', '@id("b;") forbid (y);')
     assert (first.effect.text, second.effect.text) == ("permit", "forbid")
     assert [(a.name.text, a.value.text if a.value else None) for a in first.annotations] == [
@@ -173,10 +173,10 @@ def test_without_the_guard_the_engine_does_end_the_process() -> None:
 
 def test_calls_run_on_one_thread_and_hop_once() -> None:
     def nested() -> tuple[int, int]:
-        return threading.get_ident(), on_deep_stack(threading.get_ident)
+        return threading.get_ident(), run_on_deep_stack(threading.get_ident)
 
-    outer, inner = on_deep_stack(nested)
-    assert outer == inner == on_deep_stack(threading.get_ident)
+    outer, inner = run_on_deep_stack(nested)
+    assert outer == inner == run_on_deep_stack(threading.get_ident)
     assert outer != threading.get_ident()
 
 
@@ -185,12 +185,12 @@ def test_what_a_call_raises_is_raised_where_it_was_made() -> None:
         raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine"):
-        on_deep_stack(fail)
-    assert on_deep_stack(lambda: 1) == 1
+        run_on_deep_stack(fail)
+    assert run_on_deep_stack(lambda: 1) == 1
 
 
 def test_new_threads_of_others_keep_their_stack() -> None:
-    on_deep_stack(lambda: None)
+    run_on_deep_stack(lambda: None)
     assert threading.stack_size() == 0
 
 
@@ -201,7 +201,7 @@ def test_a_panic_of_the_engine_becomes_a_fault() -> None:
         raise panic("index out of bounds")
 
     with pytest.raises(EngineError) as caught:
-        on_deep_stack(lambda: engine_call(fail))
+        run_on_deep_stack(lambda: call_engine(fail))
     assert caught.value.code == "policy_engine_failed"
 
 
@@ -211,4 +211,4 @@ def test_a_wish_to_end_the_process_is_no_fault(wish: type[BaseException]) -> Non
         raise wish
 
     with pytest.raises(wish):
-        engine_call(fail)
+        call_engine(fail)

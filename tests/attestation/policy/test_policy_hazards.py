@@ -13,9 +13,9 @@ from typing import Any
 import cedarpy
 import pytest
 
-from comity.attestation.policy.engine import PolicyFault, engine_problem, evaluate
-from comity.attestation.policy.nesting_guard import EngineError, on_deep_stack
-from comity.attestation.policy.rules import compile_rules, schema_text
+from comity.attestation.policy.engine import PolicyFault, check_cedar_version, evaluate_rules
+from comity.attestation.policy.nesting_guard import EngineError, run_on_deep_stack
+from comity.attestation.policy.rules import compile_rules, read_cedar_schema
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.serialization.encoding import encode
@@ -34,7 +34,7 @@ def plainly(policies: str, context: dict[str, Any]) -> cedarpy.AuthzResult:
         "resource": entity,
         "context": context,
     }
-    return on_deep_stack(lambda: cedarpy.is_authorized(request, policies, []))
+    return run_on_deep_stack(lambda: cedarpy.is_authorized(request, policies, []))
 
 
 def test_a_forbid_that_errs_is_skipped_and_permits() -> None:
@@ -43,14 +43,14 @@ def test_a_forbid_that_errs_is_skipped_and_permits() -> None:
     )
     assert plainly(policies, {"weight": 2}).allowed
 
-    said = evaluate(compile_rules(f"{BASE}{FORBID} when {{ {OVERFLOW} }};"), with_context(weight=2))
+    said = evaluate_rules(compile_rules(f"{BASE}{FORBID} when {{ {OVERFLOW} }};"), with_context(weight=2))
     assert said == PolicyFault("policy_rule_error")
 
 
 def test_a_permit_that_errs_is_a_fault_too() -> None:
     """Another permit may be satisfied; but peers must not differ in which errors they overlook."""
     rules = compile_rules(f'{BASE}@id("p") permit (principal, action, resource) when {{ {OVERFLOW} }};')
-    assert evaluate(rules, with_context(weight=2)) == PolicyFault("policy_rule_error")
+    assert evaluate_rules(rules, with_context(weight=2)) == PolicyFault("policy_rule_error")
 
 
 def test_a_misspelt_attribute_errs_and_permits() -> None:
@@ -125,9 +125,9 @@ def test_two_rules_of_one_name_cannot_be_told_apart() -> None:
 
 
 def test_another_release_of_the_engine_abstains() -> None:
-    assert engine_problem("4.12.2") is None
+    assert check_cedar_version("4.12.2") is None
     for release in ("4.11.9", "4.13.0", "4.120.0", "5.0.0"):
-        problem = engine_problem(release)
+        problem = check_cedar_version(release)
         assert isinstance(problem, EngineError)
         assert problem.code == "policy_engine_unknown"
 
@@ -140,7 +140,7 @@ def test_what_depends_on_the_release_is_not_part_of_a_fault() -> None:
 
 def test_an_unreadable_text_of_a_fact_is_a_fault() -> None:
     """Half a surrogate pair has no UTF-8. No record can carry it; should one get here, there is no verdict."""
-    said = evaluate(
+    said = evaluate_rules(
         compile_rules(f'{BASE}{FORBID} when {{ principal.member == "x" }};'),
         replace(REQUEST, member="\ud800"),
     )
@@ -169,7 +169,7 @@ def test_the_vocabulary_is_the_engines_and_no_bundles() -> None:
 
 def test_a_text_that_takes_no_time_to_write_takes_none_to_read() -> None:
     """`has a.b.c` is expanded by the engine to a size that grows with the square of its length."""
-    parsed = on_deep_stack(
+    parsed = run_on_deep_stack(
         lambda: cedarpy.policies_to_json_str(
             f"permit (principal, action, resource) when {{ context has {'a.' * 60}a }};"
         )
@@ -180,7 +180,7 @@ def test_a_text_that_takes_no_time_to_write_takes_none_to_read() -> None:
 
 
 def test_the_schema_is_read_by_the_engine() -> None:
-    on_deep_stack(lambda: cedarpy.Schema.from_str(schema_text()))
+    run_on_deep_stack(lambda: cedarpy.Schema.from_str(read_cedar_schema()))
 
 
 def test_an_outcome_is_never_a_fault_and_a_fault_never_an_outcome() -> None:

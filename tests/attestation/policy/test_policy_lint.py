@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.nesting_guard import PROBLEMS_MAX
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
@@ -88,10 +88,10 @@ def marked(text: str) -> tuple[str, int, int]:
 )  # fmt: skip
 def test_errors(text: str, code: str, hint: str) -> None:
     text, line, column = marked(text)
-    found = [(each.line, each.column, each.code) for each in lint(text) if each.severity == "error"]
+    found = [(each.line, each.column, each.code) for each in lint_rules(text) if each.severity == "error"]
     assert found == [(line, column, code)]
     if hint:
-        assert [each.hint for each in lint(text) if each.severity == "error"] == [hint]
+        assert [each.hint for each in lint_rules(text) if each.severity == "error"] == [hint]
     with pytest.raises(DecodeError, match=f"{line}:{column}: {code}: "):
         compile_rules(text)
 
@@ -127,7 +127,7 @@ def test_warnings(text: str, code: str, hint: str) -> None:
         column_classes=frozenset({"quasi_identifier"}),
         purposes=frozenset({"survival"}),
     )
-    found = lint(f"{text}\n{BASE}", names)
+    found = lint_rules(f"{text}\n{BASE}", names)
     assert [(each.line, each.column, each.code, each.severity) for each in found] == [
         (line, column, code, "warning")
     ]
@@ -152,7 +152,7 @@ def test_warnings(text: str, code: str, hint: str) -> None:
     ],
 )
 def test_a_rule_that_can_never_be_satisfied(condition: str) -> None:
-    assert "never_satisfied" in [each.code for each in lint(f"{BASE}{FORBID} {condition};")]
+    assert "never_satisfied" in [each.code for each in lint_rules(f"{BASE}{FORBID} {condition};")]
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_a_rule_that_can_never_be_satisfied(condition: str) -> None:
     ],
 )
 def test_a_rule_that_can_be_satisfied_is_left_alone(condition: str) -> None:
-    assert lint(f"{BASE}{FORBID} {condition};") == ()
+    assert lint_rules(f"{BASE}{FORBID} {condition};") == ()
 
 
 def test_a_class_without_members_stands_for_those_within_it() -> None:
@@ -176,12 +176,12 @@ def test_a_class_without_members_stands_for_those_within_it() -> None:
         authority_classes=frozenset({"health/dpo"}), data_classes=frozenset({"health/released"})
     )
     conditions = 'when { resource in DataClass::"health" } unless { principal in AuthorityClass::"health" }'
-    assert lint(f"{BASE}{FORBID} {conditions};", names) == ()
+    assert lint_rules(f"{BASE}{FORBID} {conditions};", names) == ()
 
 
 def test_columns_without_a_class_may_be_spoken_of() -> None:
     rule = f'{BASE}{ON_COLUMNS} when {{ resource.column_class == "" }};'
-    assert lint(rule, PolicyNames(column_classes=frozenset({"quasi_identifier"}))) == ()
+    assert lint_rules(rule, PolicyNames(column_classes=frozenset({"quasi_identifier"}))) == ()
 
 
 @pytest.mark.parametrize(
@@ -194,18 +194,18 @@ def test_columns_without_a_class_may_be_spoken_of() -> None:
     ],
 )
 def test_what_nothing_permits(text: str, codes: list[str]) -> None:
-    assert [each.code for each in lint(text)] == codes
+    assert [each.code for each in lint_rules(text)] == codes
 
 
 def test_every_rule_is_looked_at() -> None:
     text = "permitt (principal, action, resource);\n" + BASE + '@id("c") permit (principal, action);\n'
-    assert [(each.line, each.code) for each in lint(text)] == [(1, "effect_unknown"), (3, "syntax")]
+    assert [(each.line, each.code) for each in lint_rules(text)] == [(1, "effect_unknown"), (3, "syntax")]
 
 
 def test_the_list_ends() -> None:
-    assert len(lint("permit (principal, action, resource);\n" * 200)) == PROBLEMS_MAX
+    assert len(lint_rules("permit (principal, action, resource);\n" * 200)) == PROBLEMS_MAX
 
 
 def test_a_problem_reads_as_one_line() -> None:
-    (problem,) = lint(f"{BASE}{FORBID} when {{ context.teir < 1 }};")
+    (problem,) = lint_rules(f"{BASE}{FORBID} when {{ context.teir < 1 }};")
     assert str(problem) == "3:78: attribute_unknown: context has no attribute `teir` (tier?)"

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.policy.classification_lint import classification_doubts
+from comity.attestation.policy.classification_lint import lint_classification
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Purpose
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 from world import NORTH, SOUTH, policy_body
 
 MEMBERS = (NORTH, SOUTH)
@@ -29,7 +29,7 @@ def policy(*entries: str, purpose: tuple[str, ...] = ()) -> Policy:
 
 
 def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
-    return [(each.key[1], each.code, each.hint) for each in classification_doubts(written, members or None)]
+    return [(each.key[1], each.code, each.hint) for each in lint_classification(written, members or None)]
 
 
 @pytest.mark.mostly_slow(2)
@@ -96,7 +96,7 @@ def test_an_entry_that_a_newcomer_would_come_to_is_not_said_to_apply_never() -> 
             ),
         ),
     ):
-        (doubt,) = classification_doubts(policy(*entries), [NORTH])
+        (doubt,) = lint_classification(policy(*entries), [NORTH])
         assert doubt.message.startswith(message)
 
 
@@ -121,7 +121,7 @@ def test_an_entry_is_named_exactly_where_no_asset_comes_to_it(patterns: list[str
     """Law: with every entry saying something else, the named ones are those that hold for no asset."""
     written = policy(*(f"{pattern} class{index}" for index, pattern in enumerate(patterns)))
     reached = {
-        next((i for i, pattern in enumerate(patterns) if pattern_matches(pattern, asset)), None)
+        next((i for i, pattern in enumerate(patterns) if matches_pattern(pattern, asset)), None)
         for asset in ASSETS
     }
     assert [index for index, _, _ in told(written)] == [
@@ -141,7 +141,7 @@ def test_columns_that_no_asset_has() -> None:
     ]
     # What another policy of the epoch lists is there, too.
     other = policy("*/more data income=plain")
-    assert classification_doubts(policy(classed, purpose=("income",)), MEMBERS, [other]) == []
+    assert lint_classification(policy(classed, purpose=("income",)), MEMBERS, [other]) == []
 
 
 def test_columns_that_are_classed_in_vain() -> None:
@@ -178,7 +178,7 @@ when { ["personal", "pii"].contains(resource.column_class) && principal.kind == 
 def test_a_class_of_columns_that_is_misspelt(given: str, meant: str) -> None:
     others = "a=plain b=plain c=quasi_identifier d=quasi_identifier e=level_1 f=region_a g=region_a"
     written = policy(f"*/a outgoing {others}", f"*/b outgoing name={given}")
-    doubts = classification_doubts(msgspec.structs.replace(written, rules=RULES))
+    doubts = lint_classification(msgspec.structs.replace(written, rules=RULES))
     assert [(each.key, each.hint) for each in doubts] == (
         [(("assets", 1, "columns", "name"), f"did you mean {meant}?")] if meant else []
     )

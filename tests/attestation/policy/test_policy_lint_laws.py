@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyRequest, evaluate
-from comity.attestation.policy.lint import PolicyNames, lint
-from comity.attestation.policy.rules import Action, compile_rules, examine
-from comity.attestation.policy.satisfiability import RequestAssumptions, constant, possible
-from comity.attestation.policy.text_positions import ExpressionTokens, parts
-from comity.attestation.policy.vocabulary import glob, meets
+from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyRequest, evaluate_rules
+from comity.attestation.policy.lint import PolicyNames, lint_rules
+from comity.attestation.policy.rules import Action, compile_rules, parse_rules
+from comity.attestation.policy.satisfiability import RequestAssumptions, find_constant_value, is_satisfiable
+from comity.attestation.policy.text_positions import ExpressionTokens, iter_subexpressions
+from comity.attestation.policy.vocabulary import globs_overlap, parse_glob
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 from policy_worlds import BASE, FORBIDS, PERMITS, any_request, numbered
 
 pytestmark = pytest.mark.slow
@@ -146,7 +146,7 @@ def conditions(draw: st.DrawFn, action: Action) -> str:
 
 def classed(request: PolicyRequest) -> PolicyRequest:
     """A request as a bundle with the classification above makes it."""
-    if not pattern_matches(RELEASED.pattern, request.asset):
+    if not matches_pattern(RELEASED.pattern, request.asset):
         columns = tuple(ColumnFacts(column.name, "", named=column.named) for column in request.columns)
         return replace(request, columns=columns)
     classes = {column.name: column.column_class for column in RELEASED.columns}
@@ -165,7 +165,7 @@ def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.Dat
         '@id("x") @mode("refuse") @reason("r")\n'
         f'forbid (principal, action == Action::"{action}", resource) {kind} {{ {condition} }};'
     )
-    examined = examine(rule)
+    examined = parse_rules(rule)
     assert examined.problems == ()
     (written,) = examined.written
     body = written.policy["conditions"][0]["body"]
@@ -174,13 +174,13 @@ def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.Dat
     for seed in range(10):
         request = any_request(random.Random(data.draw(st.integers(0, 10_000), label=f"seed {seed}")))
         request = classed(replace(request, writer=request.member))
-        said = evaluate(rules, request)
+        said = evaluate_rules(rules, request)
         if not isinstance(said, PolicyFault) and (action != "include" or request.columns):
             satisfied.add("x" in {cause.rule for cause in said.causes})
     for names in (PolicyNames(), NAMES):
         premises = RequestAssumptions(action, names)
-        assert possible(premises, written.policy) or True not in satisfied
-        value = constant(premises, body)
+        assert is_satisfiable(premises, written.policy) or True not in satisfied
+        value = find_constant_value(premises, body)
         if value is not None:
             assert satisfied <= {value == (kind == "when")}
 
@@ -250,8 +250,8 @@ PIECES = (
 )
 @settings(max_examples=250, deadline=None)
 def test_no_text_makes_the_lint_raise(text: str) -> None:
-    assert lint(text) == lint(text)
-    lint(text, NAMES)
+    assert lint_rules(text) == lint_rules(text)
+    lint_rules(text, NAMES)
 
 
 @given(st.data())
@@ -262,7 +262,7 @@ def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
         for condition in data.draw(st.lists(conditions(action), min_size=1, max_size=3))
     ]
     for names in (None, NAMES):
-        assert all(problem.severity == "warning" for problem in lint(numbered(*rules), names))
+        assert all(problem.severity == "warning" for problem in lint_rules(numbered(*rules), names))
 
 
 def test_the_deepest_and_longest_rules_are_walked() -> None:
@@ -282,7 +282,7 @@ def test_the_deepest_and_longest_rules_are_walked() -> None:
     for shape in shapes:
         text = f'{BASE}@id("x") permit (principal, action, resource) when {{ {shape} }};'
         compile_rules(text)
-        lint(text, NAMES)
+        lint_rules(text, NAMES)
 
 
 def test_every_literal_and_attribute_has_its_place() -> None:
@@ -295,22 +295,24 @@ def test_every_literal_and_attribute_has_its_place() -> None:
         ),
     ]
     for text in texts:
-        (written,) = examine(text).written
+        (written,) = parse_rules(text).written
         places = ExpressionTokens(written)
         for condition in written.policy["conditions"]:
-            for part in parts(condition["body"]):
+            for part in iter_subexpressions(condition["body"]):
                 value = part.get("Value")
                 if isinstance(value, str) or type(value) is int:
-                    said = places.of(part).text.strip('"').replace('\\"', '"')
+                    said = places.find_token(part).text.strip('"').replace('\\"', '"')
                     assert said == str(value).lstrip("-")
                 elif "." in part:
-                    assert places.of(part).text.strip('"') == part["."]["attr"]
+                    assert places.find_token(part).text.strip('"') == part["."]["attr"]
 
 
 @given(st.text("ab*", max_size=8), st.text("ab*", max_size=8), st.text("ab", max_size=6))
 def test_patterns_that_one_text_matches_meet(one: str, other: str, text: str) -> None:
     literal = tuple(text)
-    assert meets(glob(one), glob(other)) == meets(glob(other), glob(one))
-    if meets(glob(one), literal) and meets(glob(other), literal):
-        assert meets(glob(one), glob(other))
-    assert meets(glob(text), literal)
+    assert globs_overlap(parse_glob(one), parse_glob(other)) == globs_overlap(
+        parse_glob(other), parse_glob(one)
+    )
+    if globs_overlap(parse_glob(one), literal) and globs_overlap(parse_glob(other), literal):
+        assert globs_overlap(parse_glob(one), parse_glob(other))
+    assert globs_overlap(parse_glob(text), literal)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.attestation.policy.rules import compile_rules
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
@@ -33,7 +33,7 @@ def names() -> PolicyNames:
     world = World()
     epoch = decode_body(world.genesis)
     assert isinstance(epoch, Epoch)
-    return PolicyNames.of(world.policy, world.taxonomy, epoch)
+    return PolicyNames.from_policy(world.policy, world.taxonomy, epoch)
 
 
 def marked(text: str) -> tuple[str, int, int]:
@@ -43,7 +43,7 @@ def marked(text: str) -> tuple[str, int, int]:
 
 
 def told(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]]:
-    found = lint(f"{text}\n{BASE}", names)
+    found = lint_rules(f"{text}\n{BASE}", names)
     assert all(problem.severity == "warning" for problem in found)
     compile_rules(f"{text}\n{BASE}")
     return [(problem.line, problem.column, problem.code, problem.hint) for problem in found]
@@ -112,7 +112,7 @@ def test_a_whole_id_is_asked_for_where_nothing_is_known() -> None:
         f'{HEAD}when {{ resource.name == "released" }};',
         WRITE.format(' == Asset::"released"') + ";",
     ):
-        found = [each for each in lint(f"{text}\n{BASE}") if each.code != NEVER]
+        found = [each for each in lint_rules(f"{text}\n{BASE}") if each.code != NEVER]
         assert len(found) == 1
         assert found[0].hint.startswith("use the full asset ID")
         assert found[0].hint.endswith("such as clinic.example/released")
@@ -243,25 +243,25 @@ def test_a_rule_that_the_classification_never_lets_fire(
     text: str, *, satisfiable: bool, names: PolicyNames
 ) -> None:
     rule = f'@id("x") @mode("refuse") @reason("r")\nforbid (principal, action == Action::"{text};'
-    found = lint(f"{rule}\n{BASE}", names)
+    found = lint_rules(f"{rule}\n{BASE}", names)
     patterns = {each.code for each in found}
     if satisfiable:
         assert patterns == set()
     else:
         assert patterns == {NEVER}
         assert "current asset and column classes" in found[0].message
-    assert lint(f"{rule}\n{BASE}") == ()
+    assert lint_rules(f"{rule}\n{BASE}") == ()
 
 
 def test_the_first_rule_that_matches_an_asset_classes_it() -> None:
     names = columns_policy(AssetRule("*/raw", "pooled"), AssetRule("*/**", "released"))
     text = HEAD + f'when {{ resource.name == "{NORTH}/{{}}" && resource in DataClass::"released" }};\n{BASE}'
-    assert [each.code for each in lint(text.replace("{}", "raw"), names)] == [NEVER]
-    assert lint(text.replace("{}", "raw2"), names) == ()
+    assert [each.code for each in lint_rules(text.replace("{}", "raw"), names)] == [NEVER]
+    assert lint_rules(text.replace("{}", "raw2"), names) == ()
 
 
 def columns_policy(*assets: AssetRule) -> PolicyNames:
-    return PolicyNames.of(
+    return PolicyNames.from_policy(
         Policy(
             salt=bytes(16),
             language="cedar-4",
@@ -315,9 +315,9 @@ NEEDLESS = (
 def test_column_rules_that_an_output_without_declared_columns_escapes(
     rules: str, assets: Sequence[AssetRule], escapes: str
 ) -> None:
-    found = [each for each in lint(rules, columns_policy(*assets)) if each.code == "columns_optional"]
+    found = [each for each in lint_rules(rules, columns_policy(*assets)) if each.code == "columns_optional"]
     assert [escapes in each.message for each in found] == ([True] if escapes else [])
-    assert [each for each in lint(rules) if each.code == "columns_optional"] == []
+    assert [each for each in lint_rules(rules) if each.code == "columns_optional"] == []
 
 
 # Texts of which there is nothing to say
@@ -340,7 +340,7 @@ EXAMPLES = examples_of_the_pages()
 
 @pytest.mark.parametrize("example", sorted(EXAMPLES))
 def test_nothing_is_wrong_with_the_examples_of_the_pages(example: str) -> None:
-    assert lint(EXAMPLES[example]) == ()
+    assert lint_rules(EXAMPLES[example]) == ()
 
 
 def test_there_are_examples_on_the_pages() -> None:
@@ -354,7 +354,7 @@ def test_nothing_is_wrong_with_the_templates(tmp_path: Path) -> None:
         ("policy.cedar", RULES_TEMPLATE),
     ):
         (tmp_path / name).write_text(text, encoding="utf-8")
-    assert lint(RULES_TEMPLATE) == ()
+    assert lint_rules(RULES_TEMPLATE) == ()
     assert site_problems(tmp_path) == ()
 
 
@@ -364,27 +364,27 @@ def test_nothing_is_wrong_with_the_policy_of_the_demo() -> None:
 
 def site_problems(site: Path) -> tuple[object, ...]:
     policy = read_policy(site / "policy.toml").policy
-    return lint(policy.rules, PolicyNames.of(policy, read_taxonomy(site / "taxonomy.toml")))
+    return lint_rules(policy.rules, PolicyNames.from_policy(policy, read_taxonomy(site / "taxonomy.toml")))
 
 
 def test_nothing_is_wrong_with_the_rules_of_the_tests(names: PolicyNames) -> None:
-    assert lint(RULES) == ()
-    assert lint(RULES, PolicyNames.of(policy_body(), taxonomy_body())) == ()
-    assert lint(RULES, names) == ()
+    assert lint_rules(RULES) == ()
+    assert lint_rules(RULES, PolicyNames.from_policy(policy_body(), taxonomy_body())) == ()
+    assert lint_rules(RULES, names) == ()
 
 
 def test_what_other_policies_of_the_epoch_publish_is_known() -> None:
     rule = HEAD + 'when { context.input_classes.contains("imaging") };\n' + BASE
     other = policy_body(assets=(AssetRule("*/scans", "imaging"),))
-    assert [each.code for each in lint(rule, PolicyNames.of(policy_body()))] == [UNKNOWN]
-    assert lint(rule, PolicyNames.of(policy_body(), others=(other,))) == ()
+    assert [each.code for each in lint_rules(rule, PolicyNames.from_policy(policy_body()))] == [UNKNOWN]
+    assert lint_rules(rule, PolicyNames.from_policy(policy_body(), others=(other,))) == ()
 
 
 def test_a_pattern_that_no_classed_asset_matches() -> None:
     text, line, column = marked(f'{HEAD}when {{ resource.name like ^"*/Released" }};\n{BASE}')
-    (found,) = lint(text, columns_policy(LISTED, BARE))
+    (found,) = lint_rules(text, columns_policy(LISTED, BARE))
     assert (found.line, found.column, found.code, found.hint) == (line, column, UNKNOWN, "*/released?")
-    assert lint(text.replace("Released", "released"), columns_policy(LISTED, BARE)) == ()
+    assert lint_rules(text.replace("Released", "released"), columns_policy(LISTED, BARE)) == ()
 
 
 @pytest.mark.parametrize(("tier", "said"), [(3, {}), (4, {"warnings": 2, "errors": 0})])

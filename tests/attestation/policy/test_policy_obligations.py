@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from comity.attestation.policy.count_lint import looks_like_count, obligations_of
-from comity.attestation.policy.lint import PolicyNames, lint
-from comity.node.coalition.policy_editions import require_known_rules
+from comity.attestation.policy.count_lint import list_rule_obligations, looks_like_count
+from comity.attestation.policy.lint import PolicyNames, lint_rules
+from comity.node.coalition.policy_editions import require_supported_rules
 from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -21,7 +21,7 @@ MONTHLY = tuple(ColumnClass(name, "plain") for name in ("month", "patients"))
 
 
 def names(*assets: AssetRule) -> PolicyNames:
-    return PolicyNames.of(policy_body(assets=assets))
+    return PolicyNames.from_policy(policy_body(assets=assets))
 
 
 def obliging(obligation: str, name: str = "a", of: str = 'in DataClass::"counts"') -> str:
@@ -32,7 +32,7 @@ def obliging(obligation: str, name: str = "a", of: str = 'in DataClass::"counts"
 
 
 def found(text: str, known: PolicyNames) -> dict[str, str]:
-    return {problem.code: problem.message for problem in lint(BASE + text, known)}
+    return {problem.code: problem.message for problem in lint_rules(BASE + text, known)}
 
 
 @pytest.mark.mostly_slow(4)
@@ -110,10 +110,10 @@ def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: st
     assert hint in found(rows, visits)["persons_not_counted"]
     assert found(rows + obliging(hint, "b"), visits) == {}
     assert list(found(obliging("min_group_rows(rows=5, distinct=nobody)"), visits)) == ["unknown_column"]
-    require_known_rules(BASE + rows, Edition.THIRD, "policy")
-    require_known_rules(BASE + obliging(hint), Edition.FOURTH, "policy")
+    require_supported_rules(BASE + rows, Edition.THIRD, "policy")
+    require_supported_rules(BASE + obliging(hint), Edition.FOURTH, "policy")
     with pytest.raises(ConfigError, match=r"the rule a uses `distinct`.*comity coalition upgrade"):
-        require_known_rules(BASE + obliging(hint), Edition.THIRD, "policy")
+        require_supported_rules(BASE + obliging(hint), Edition.THIRD, "policy")
 
 
 @pytest.mark.parametrize(
@@ -125,9 +125,9 @@ def test_several_columns_and_any_text_need_the_fifth_edition(term: str) -> None:
     assert list(found(obliging(term.replace("sex", "age")), known)) == ["unknown_column"]
     for wrong in ("sex|", "sex, column=ward"):
         assert "obligation_malformed" in found(obliging(term.replace("sex", wrong)), known)
-    require_known_rules(BASE + obliging(term), Edition.FIFTH, "policy")
+    require_supported_rules(BASE + obliging(term), Edition.FIFTH, "policy")
     with pytest.raises(ConfigError, match="comity coalition upgrade"):
-        require_known_rules(BASE + obliging(term), Edition.FOURTH, "policy")
+        require_supported_rules(BASE + obliging(term), Edition.FOURTH, "policy")
 
 
 def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() -> None:
@@ -136,7 +136,7 @@ def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() 
     for wrong in (*map(listed.format, (-1, 3_651, "30d")), "fixed(columns=k, within_days=3)"):
         assert "obligation_malformed" in found(obliging(wrong), known)
     with pytest.raises(ConfigError, match=r"the rule a uses `within_days`.*comity coalition upgrade"):
-        require_known_rules(BASE + obliging(listed.format(30)), Edition.THIRD, "policy")
+        require_supported_rules(BASE + obliging(listed.format(30)), Edition.THIRD, "policy")
 
 
 def test_each_count_of_a_wide_table_has_to_be_compared() -> None:
@@ -162,7 +162,7 @@ def test_a_rule_names_columns_in_any_script_by_an_escape() -> None:
         assert found(obliging(hint), known) == {}
     wrong = found(obliging("min_count(column=Fälle, least=5)"), PolicyNames())["terms_malformed"]
     assert wrong == "`column=Fälle` is not a valid parameter; use `column=F_x00E4_lle` instead"
-    (year,) = lint(BASE + obliging("min_count(column=2024, least=5)"), PolicyNames())
+    (year,) = lint_rules(BASE + obliging("min_count(column=2024, least=5)"), PolicyNames())
     assert year.hint == "min_count(column=_x0032_024, least=5)"
 
 
@@ -248,7 +248,7 @@ def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
         AuthorityClass("clerk", 1),
         AuthorityClass("office", 1),
     )
-    known = PolicyNames.of(
+    known = PolicyNames.from_policy(
         policy_body(assets=(AssetRule("*/v", "counts"),)), replace(taxonomy_body(), classes=classes)
     )
     rule = f'@id("a") {DEFER} @needs("approval(class=%s)") {FORBID}) unless {{ %s }};'
@@ -267,10 +267,10 @@ def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
 def test_obligations_are_listed_with_the_column_that_is_counted() -> None:
     known = names(AssetRule("*/v", "counts", rows_by="inst"), AssetRule("*/w", "other", rows_by="x"))
     text = BASE + obliging("min_group_rows(rows=5)")
-    (listed,) = obligations_of(text, known)
+    (listed,) = list_rule_obligations(text, known)
     assert listed.obligation.parameters == {"column": "inst", "rows": 5}
     assert listed.entry is not None
     assert listed.entry[1].pattern == "*/v"
-    (unclassed,) = obligations_of(text, PolicyNames())
+    (unclassed,) = list_rule_obligations(text, PolicyNames())
     assert unclassed.entry is None
-    assert obligations_of("nonsense", known) == ()
+    assert list_rule_obligations("nonsense", known) == ()

@@ -9,7 +9,7 @@ import pytest
 
 from comity.attestation.policy.annotations import TERMS_MAX, parse_terms
 from comity.attestation.policy.cedar_errors import ATTRIBUTES, ENTITY_TYPES
-from comity.attestation.policy.rules import REPORTED_MAX, compile_rules, schema_text
+from comity.attestation.policy.rules import REPORTED_MAX, compile_rules, read_cedar_schema
 from comity.protocol.bodies.outcome import Need, Obligation, OutcomeKind
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN
@@ -83,7 +83,7 @@ def test_an_effect_in_a_string_or_comment_stays_what_it_is() -> None:
 
 
 def test_hints_know_the_attributes_of_the_schema() -> None:
-    text = re.sub(r"//.*", "", schema_text())
+    text = re.sub(r"//.*", "", read_cedar_schema())
     declared = {
         name: tuple(sorted(re.findall(r"(\w+):", body)))
         for name, body in re.findall(r"(?:entity|type) (\w+)[^{;]*\{([^}]*)\}", text)

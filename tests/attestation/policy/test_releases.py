@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.attestation.policy.releases import ReleaseTerms, releasable
+from comity.attestation.policy.releases import ReleaseTerms, get_release_terms
 from comity.protocol.bodies.governance import Release
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from world import INSTITUTE, NORTH, SOUTH, policy_body
@@ -37,4 +37,4 @@ def test_every_policy_with_releases_has_to_release_every_class() -> None:
         ((health, pooled), ("pooled",), SOUTH, ReleaseTerms(approvals=("board", "steward"))),
         ((health, pooled), ("pooled",), INSTITUTE, ReleaseTerms(("pooled",), ("steward",))),
     ):
-        assert releasable(policies, state(*classes), member) == wanted, (classes, member)
+        assert get_release_terms(policies, state(*classes), member) == wanted, (classes, member)

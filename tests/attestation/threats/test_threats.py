@@ -9,18 +9,18 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.attestation.evaluation.lineage import state_after
+from comity.attestation.evaluation.lineage import compute_output_state
 from comity.attestation.evaluation.tally import (
     PermitTally,
     RefusalTally,
     UndecidedTally,
-    permit_problem,
-    tally,
+    find_permit_problem,
+    tally_votes,
 )
-from comity.attestation.state_machines.supporting_records import certificate_of
+from comity.attestation.state_machines.supporting_records import collect_version_evidence
 from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup, Permit, ScopeEpoch, VoteRequest
-from comity.protocol.bodies.outcome import OutcomeKind, full_extent, supports
+from comity.protocol.bodies.outcome import OutcomeKind, build_full_extent, supports_claim
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -64,7 +64,7 @@ def needs(tracked: Any) -> set[str]:
 def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
     """What travels with an actuation: its certificate."""
     holdings = world[actuation.header.member].holdings
-    return [record.record for record in certificate_of(actuation.id, holdings)]
+    return [record.record for record in collect_version_evidence(actuation.id, holdings)]
 
 
 @pytest.fixture
@@ -76,10 +76,10 @@ def forged_permit_problem(world: World, tracked: Any, **changes: Any) -> str:
     """The code of the problem with a permit that North has changed and signed again."""
     north = world[NORTH]
     body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, **changes)
-    record = north.node.write("permit", body, START, subject=(tracked.intent.id,))
+    record = north.node.create_record("permit", body, START, subject=(tracked.intent.id,))
     north.holdings.admit([record])
     held = {i: north.holdings.get(i) for i in body.votes}
-    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
+    problem = find_permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
     assert problem is not None
     return problem.cause.code
 
@@ -110,14 +110,15 @@ def test_requester_that_holds_all_votes_and_tries_every_subset(world: World, nor
     seen: set[type] = set()
     for size in range(len(held) + 1):
         for subset in combinations(held.values(), size):
-            result = tally(subset, ask, verified, epoch)
+            result = tally_votes(subset, ask, verified, epoch)
             seen.add(type(result))
             if isinstance(result, PermitTally):
                 assert size >= epoch.quorum
                 for claim in result.claims:
                     assert verified.body.classes[claim.index].asset.endswith("plain/a")
                     assert all(
-                        supports(v.body.judgements[claim.index].outcome, claim.outcome()) for v in subset
+                        supports_claim(v.body.judgements[claim.index].outcome, claim.to_outcome())
+                        for v in subset
                     )
     assert seen == {PermitTally, UndecidedTally}
 
@@ -136,7 +137,7 @@ def test_mixed_asks(world: World, north: Organization) -> None:
         epochs=(ScopeEpoch(scope=north.holdings.epoch.coalition, epoch=north.holdings.epoch.id),),
         relied=first.ask.body.relied,
     )
-    second = north.node.write("ask", body, START + 1, subject=(intent.id,))
+    second = north.node.create_record("ask", body, START + 1, subject=(intent.id,))
     others = votes_of(world, second, intent, START + 1)
     assert len(others) == 4
     mixed = tuple(sorted([*permit.votes[:2], others[SOUTH].id]))
@@ -170,7 +171,7 @@ def test_vote_spliced_from_another_intent(world: World, north: Organization) -> 
     one = world.decide(north.intent("plain/a", run="one"))
     two = world.decide(north.intent("plain/a", run="two"))
     votes = [*list(one.votes.values())[:2], *two.votes.values()][:4]
-    counted = tally(votes, one.ask, one.intent, north.holdings.epoch)
+    counted = tally_votes(votes, one.ask, one.intent, north.holdings.epoch)
     assert isinstance(counted, UndecidedTally)
     assert {v.member for v in counted.votes} == {v.member for v in votes[:2]}
 
@@ -182,9 +183,9 @@ def test_two_votes_for_one_intent_and_t(world: World) -> None:
     asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     (first,) = [e for e in south.voter.handle(START, asked) if isinstance(e, SendVote)]
     (again,) = [e for e in south.voter.handle(START + 1, asked) if isinstance(e, SendVote)]
-    assert first.vote.encoded() == again.vote.encoded()
+    assert first.vote.to_bytes() == again.vote.to_bytes()
     body = msgspec.structs.replace(tracked.ask.body, relied=(), salt=NO_SALT)
-    second = north.node.write("ask", body, START, subject=(tracked.intent.id,))
+    second = north.node.create_record("ask", body, START, subject=(tracked.intent.id,))
     answers = south.voter.handle(START, VoteRequestArrived(second, tracked.attached))
     assert [e.code for e in answers if isinstance(e, SendDecline)] == ["asked_twice"]
 
@@ -192,7 +193,7 @@ def test_two_votes_for_one_intent_and_t(world: World) -> None:
 def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -> None:
     tracked = world.decide(north.intent("plain/a"))
     vote = tracked.votes[SOUTH]
-    twin = world[SOUTH].node.write(
+    twin = world[SOUTH].node.create_record(
         "vote",
         msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1),
         START,
@@ -200,7 +201,7 @@ def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -
     )
     north.holdings.admit([twin])
     both: list[Any] = [vote, north.holdings.get(twin.id), tracked.votes[NORTH]]
-    assert isinstance(tally(both, tracked.ask, tracked.intent, north.holdings.epoch), UndecidedTally)
+    assert isinstance(tally_votes(both, tracked.ask, tracked.intent, north.holdings.epoch), UndecidedTally)
 
 
 def test_adverse_record_known_to_one_voter_only(world: World, north: Organization) -> None:
@@ -262,12 +263,12 @@ def test_adverse_record_by_someone_not_entitled(world: World) -> None:
 def test_duplicate_key_counted_twice(world: World) -> None:
     """A node key that two organizations certify counts for one of them."""
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]
-    shared = south.owner.write(
+    shared = south.owner.create_record(
         "node_certificate",
         msgspec.structs.replace(
             world.members[SOUTH].holdings.get(south.certificate.id).body,
             node=f"spiffe://{SOUTH}/node/n2",
-            key=key(f"{BOARD}/node/n1").public,
+            key=key(f"{BOARD}/node/n1").public_key,
             salt=NO_SALT,
         ),
         START,
@@ -279,13 +280,13 @@ def test_duplicate_key_counted_twice(world: World) -> None:
     twin_author = SigningIdentity(
         SOUTH, key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition
     )
-    twin = twin_author.write(
+    twin = twin_author.create_record(
         "vote", msgspec.structs.replace(vote.body, salt=NO_SALT), START, subject=(tracked.intent.id,)
     )
     north.holdings.admit([twin])
     assert north.holdings.get(twin.id) is not None
     three: list[Any] = [tracked.votes[NORTH], vote, north.holdings.get(twin.id)]
-    result = tally(three, tracked.ask, tracked.intent, north.holdings.epoch)
+    result = tally_votes(three, tracked.ask, tracked.intent, north.holdings.epoch)
     assert isinstance(result, UndecidedTally)
     assert forged_permit_problem(world, tracked, votes=tuple(sorted(v.id for v in three))) == "vote_twice"
 
@@ -315,7 +316,7 @@ def test_actuation_that_forgets_an_owner(world: World, institute: Organization) 
     permit = permit_of(world, institute.intent("plain/hop", inputs=(north.id,)))
     held = institute.holdings.get(permit.id)
     assert held is not None
-    state: GovernanceState = state_after(held.body.claims[0])
+    state: GovernanceState = compute_output_state(held.body.claims[0])
     forged = institute.actuate(permit, governance=msgspec.structs.replace(state, owners=(INSTITUTE,)))
     tracked = world.decide(institute.intent("plain/second", inputs=(forged.id,)))
     assert "governance_state_wrong" in why_refused(tracked)
@@ -545,8 +546,8 @@ def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
     assert tracked.standing == "refused"
     votes = list(tracked.votes.values())
     epoch = world[NORTH].holdings.epoch
-    assert isinstance(tally(votes[:3], tracked.ask, tracked.intent, epoch), RefusalTally)
-    assert isinstance(tally(votes[:2], tracked.ask, tracked.intent, epoch), UndecidedTally)
+    assert isinstance(tally_votes(votes[:3], tracked.ask, tracked.intent, epoch), RefusalTally)
+    assert isinstance(tally_votes(votes[:2], tracked.ask, tracked.intent, epoch), UndecidedTally)
 
 
 def test_one_liar_can_neither_block_nor_admit(world: World) -> None:
@@ -555,5 +556,5 @@ def test_one_liar_can_neither_block_nor_admit(world: World) -> None:
             world[NORTH].intent("plain/a", run=f"r-{name}"), down=[name] if name != NORTH else []
         )
         assert right.standing == "permitted", name
-    assert full_extent(1, 0).items == ((0, 0),)
+    assert build_full_extent(1, 0).items == ((0, 0),)
     assert CONTEXT.code_files == 1

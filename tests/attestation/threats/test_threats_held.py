@@ -12,7 +12,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peers import peers_from
+from comity.node.core.peers import build_peer_list
 from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import OutcomeKind
@@ -78,7 +78,7 @@ def test_lineage_without_a_start_under_its_permit(world: World) -> None:
     record = institute.holdings.get(honest.id)
     assert record is not None
     for number, start in enumerate((sha256(b"no such start"), _late_start(world, honest))):
-        forged = institute.node.write(
+        forged = institute.node.create_record(
             "actuation",
             msgspec.structs.replace(record.body, start=start, salt=NO_SALT),
             START + 300 * 86_400,
@@ -96,7 +96,7 @@ def _late_start(world: World, actuation: SignedRecord) -> bytes:
     body = institute.holdings.get(actuation.id).body
     start = institute.holdings.get(body.start)
     assert start is not None
-    late = institute.node.write(
+    late = institute.node.create_record(
         "start", msgspec.structs.replace(start.body, salt=NO_SALT), START + 299 * 86_400
     )
     institute.holdings.admit([late])
@@ -124,7 +124,7 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: World) -> 
     own = made(world)
     for number, rule in enumerate(("two_votes", "two_asks", "two_actuations", "two_of_something")):
         body = MisbehaviorProof(salt=NO_SALT, rule=rule, records=(b"one", b"two"))
-        invented = world[BOARD].node.write("misbehaviour", body, START, subject=(own.id,))
+        invented = world[BOARD].node.create_record("misbehaviour", body, START, subject=(own.id,))
         for member in world.members.values():
             member.holdings.admit([invented])
         tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), run=f"run-{number}"))
@@ -149,14 +149,14 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
     lapsed = north.certify("n2", not_after=START - 5)
     world.tell(lapsed)
     stale = north.node_author("n2", lapsed)
-    said = stale.write(
+    said = stale.create_record(
         "observation",
         Observation(salt=NO_SALT, claim="check", weight=200_000),
         START - 10,
         subject=(own.id,),
         outcome="passed",
     )
-    old = north.node.write(
+    old = north.node.create_record(
         "observation",
         Observation(salt=NO_SALT, claim="check", weight=200_000, not_after=START - 1),
         START - 10,
@@ -181,7 +181,7 @@ def test_two_policies_under_one_number_are_judged_alike_by_a_stranger(world: Wor
     )
     permit = permit_of(world, institute.intent("plain/x", inputs=(source.id,)))
     bundle = export_bundle((permit.id,), institute.holdings)
-    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES).level == "re-judged"
 
 
 def test_revoked_node_certificate_annuls_no_lineage(world: World) -> None:
@@ -219,17 +219,19 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: World) 
         (world.genesis,),
         callbacks=DENY_ALL,
     )
-    core.admit(world.common)
-    everybody = {peer.name for peer in peers_from(core, {})}
-    core.admit([world[BOARD].revoke(world[SOUTH].certificate.id)])
-    assert {peer.name for peer in peers_from(core, {})} == everybody
+    core.admit_records(world.common)
+    everybody = {peer.name for peer in build_peer_list(core, {})}
+    core.admit_records([world[BOARD].revoke(world[SOUTH].certificate.id)])
+    assert {peer.name for peer in build_peer_list(core, {})} == everybody
     agent = world[SOUTH].credential("agent/a", kind="agent")
-    core.admit([agent])
-    core.admit([world[SOUTH].revoke(world[SOUTH].certificate.id, by=world[SOUTH].credentials["agent/a"][0])])
-    core.admit([world[SOUTH].revoke(world[SOUTH].certificate.id, by=world[SOUTH].node)])
-    assert {peer.name for peer in peers_from(core, {})} == everybody
-    core.admit([world[SOUTH].revoke(world[SOUTH].certificate.id)])
-    assert len(peers_from(core, {})) == len(everybody) - 1
+    core.admit_records([agent])
+    core.admit_records(
+        [world[SOUTH].revoke(world[SOUTH].certificate.id, by=world[SOUTH].credentials["agent/a"][0])]
+    )
+    core.admit_records([world[SOUTH].revoke(world[SOUTH].certificate.id, by=world[SOUTH].node)])
+    assert {peer.name for peer in build_peer_list(core, {})} == everybody
+    core.admit_records([world[SOUTH].revoke(world[SOUTH].certificate.id)])
+    assert len(build_peer_list(core, {})) == len(everybody) - 1
 
 
 def test_adverse_record_against_an_approval_defers_and_does_not_refuse(world: World) -> None:

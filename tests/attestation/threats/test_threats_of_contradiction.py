@@ -14,15 +14,15 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.tally import (
     PermitTally,
     UndecidedTally,
-    could_be_more,
-    doubtful_voters,
-    permit_problem,
-    tally,
+    can_permit_improve,
+    find_decisive_double_voters,
+    find_permit_problem,
+    tally_votes,
 )
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest, TimePassed, VoteArrived
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
 from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
-from comity.protocol.bodies.contradictions import proof_of
+from comity.protocol.bodies.contradictions import build_misbehavior_proof
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.serialization.body_decoding import decode_body
@@ -37,9 +37,9 @@ def codes(tracked: Any) -> set[str]:
 
 
 def proof(world: World, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
-    body = proof_of(one, other)
+    body = build_misbehavior_proof(one, other)
     assert body is not None
-    return world[by].node.write("misbehaviour", body, START, subject=(one.id, other.id))
+    return world[by].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
 
 
 def vote_of(world: World, liar: str, run: str = "lied about") -> tuple[Any, Any]:
@@ -48,7 +48,7 @@ def vote_of(world: World, liar: str, run: str = "lied about") -> tuple[Any, Any]
     tracked = world.decide(institute.intent("plain/lie", run=run))
     vote = tracked.votes[liar]
     body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
-    other = world[liar].node.write("vote", body, START, subject=(tracked.intent.id,))
+    other = world[liar].node.create_record("vote", body, START, subject=(tracked.intent.id,))
     institute.holdings.admit([other])
     return vote, institute.holdings.get(other.id)
 
@@ -112,11 +112,11 @@ def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: World) 
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
     bundle = export_bundle((refused.refusal.id,), institute.holdings)
     assert shown.id in {record.id for record in bundle.records}
-    report = verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
+    report = verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
     assert report.level == "re-judged"
     alone = export_bundle((shown.id,), institute.holdings)
     assert {record.header.kind for record in alone.records} == {"misbehaviour", "node_certificate"}
-    (described,) = verify_bundle(alone.encoded(), roots_of(world), ENGINES).targets
+    (described,) = verify_bundle(alone.to_bytes(), roots_of(world), ENGINES).targets
     assert (described["rule"], described["accused"]) == ("two_actuations", INSTITUTE)
 
 
@@ -125,7 +125,7 @@ def test_two_asks_for_one_round(world: World) -> None:
     institute, south = world[INSTITUTE], world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
     body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
-    record = institute.node.write("ask", body, START, subject=(first.intent.id,))
+    record = institute.node.create_record("ask", body, START, subject=(first.intent.id,))
     institute.holdings.admit([record])
     proofs = [proof(world, first.ask, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
     shown = min(proofs, key=lambda record: record.id)
@@ -139,7 +139,7 @@ def test_two_asks_for_one_round(world: World) -> None:
         assert "asked_twice" in {c.code for c in judgement.outcome.causes}
         assert vote.body.adverse == (shown.id,)
     later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
-    honest = institute.node.write("ask", later, START + 1, subject=(first.intent.id,))
+    honest = institute.node.create_record("ask", later, START + 1, subject=(first.intent.id,))
     vote = vote_on(south, honest, first, south, START + 1)
     assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
 
@@ -157,7 +157,7 @@ def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
         epochs=(ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),),
         relied=(),
     )
-    ask = south.node.write("ask", body, START, subject=(intent.id,))
+    ask = south.node.create_record("ask", body, START, subject=(intent.id,))
     for member in world.members.values():
         answers = member.voter.handle(START, VoteRequestArrived(ask, (intent,)))
         assert [e.code for e in answers if isinstance(e, SendDecline)] == ["ask_foreign"]
@@ -188,11 +188,11 @@ def test_proof_never_changes_what_a_certificate_carries(world: World) -> None:
     world.tell(proof(world, *vote_of(world, SOUTH)))
     held = {i: north.holdings.get(i) for i in before.permit.body.votes}
     epoch = north.holdings.epoch
-    assert permit_problem(before.permit, before.intent, held, epoch) is None
-    doubted = north.holdings.discounted(epoch.id)
+    assert find_permit_problem(before.permit, before.intent, held, epoch) is None
+    doubted = north.holdings.find_double_voters(epoch.id)
     votes: list[Any] = list(held.values())
-    assert doubtful_voters(votes, epoch, doubted) == (SOUTH,)
-    assert doubtful_voters(votes, epoch, frozenset()) == ()
+    assert find_decisive_double_voters(votes, epoch, doubted) == (SOUTH,)
+    assert find_decisive_double_voters(votes, epoch, frozenset()) == ()
     made = north.actuate(before.permit.record)
     share(world, NORTH, INSTITUTE)
     world.tell(north.owner_policy(any_=("standing", START + YEAR)))
@@ -222,7 +222,7 @@ def test_tally_without_those_who_voted_twice(world: World, liars: tuple[str, ...
     holdings = world[NORTH].holdings
     votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR]
     epoch = holdings.epoch
-    found = tally(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
+    found = tally_votes(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
     if len(liars) < 2:
         assert isinstance(found, PermitTally)
         assert len({vote.member for vote in found.votes} - set(liars)) == epoch.quorum == len(found.votes)
@@ -244,9 +244,9 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: World) -> None:
     votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow,)))
     epoch, silent = north.holdings.epoch, frozenset({SOUTH})
     for doubted in (frozenset[str](), silent):
-        found = tally(votes, tracked.ask, tracked.intent, epoch, doubted)
+        found = tally_votes(votes, tracked.ask, tracked.intent, epoch, doubted)
         assert isinstance(found, PermitTally)
-        more = could_be_more(found, votes, tracked.ask, tracked.intent, epoch, silent, doubted)
+        more = can_permit_improve(found, votes, tracked.ask, tracked.intent, epoch, silent, doubted)
         assert more is not bool(doubted)
 
 
@@ -265,12 +265,12 @@ def test_an_epoch_that_all_sign_counts_its_votes_again(world: World) -> None:
     world.tell(proof(world, *vote_of(world, SOUTH)))
     north = world[NORTH]
     first = north.holdings.epoch
-    assert north.holdings.discounted(first.id) == {SOUTH}
+    assert north.holdings.find_double_voters(first.id) == {SOUTH}
     for member in world.members.values():
-        member.holdings.adopt(successor(world, START - 60))
+        member.holdings.adopt_epoch(successor(world, START - 60))
     second = north.holdings.epoch
     assert second.number == first.number + 1
-    assert north.holdings.discounted(second.id) == frozenset()
+    assert north.holdings.find_double_voters(second.id) == frozenset()
     assert world.decide(north.intent("plain/a"), down=[BOARD]).standing == "permitted"
 
 
@@ -286,10 +286,10 @@ def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(wo
         (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
         if name == BOARD:
             false = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
-            vote = world[BOARD].node.write("vote", false, START, subject=vote.header.subject)
+            vote = world[BOARD].node.create_record("vote", false, START, subject=vote.header.subject)
         requester.handle(START, VoteArrived(sent.ask.id, vote))
     effects = (each for n in (1, 2, 3) for each in requester.handle(START + n * VOTES_WAIT_S, TimePassed()))
     again = [(each.ask, each.members) for each in effects if isinstance(each, SendVoteRequest)]
     assert again == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
-    votes = requester.tracked(intent.id).permit.body.votes
+    votes = requester.get_tracked_intent(intent.id).permit.body.votes
     assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)

@@ -10,7 +10,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.evaluation.lineage import PermitCheckCache, read_input
+from comity.attestation.evaluation.lineage import PermitCheckCache, verify_input
 from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
@@ -21,7 +21,7 @@ from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, LEASE_S, SIGNING_S_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from next_epochs import successor
 from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, Organization, World, key
@@ -31,7 +31,7 @@ AHEAD = START + 3_600
 
 def adopted(world: World, record: SignedRecord, now: int) -> None:
     for member in world.members.values():
-        member.holdings.adopt(record, now)
+        member.holdings.adopt_epoch(record, now)
 
 
 @pytest.fixture
@@ -46,11 +46,11 @@ def test_epoch_that_begins_later_is_waited_for(world: World) -> None:
     holdings = world[NORTH].holdings
     assert holdings.epoch.id == world.genesis.id
     assert coming.id not in holdings.epochs
-    assert holdings.epoch_records() == (world.genesis,)
+    assert holdings.list_epoch_records() == (world.genesis,)
     assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
-    assert holdings.begins_next == AHEAD - ASK_AHEAD_S
-    assert holdings.begin(AHEAD - ASK_AHEAD_S - 1) == ()
-    assert [state.id for state in holdings.begin(AHEAD - ASK_AHEAD_S)] == [coming.id]
+    assert holdings.next_activation_time == AHEAD - ASK_AHEAD_S
+    assert holdings.activate_due_epochs(AHEAD - ASK_AHEAD_S - 1) == ()
+    assert [state.id for state in holdings.activate_due_epochs(AHEAD - ASK_AHEAD_S)] == [coming.id]
     assert holdings.epoch.id == coming.id
     assert world[SOUTH].holdings.epoch.id == world.genesis.id
 
@@ -67,32 +67,32 @@ def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
     while len(chain) < EPOCHS_COMING_MAX:
         chain.append(successor(world, AHEAD + len(chain) // 2, after=chain[-1]))
     for record in chain:
-        assert holdings.adopt(record, START).id == record.id
-        assert holdings.adopt(record, START).id == record.id
+        assert holdings.adopt_epoch(record, START).id == record.id
+        assert holdings.adopt_epoch(record, START).id == record.id
     beyond = successor(world, AHEAD + 99, after=chain[-1])
     with pytest.raises(VerificationError) as caught:
-        holdings.adopt(beyond, START)
+        holdings.adopt_epoch(beyond, START)
     assert caught.value.reason == "epoch_early"
-    began = holdings.begin(AHEAD + 3 - ASK_AHEAD_S)
+    began = holdings.activate_due_epochs(AHEAD + 3 - ASK_AHEAD_S)
     assert [state.id for state in began] == [record.id for record in chain[: len(began)]]
     assert {state.body.started for state in began} == {AHEAD, AHEAD + 1, AHEAD + 2, AHEAD + 3}
-    assert holdings.adopt(beyond, START).id == beyond.id
+    assert holdings.adopt_epoch(beyond, START).id == beyond.id
 
 
 def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: World) -> None:
     holdings = world[NORTH].holdings
     first = successor(world, AHEAD)
     second = successor(world, AHEAD, after=first)
-    holdings.adopt(first, START)
-    holdings.adopt(second, AHEAD)
+    holdings.adopt_epoch(first, START)
+    holdings.adopt_epoch(second, AHEAD)
     assert holdings.epoch.number == 0
-    assert [state.id for state in holdings.begin(AHEAD)] == [first.id, second.id]
+    assert [state.id for state in holdings.activate_due_epochs(AHEAD)] == [first.id, second.id]
     assert holdings.epoch.id == second.id
 
 
 def test_what_newcomers_say_before_they_are_members_is_not_lost(world: World) -> None:
     genesis = world[NORTH].holdings.epoch.body
-    newcomer = Member("lab.example", (key("lab.example").public,), ("lab.example",))
+    newcomer = Member("lab.example", (key("lab.example").public_key,), ("lab.example",))
     members = tuple(sorted((*genesis.members, newcomer), key=lambda member: member.id))
     coming = successor(world, AHEAD, members=members)
     adopted(world, coming, START)
@@ -117,7 +117,7 @@ def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     south = world[SOUTH]
     answers = south.voter.handle(START, VoteRequestArrived(sent.ask, sent.attached))
     assert [(a.code) for a in answers if isinstance(a, SendDecline)] == ["epoch_other"]
-    bent = world[NORTH].node.write(
+    bent = world[NORTH].node.create_record(
         "ask",
         _under(sent.ask, world, coming.id),
         START,
@@ -156,13 +156,13 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     north, institute = world[NORTH], world[INSTITUTE]
     made, after = followed(world, START + late)
     engines = {ENGINE: Edition.FIRST}
-    before = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots_of(world), engines)
+    before = verify_bundle(export_bundle((made.id,), institute.holdings).to_bytes(), roots_of(world), engines)
     assert (before.level, before.notes) == ("re-judged", ())
     adopted(world, after, START)
 
-    report = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots_of(world), engines)
+    report = verify_bundle(export_bundle((made.id,), institute.holdings).to_bytes(), roots_of(world), engines)
     assert (report.level, report.epoch_number) == ("re-judged", 1)
-    drafted, last = date_of(START), date_of(START + late)
+    drafted, last = format_utc_timestamp(START), format_utc_timestamp(START + late)
     noted = f"permits issued under epoch 0 after epoch 1 was drafted ({drafted}): 1, most recently on {last}"
     assert report.notes == ((noted,) if late > LEASE_S else ())
 
@@ -230,7 +230,7 @@ def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
     now = START + LEASE_S + 20
     tracked = world.decide(institute.intent("plain/x", inputs=(made.id,), at=now), now=now)
     bundle = export_bundle((tracked.refusal.record.id,), institute.holdings)
-    report = verify_bundle(bundle.encoded(), roots_of(world), {ENGINE: Edition.FIRST})
+    report = verify_bundle(bundle.to_bytes(), roots_of(world), {ENGINE: Edition.FIRST})
     assert (report.level, report.notes) == ("re-judged", ())
 
 
@@ -243,10 +243,10 @@ def test_who_judges_again_later_knows_no_more_than_the_voter(world: World) -> No
     for number, (epoch, code) in enumerate(
         zip(holdings.epochs.values(), ("epoch_unknown", None), strict=True)
     ):
-        governance = holdings.governance_at(epoch)
+        governance = holdings.compile_governance(epoch)
         assert governance is not None
         assert len(governance.epochs) == number + 1
-        found = read_input(made.id, PermitCheckCache(relied), governance.epochs, governance.edition)
+        found = verify_input(made.id, PermitCheckCache(relied), governance.epochs, governance.edition)
         assert getattr(getattr(found, "cause", None), "code", None) == code
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.attestation.authority.verification import verify
+from comity.attestation.authority.verification import verify_record
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX, TicketRunIndex
@@ -56,7 +56,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
     # Each vote names what it rests on, so a stranger judges it again to the byte.
     assert all(vote.body.adverse == (first.id,) for vote in second.votes.values())
     bundle = export_bundle((second.refusal.id,), world[NORTH].holdings)
-    report = verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
+    report = verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
     assert (report.level, report.votes_rejudged) == ("re-judged", len(second.votes))
     assert first.id in {record.id for record in bundle.records}
 
@@ -119,15 +119,15 @@ def test_whatever_came_first_every_later_run_is_known_to_be_another(
     kept: dict[bytes, SignedRecord] = {}
     launches = TicketRunIndex()
     for number in order:
-        verified = verify(intents[number], directory)
+        verified = verify_record(intents[number], directory)
         if launches.add(verified) is not None:
             kept[verified.id] = verified.record
     assert len(kept) == RUNS_PER_TICKET_MAX
     if forgotten:
         launches = TicketRunIndex(lambda _: [kept[i] for i in sorted(kept)])
     for intent in intents:
-        verified = verify(intent, directory)
-        others = launches.others(verified)
+        verified = verify_record(intent, directory)
+        others = launches.list_other_run_intents(verified)
         assert others
         runs = {decode_body(kept[i]).run.run for i in others}
         assert verified.body.run.run not in runs

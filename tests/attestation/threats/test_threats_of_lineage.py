@@ -11,10 +11,10 @@ import pytest
 from altered import bodied
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.bundles.offline import BundleReport, case_of, verify_bundle
-from comity.attestation.evaluation.tally import UndecidedTally, permit_problem, tally
+from comity.attestation.bundles.offline import BundleReport, build_vote_context, verify_bundle
+from comity.attestation.evaluation.tally import UndecidedTally, find_permit_problem, tally_votes
 from comity.protocol.bodies.execution import Permit, Refusal, Vote, VoteRequest
-from comity.protocol.bodies.outcome import Obligation, union
+from comity.protocol.bodies.outcome import Obligation, merge_reasons
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import BODY_BYTES_MAX, TERMS_MAX
@@ -29,7 +29,7 @@ def verified(
     world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
 ) -> BundleReport:
     bundle = export_bundle(targets, world[INSTITUTE].holdings)
-    return verify_bundle(bundle.encoded(), roots_of(world), engines)
+    return verify_bundle(bundle.to_bytes(), roots_of(world), engines)
 
 
 def codes(tracked: Any) -> set[str]:
@@ -49,10 +49,10 @@ def made_late(world: World) -> SignedRecord:
     start, permit = (institute.holdings.get(i) for i in (honest.body.start, honest.body.permit))
     assert start is not None
     assert permit is not None
-    late = institute.node.write(
+    late = institute.node.create_record(
         "start", msgspec.structs.replace(start.body, salt=NO_SALT), permit.body.expires
     )
-    record = institute.node.write(
+    record = institute.node.create_record(
         "actuation",
         msgspec.structs.replace(honest.body, start=late.id, salt=NO_SALT),
         START + 9,
@@ -69,7 +69,7 @@ def made_without_a_quorum(world: World) -> SignedRecord:
     honest = institute.holdings.get(permit_of(world, institute.intent("plain/own", run="thin")).id)
     assert honest is not None
     body = msgspec.structs.replace(honest.body, votes=honest.body.votes[:2], salt=NO_SALT)
-    thin = institute.node.write("permit", body, START, subject=(honest.body.intent,))
+    thin = institute.node.create_record("permit", body, START, subject=(honest.body.intent,))
     institute.holdings.admit([thin])
     return institute.actuate(thin)
 
@@ -150,9 +150,9 @@ def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: World) 
     ask = bodied(tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id))))
     held = {i: r for i in ask.body.relied if (r := institute.holdings.get(i)) is not None}
     held |= {ask.id: ask, tracked.intent.id: tracked.intent}
-    governance = institute.holdings.governance()
+    governance = institute.holdings.get_governance()
     assert governance is not None
-    assert set(case_of(vote, held, governance).relied) == set(tracked.ask.body.relied)
+    assert set(build_vote_context(vote, held, governance).relied) == set(tracked.ask.body.relied)
 
 
 # Bounds of what is made
@@ -193,20 +193,22 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -
         own = (Obligation("min_group_rows", {"rows": 100 * number + rows}) for rows in range(12))
         judgement = vote.body.judgements[0]
         outcome = msgspec.structs.replace(
-            judgement.outcome, mode=type(judgement.outcome.mode)("restrict"), obligations=union(tuple(own))
+            judgement.outcome,
+            mode=type(judgement.outcome.mode)("restrict"),
+            obligations=merge_reasons(tuple(own)),
         )
         votes.append(bodied(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),)))
     epoch = institute.holdings.epoch
-    found = tally(votes[:3], tracked.ask, tracked.intent, epoch)
+    found = tally_votes(votes[:3], tracked.ask, tracked.intent, epoch)
     assert isinstance(found, UndecidedTally)
     assert ("classes_many", {"classes_max": TERMS_MAX}) in [(c.code, c.parameters) for c in found.causes]
     claim = msgspec.structs.replace(
         tracked.permit.body.claims[0],
         mode=votes[0].body.judgements[0].outcome.mode,
-        obligations=union(*(v.body.judgements[0].outcome.obligations for v in votes)),
+        obligations=merge_reasons(*(v.body.judgements[0].outcome.obligations for v in votes)),
     )
     permit = bodied(tracked.permit, claims=(claim,))
-    problem = permit_problem(permit, tracked.intent, {v.id: v for v in votes}, epoch)
+    problem = find_permit_problem(permit, tracked.intent, {v.id: v for v in votes}, epoch)
     assert problem is not None
     assert problem.cause.code == "classes_many"
 

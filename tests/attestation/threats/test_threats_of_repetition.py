@@ -43,7 +43,7 @@ def made_by_agent(world: World) -> bytes:
 def revoked_often(by: Any, subject: bytes, times: int) -> list[SignedRecord]:
     body = Revocation(salt=NO_SALT, reason="key_lost")
     return sorted(
-        (by.write("revocation", body, START - 300 - i, subject=(subject,)) for i in range(times)),
+        (by.create_record("revocation", body, START - 300 - i, subject=(subject,)) for i in range(times)),
         key=lambda record: record.id,
     )
 
@@ -64,7 +64,7 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
     said = later_than(junk, lead, held.id)
     world.tell(*((*junk, said) if first == "agent" else (said, *junk)))
     # The agent may not take back what was given to it, so what it says is looked at by nobody.
-    assert [record.id for record in world[SOUTH].holdings.adverse_about([held.id])] == [said.id]
+    assert [record.id for record in world[SOUTH].holdings.list_adverse_records([held.id])] == [said.id]
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
     assert tracked.standing == "refused"
@@ -80,7 +80,7 @@ def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_de
     junk = revoked_often(agent, own.id, MANY)
     said = later_than(junk, lead, own.id)
     world.tell(*junk, said)
-    looked_at = [record.id for record in world[SOUTH].holdings.adverse_about([own.id])]
+    looked_at = [record.id for record in world[SOUTH].holdings.list_adverse_records([own.id])]
     assert said.id in looked_at
     assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX + 1
 
@@ -94,7 +94,7 @@ def test_a_key_that_may_not_take_back_is_looked_at_by_nobody() -> None:
         *revoked_often(other, held.id, 3), *revoked_often(north.credentials["automation/main"][0], held.id, 3)
     )
     world.tell(*revoked_often(south.owner, held.id, 3))
-    assert world[SOUTH].holdings.adverse_about([held.id]) == ()
+    assert world[SOUTH].holdings.list_adverse_records([held.id]) == ()
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
     def reports(who: str, times: int) -> list[SignedRecord]:
         author = north.credentials[who][0]
         written = (
-            author.write("observation", body, START + i, subject=(made,), outcome="failed")
+            author.create_record("observation", body, START + i, subject=(made,), outcome="failed")
             for i in range(times)
         )
         return sorted(written, key=lambda record: record.id)
@@ -118,7 +118,7 @@ def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
     for records in ((*junk, said), (said, *junk)):
         world = delegated()
         world.tell(*records, only=[SOUTH])
-        looked_at = [record.id for record in world[SOUTH].holdings.adverse_about([made])]
+        looked_at = [record.id for record in world[SOUTH].holdings.list_adverse_records([made])]
         assert said.id in looked_at
         assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX
 
@@ -186,7 +186,7 @@ def test_a_stranger_has_the_credentials_of_all_intents_that_an_ask_relies_on() -
     made = north.actuate(permit)
     data = export_bundle((made.id,), north.holdings)
     assert credential.id in {record.id for record in data.records}
-    assert verify_bundle(data.encoded(), roots_of(world), ENGINES).level == "re-judged"
+    assert verify_bundle(data.to_bytes(), roots_of(world), ENGINES).level == "re-judged"
 
 
 def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines() -> None:
@@ -241,7 +241,7 @@ def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
         salt=NO_SALT, type="release", asset=f"{INSTITUTE}/**", not_before=START, not_after=START + YEAR
     )
     return [
-        liar.owner.write("transition", body, START - at, name="x", number=number)
+        liar.owner.create_record("transition", body, START - at, name="x", number=number)
         for number in range(RELIED_MAX // 2 + TIMES)
         for at in (1, 2)
     ]

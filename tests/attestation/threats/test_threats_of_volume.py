@@ -19,8 +19,8 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation import evaluator as judgement_module
 from comity.attestation.evaluation import tally as tally_module
-from comity.attestation.evaluation.lineage import read_input
-from comity.attestation.evaluation.tally import PermitTally, tally
+from comity.attestation.evaluation.lineage import verify_input
+from comity.attestation.evaluation.tally import PermitTally, tally_votes
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.requester import RevoteRequested, UpdatesArrived
 from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
@@ -36,7 +36,7 @@ from comity.protocol.bodies.outcome import Cause, Obligation, OutcomeKind
 from comity.protocol.decision_inputs.editions import BOUNDS
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
-from comity.protocol.serialization.envelope import SignedRecord, assemble
+from comity.protocol.serialization.envelope import SignedRecord, assemble_record
 from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, roots_of
 from world import BOARD, COLUMNS, ENGINES, FOUR, NORTH, SOUTH, START, World
@@ -68,9 +68,9 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(
 
     def counted(actuation_id: bytes, *rest: Any) -> Any:
         read.append(actuation_id)
-        return read_input(actuation_id, *rest)
+        return verify_input(actuation_id, *rest)
 
-    monkeypatch.setattr(judgement_module, "read_input", counted)
+    monkeypatch.setattr(judgement_module, "verify_input", counted)
     tracked = world.decide(intent)
     assert tracked.standing == "permitted"
     assert read == [made.id] * len(FOUR)
@@ -85,9 +85,9 @@ def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
     ask, intent = vote.body.ask, vote.body.intent
     for changes in ({"ask": intent}, {"intent": ask}, {"ask": vote.authority}, {"intent": vote.authority}):
         body = msgspec.structs.replace(vote.body, **changes)
-        spliced = north.node.write("vote", body, at=START, subject=(intent,))
+        spliced = north.node.create_record("vote", body, at=START, subject=(intent,))
         north.holdings.admit([spliced])
-        bundle = export_bundle((spliced.id,), north.holdings).encoded()
+        bundle = export_bundle((spliced.id,), north.holdings).to_bytes()
         with pytest.raises(VerificationError, match=r"vote_wrong|record_missing"):
             verify_bundle(bundle, roots_of(world), ENGINES)
 
@@ -113,7 +113,7 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
     assert tracked.standing == "refused"
     assert {cause.code for cause in tracked.causes} == {"vote_large"}
     assert tracked.refusal is not None
-    bundle = export_bundle((tracked.refusal.id,), north.holdings).encoded()
+    bundle = export_bundle((tracked.refusal.id,), north.holdings).to_bytes()
     assert verify_bundle(bundle, roots_of(world), ENGINES).level == "re-judged"
 
 
@@ -147,7 +147,7 @@ def approved(world: World, flood: list[SignedRecord]) -> str:
     world.tell(board.approve("operator/dpo", intent))
     for at, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
         world.carry(north.requester, north.requester.handle(at, event), at, frozenset())
-    tracked = north.requester.tracked(intent.id)
+    tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     return tracked.standing
 
@@ -156,7 +156,7 @@ def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
     for publishers in ((), (SOUTH,)):
         world = World(publishers=publishers)
         flood = [
-            world[SOUTH].owner.write(
+            world[SOUTH].owner.create_record(
                 "reference_values",
                 ReferenceValues(salt=NO_SALT, code=(sha256(str(n).encode()),)),
                 START - 9,
@@ -173,7 +173,9 @@ def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: World) -> N
     north_intent = world[NORTH].intent("pooled")
     body = Observation(salt=NO_SALT, claim="approval", shown=north_intent.header.body.digest)
     flood = [
-        south.node.write("observation", body, START - n, subject=(north_intent.id,), outcome="approved")
+        south.node.create_record(
+            "observation", body, START - n, subject=(north_intent.id,), outcome="approved"
+        )
         for n in range(RELIED_MAX)
     ]
     world.tell(north_intent)
@@ -189,7 +191,9 @@ def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: World) 
         world.tell(intent)
         for number in range(8):
             body = Observation(salt=NO_SALT, claim="approval", not_after=number)
-            world.tell(south.node.write("observation", body, START, subject=(intent.id,), outcome="approved"))
+            world.tell(
+                south.node.create_record("observation", body, START, subject=(intent.id,), outcome="approved")
+            )
     permitted = world.decide(right)
     assert permitted.standing == "permitted"
     assert notes_of(permitted) == []
@@ -216,15 +220,15 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
     judgement = msgspec.structs.replace(votes[0].body.judgements[0], outcome=lie)
     liar = tracked_vote(world, tracked, judgement)
     tried = 0
-    real = tally_module._claim
+    real = tally_module._build_joint_permit
 
     def counted(*rest: Any) -> Any:
         nonlocal tried
         tried += 1
         return real(*rest)
 
-    monkeypatch.setattr(tally_module, "_claim", counted)
-    result = tally([liar, *votes[1:]], tracked.ask, tracked.intent, north.holdings.epoch)
+    monkeypatch.setattr(tally_module, "_build_joint_permit", counted)
+    result = tally_votes([liar, *votes[1:]], tracked.ask, tracked.intent, north.holdings.epoch)
     assert isinstance(result, PermitTally)
     assert result.claims[0].mode is OutcomeKind.EXECUTE
     assert liar not in result.votes
@@ -236,7 +240,7 @@ def tracked_vote(world: World, tracked: Any, judgement: Any) -> Any:
     name = THIRTEEN[0]
     vote = next(v for v in tracked.votes.values())
     body = msgspec.structs.replace(vote.body, judgements=(judgement,))
-    record = world[name].node.write("vote", body, at=START, subject=(tracked.intent.id,))
+    record = world[name].node.create_record("vote", body, at=START, subject=(tracked.intent.id,))
     holdings = world[NORTH].holdings
     holdings.admit([record])
     return holdings.get(record.id)
@@ -255,25 +259,25 @@ def orphan(world: World, number: int, size: int = 10) -> SignedRecord:
         salt=NO_SALT, intent=bytes(32), t=START, epochs=(ScopeEpoch(bytes(32), bytes(32)),), relied=()
     )
     relied = tuple(sorted(sha256(bytes([i])) for i in range(size)))
-    return stray.write("ask", msgspec.structs.replace(ask, relied=relied), START)
+    return stray.create_record("ask", msgspec.structs.replace(ask, relied=relied), START)
 
 
 def test_a_peer_fills_no_other_peers_place_for_what_waits(world: World) -> None:
     parking = WaitingRecords()
     honest = orphan(world, 0)
-    parking.park(honest, "honest", sha256(b"0"))
+    parking.enqueue(honest, "honest", sha256(b"0"))
     for number in range(1, PARKED_MAX + 50):
-        parking.park(waiting := orphan(world, number), "flood", waiting.header.authority or b"")
-    assert (honest, "honest") in parking.unpark(sha256(b"0"))
-    assert len(parking.wanted()) == PARKED_MAX
+        parking.enqueue(waiting := orphan(world, number), "flood", waiting.header.authority or b"")
+    assert (honest, "honest") in parking.pop_for_authority(sha256(b"0"))
+    assert len(parking.list_missing_authorities()) == PARKED_MAX
     big = [orphan(world, n, size=250) for n in range(1_000, 1_600)]
     for record in big:
-        parking.park(record, "bytes", record.header.authority or b"")
-    held = [r for r in big if parking.unpark(r.header.authority or b"")]
+        parking.enqueue(record, "bytes", record.header.authority or b"")
+    held = [r for r in big if parking.pop_for_authority(r.header.authority or b"")]
     assert 0 < sum(len(r.header_bytes) + len(r.body_bytes or b"") for r in held) < PARKED_BYTES_MAX
     for number in range(SOURCES_MAX + 1):
-        parking.park(honest, f"source {number}", sha256(b"0"))
-    assert len(parking.unpark(sha256(b"0"))) == SOURCES_MAX
+        parking.enqueue(honest, f"source {number}", sha256(b"0"))
+    assert len(parking.pop_for_authority(sha256(b"0"))) == SOURCES_MAX
 
 
 def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: World) -> None:
@@ -282,7 +286,7 @@ def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: World) ->
     leaf = north.credential("operator/late", kind="person")
     spoken = north.credential("operator/below", under="operator/late", kind="person")
     wrong = tuple(forged(s) for s in spoken.signatures)
-    bad = assemble(spoken.header_bytes, spoken.body_bytes, wrong)
+    bad = assemble_record(spoken.header_bytes, spoken.body_bytes, wrong)
     holdings: RecordSet = world[SOUTH].holdings
     assert holdings.admit([spoken], "honest").parked == (spoken,)
     holdings.admit([bad], "liar")

@@ -39,7 +39,7 @@ def lying(world: World, name: str, lie: Lie) -> None:
         for effect in honest(now, event):
             if isinstance(effect, SendVote):
                 body: Any = decode_body(effect.vote)
-                vote = organization.node.write("vote", lie(body), at=now, subject=(body.intent,))
+                vote = organization.node.create_record("vote", lie(body), at=now, subject=(body.intent,))
                 said.append(SendVote(effect.ask, vote))
             else:
                 said.append(effect)
@@ -107,7 +107,7 @@ def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> 
     order = [INSTITUTE, NORTH, BOARD]
     order.insert(quick, SOUTH)
     standing = carried_in_order(world, intent, order)
-    tracked = institute.requester.tracked(intent.id)
+    tracked = institute.requester.get_tracked_intent(intent.id)
     assert standing == ["asking"] * 3 + ["permitted"]
     assert tracked is not None
     assert tracked.permit is not None
@@ -139,7 +139,7 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
         for effect in world[name].voter.handle(START, VoteRequestArrived(asked.ask, asked.attached)):
             if isinstance(effect, SendVote):
                 requester.handle(START, VoteArrived(asked.ask.id, effect.vote))
-        tracked = requester.tracked(intent.id)
+        tracked = requester.get_tracked_intent(intent.id)
         assert tracked is not None
         standing.append(tracked.standing)
     return standing
@@ -162,7 +162,7 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
     for number in range(60):
         now += int(NEWS_GAP_S) + 1
         body = ReferenceValues(salt=NO_SALT, code=(sha256(str(number).encode()),))
-        world.tell(south.owner.write("reference_values", body, START, name=f"n{number}"))
+        world.tell(south.owner.create_record("reference_values", body, START, name=f"n{number}"))
         world.tell(south.observe(intent.id, "passed", claim=f"check_{number}"))
         world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
     assert (tracked.standing, tracked.asks) == ("deferred", 1)

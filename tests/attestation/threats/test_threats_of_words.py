@@ -12,7 +12,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines import record_set as holdings_module
-from comity.attestation.state_machines.evaluation_context import adverse_to
+from comity.attestation.state_machines.evaluation_context import find_adverse_records
 from comity.protocol.bodies.execution import Observation, OutputPartition, PartitionGroup, Verification
 from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.errors import DecodeError, VerificationError
@@ -56,7 +56,7 @@ class Read:
 
 def failed(author: SigningIdentity, subject: bytes, at: int = START, number: int = 0) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim="check", parameters={"number": number} if number else {})
-    return author.write("observation", body, at, subject=(subject,), outcome="failed")
+    return author.create_record("observation", body, at, subject=(subject,), outcome="failed")
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_agent_that_reports_within_its_credential_is_heard(
     if kind == "observation":
         said = failed(agent, read.made.id)
     else:
-        said = agent.write(
+        said = agent.create_record(
             "verification", Verification(salt=NO_SALT), START, subject=(read.made.id,), outcome="failed"
         )
     read.world.tell(said)
@@ -121,7 +121,7 @@ def test_agent_that_reports_within_its_credential_is_heard(
 
 def rejudged(world: World, tracked: Any) -> None:
     certificate = tracked.refusal or tracked.permit
-    bundle = export_bundle((certificate.id,), world[INSTITUTE].holdings).encoded()
+    bundle = export_bundle((certificate.id,), world[INSTITUTE].holdings).to_bytes()
     assert verify_bundle(bundle, roots_of(world), ENGINES).level == "re-judged"
 
 
@@ -151,7 +151,7 @@ def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key(worl
     world.tell(approval)
     author = board.credentials["operator/dpo"][0]
     body = Observation(salt=NO_SALT, claim="approval")
-    world.tell(author.write("observation", body, START, subject=(approval.id,), outcome="withdrawn"))
+    world.tell(author.create_record("observation", body, START, subject=(approval.id,), outcome="withdrawn"))
     tracked = world.decide(intent)
     assert tracked.standing == "deferred"
     assert "approval_missing" in {cause.code for cause in tracked.causes}
@@ -224,14 +224,14 @@ def test_flood_of_reports_by_who_is_entitled_to_nothing(read: Read, monkeypatch:
     read.world.tell(*flood)
     holdings = read.world[INSTITUTE].holdings
     assert all(record.id in holdings.state for record in flood)
-    assert len(adverse_to({read.made.id}, holdings)[0]) == ADVERSE_PER_SUBJECT_MAX
+    assert len(find_adverse_records({read.made.id}, holdings)[0]) == ADVERSE_PER_SUBJECT_MAX
     assert read.standing() == "permitted"
     # Who is entitled is heard beside it, and the organization's own word before all that its agents say.
     agents = [failed(read.agent(), read.made.id, number=n + 1) for n in range(2 * ADVERSE_PER_SUBJECT_MAX)]
     read.world.tell(*agents)
     said = failed(read.north.owner, read.made.id)
     read.world.tell(said)
-    looked_at = adverse_to({read.made.id}, holdings)[0]
+    looked_at = find_adverse_records({read.made.id}, holdings)[0]
     assert said.id in looked_at
     assert len(looked_at) == 2 * ADVERSE_PER_SUBJECT_MAX
     assert read.standing() == "refused"
@@ -243,7 +243,9 @@ def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives(read: Read) 
     flood += [failed(read.north.owner, read.made.id, number=n + 1) for n in range(9)]
     read.world.tell(*flood, only=[INSTITUTE])
     read.world.tell(*reversed(flood), only=[BOARD])
-    one, other = (adverse_to({read.made.id}, read.world[name].holdings)[0] for name in (INSTITUTE, BOARD))
+    one, other = (
+        find_adverse_records({read.made.id}, read.world[name].holdings)[0] for name in (INSTITUTE, BOARD)
+    )
     assert set(one) == set(other)
     assert {record.id for record in flood[-9:]} <= set(one)
 
@@ -253,7 +255,7 @@ def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives(read: Read) 
 
 def consenting(member: Organization, name: str, number: int, *consents: Consent) -> SignedRecord:
     body = OwnerPolicy(salt=NO_SALT, consents=consents)
-    return member.owner.write("owner_policy", body, START - 400, name=name, number=number)
+    return member.owner.create_record("owner_policy", body, START - 400, name=name, number=number)
 
 
 def test_consent_that_is_withdrawn_under_another_name(world: World) -> None:
@@ -293,7 +295,7 @@ def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(
         return compile_rules(text)
 
     monkeypatch.setattr(holdings_module, "compile_rules", counted)
-    idle = world[SOUTH].owner.write("policy", policy_body("nonsense"), START, name="idle")
+    idle = world[SOUTH].owner.create_record("policy", policy_body("nonsense"), START, name="idle")
     assert world[NORTH].holdings.admit([idle]).admitted
     assert compiled == []
     assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
@@ -303,17 +305,17 @@ def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compiled: list[bytes] = []
-    monkeypatch.setattr(offline_module, "require_rules", lambda record: compiled.append(record.id))
-    monkeypatch.setattr(holdings_module, "require_rules", lambda record: compiled.append(record.id))
+    monkeypatch.setattr(offline_module, "validate_policy_rules", lambda record: compiled.append(record.id))
+    monkeypatch.setattr(holdings_module, "validate_policy_rules", lambda record: compiled.append(record.id))
     policies = [world[SOUTH].owner_policy(n) for n in range(3)]
     bundle = Bundle(
         world.genesis.id, (policies[0].id,), (world.genesis,), tuple(sorted(policies, key=lambda r: r.id))
     )
     with pytest.raises(VerificationError, match="record_foreign"):
-        verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
+        verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
     assert compiled == []
     alone = Bundle(world.genesis.id, (policies[0].id,), (world.genesis,), (policies[0],))
-    assert verify_bundle(alone.encoded(), roots_of(world), ENGINES).records == 1
+    assert verify_bundle(alone.to_bytes(), roots_of(world), ENGINES).records == 1
     assert compiled == [policies[0].id]
 
 
@@ -321,7 +323,7 @@ def test_rules_that_do_not_compile_are_found_by_a_reader(world: World) -> None:
     broken = world[SOUTH].owner_policy(rules="nonsense")
     bundle = Bundle(world.genesis.id, (broken.id,), (world.genesis,), (broken,))
     with pytest.raises(VerificationError, match="record_unreadable"):
-        verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
+        verify_bundle(bundle.to_bytes(), roots_of(world), ENGINES)
 
 
 # In which characters
@@ -346,7 +348,7 @@ def test_partition_that_rewrites_a_terminal(world: World, partition: str) -> Non
         assert isinstance(rejected[1], DecodeError)
     for parameters in ({"x": partition}, {partition: "x"}):
         body = Observation(salt=NO_SALT, claim="check", parameters=parameters)
-        said = north.node.write("observation", body, START, subject=(bytes(32),), outcome="passed")
+        said = north.node.create_record("observation", body, START, subject=(bytes(32),), outcome="passed")
         assert world[SOUTH].holdings.admit([said]).rejected
 
 

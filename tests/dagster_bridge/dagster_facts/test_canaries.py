@@ -18,8 +18,11 @@ from dagster._core.storage.upath_io_manager import UPathIOManager
 
 from comity.dagster_bridge.introspection import instance
 from comity.dagster_bridge.introspection import internals as dagster_internals
-from comity.dagster_bridge.introspection.internals import current_step, pickling_manager
-from comity.dagster_bridge.introspection.version_check import check_dagster, importing
+from comity.dagster_bridge.introspection.internals import create_pickle_io_manager, get_current_step
+from comity.dagster_bridge.introspection.version_check import (
+    check_dagster_compatibility,
+    explain_import_errors,
+)
 from comity.node.client.local_node import DEV_VARIABLE
 from comity.protocol.errors import ConfigError
 
@@ -63,7 +66,7 @@ def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else
     seen: list[str] = []
 
     def note() -> None:
-        step = current_step()
+        step = get_current_step()
         assert step is not None
         seen.append(step.step.key)
 
@@ -94,7 +97,7 @@ def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else
     assert dg.materialize([made, later, check]).success
     assert job.execute_in_process().success
     assert sorted(seen) == ["bare", "later", "made", "made_check"]
-    assert current_step() is None
+    assert get_current_step() is None
 
 
 @pytest.mark.slow
@@ -103,7 +106,7 @@ def test_a_step_knows_its_assets_its_attempt_and_its_graph() -> None:
 
     @dg.op
     def inner() -> int:
-        step = current_step()
+        step = get_current_step()
         assert step is not None
         layer = step.job_def.asset_layer
         assert step.assets_def is not None
@@ -181,9 +184,9 @@ def test_what_a_function_attaches_can_be_taken_out_before_dagster_looks_at_it() 
     def made(context: dg.AssetExecutionContext) -> Iterator[object]:
         context.add_output_metadata({"output": 1})
         context.add_asset_metadata({"asset": 1})
-        step = current_step()
+        step = get_current_step()
         assert step is not None
-        taken.extend(dagster_internals.drop_attached(step))
+        taken.extend(dagster_internals.drop_asset_metadata(step))
         yield dg.Output(1)
 
     (event,) = dg.materialize([made]).asset_materializations_for_node("made")
@@ -192,10 +195,10 @@ def test_what_a_function_attaches_can_be_taken_out_before_dagster_looks_at_it() 
 
 def test_types_of_dagster_itself_report_no_values() -> None:
     for plain in (int, str, pd.DataFrame, dict[str, pd.DataFrame], list[int], pd.DataFrame | None, Any, None):
-        assert not dagster_internals.reports_values(dg_type_of(plain)), plain
+        assert not dagster_internals.has_custom_type_check(dg_type_of(plain)), plain
     own = dg.DagsterType(lambda _, __: True, "own")
     for reporting in (own, dg.List[own], dg.Optional[own]):
-        assert dagster_internals.reports_values(dg_type_of(reporting))
+        assert dagster_internals.has_custom_type_check(dg_type_of(reporting))
 
 
 def dg_type_of(annotation: Any) -> dg.DagsterType:
@@ -215,20 +218,20 @@ def test_a_run_knows_the_code_location_that_it_was_started_from() -> None:
 
     @dg.asset
     def made() -> None:
-        current = current_step()
+        current = get_current_step()
         assert current is not None
-        step.append(dagster_internals.location_of(current.dagster_run))
+        step.append(dagster_internals.get_code_location_name(current.dagster_run))
 
     assert dg.materialize([made]).success
     assert step == [""]
 
 
 def test_an_unknown_dagster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_dagster()
+    check_dagster_compatibility()
     for version in ("1.11.9", "1.14.0", "2.0.0"):
         monkeypatch.setattr(dg, "__version__", version)
         with pytest.raises(ConfigError, match=f"does not support Dagster {version}"):
-            check_dagster()
+            check_dagster_compatibility()
 
 
 def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -237,22 +240,22 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as gone:
         gone.delattr(dg.OpDefinition, "compute_fn")
         with pytest.raises(ConfigError, match=r"OpDefinition\.compute_fn"):
-            check_dagster()
+            check_dagster_compatibility()
     with monkeypatch.context() as gone:
         gone.delattr(inputs, "_load_input_with_input_manager")
         with pytest.raises(ConfigError, match=r"_load_input_with_input_manager"):
-            check_dagster()
+            check_dagster_compatibility()
     with monkeypatch.context() as other:
         other.setattr(UPathIOManager, "_get_path", lambda self: None)
         with pytest.raises(ConfigError, match=r"changed internal APIs .*: UPathIOManager\._get_path"):
-            check_dagster()
+            check_dagster_compatibility()
     with monkeypatch.context() as gone:
         gone.setattr(dg.InputContext, "__init__", lambda self: None)
         gone.delattr(QueuedRunCoordinator, "get_run_queue_config")
         gone.delattr(dagster_dbt.DbtCliResource, "_cli_version")
         gone.delattr("dagster._core.executor.child_process_executor._execute_command_in_child_process")
         with pytest.raises(ConfigError) as excinfo:
-            check_dagster()
+            check_dagster_compatibility()
     for name in (
         "InputContext._definition_metadata",
         "InputContext._dagster_type",
@@ -263,10 +266,10 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         assert name in str(excinfo.value)
     with (
         pytest.raises(ConfigError, match=r"changed internal APIs .*: dagster\._core\.events\.Gone\. "),
-        importing(),
+        explain_import_errors(),
     ):
         exec("from dagster._core.events import Gone")  # noqa: S102
-    with pytest.raises(ImportError, match="Gone"), importing():
+    with pytest.raises(ImportError, match="Gone"), explain_import_errors():
         exec("from json import Gone")  # noqa: S102
 
 
@@ -296,8 +299,8 @@ def test_every_context_reports_events_through_one_method(monkeypatch: pytest.Mon
 def test_values_between_ops_go_through_the_io_manager_that_dagster_makes_for_files(tmp_path: Path) -> None:
     with dg.build_init_resource_context() as context:
         public = dg.FilesystemIOManager(base_dir=str(tmp_path)).create_io_manager(context)
-    assert vars(pickling_manager(tmp_path)) == vars(public)
-    assert type(pickling_manager(tmp_path)) is type(public)
+    assert vars(create_pickle_io_manager(tmp_path)) == vars(public)
+    assert type(create_pickle_io_manager(tmp_path)) is type(public)
 
 
 def test_dagster_dev_says_that_somebody_develops() -> None:

@@ -14,7 +14,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.introspection.step_facts import resumed_runs
+from comity.dagster_bridge.introspection.step_facts import list_reexecuted_runs
 from dagster_runs import materialized
 from houses import RunningHouse
 
@@ -57,8 +57,8 @@ class Study:
     async def made(self, result: Any, asset: str) -> tuple[Any, int]:
         """The body of the intent of an asset that a run made, and the number of its attempt."""
         metadata = materialized(result)[asset]
-        record = await self.house.ask(lambda client: client.record(metadata["comity/record"]), "reader")
-        intent = await self.house.ask(lambda client: client.intent(metadata["comity/intent"]), "reader")
+        record = await self.house.ask(lambda client: client.get_record(metadata["comity/record"]), "reader")
+        intent = await self.house.ask(lambda client: client.get_intent(metadata["comity/intent"]), "reader")
         return intent["body"], record["body"]["attempt"]
 
     async def newest(self, asset: str) -> str:
@@ -131,8 +131,8 @@ def test_what_a_run_may_still_work_on_is_not_resumed() -> None:
                 dg.DagsterRun("study", second, status=statuses[1], tags=tags, **above)
             )
             again = dg.DagsterRun("study", third, tags=tags, **above)
-            assert resumed_runs(instance, again) == expected
-            assert resumed_runs(instance, dg.DagsterRun("study", third)) == ()
+            assert list_reexecuted_runs(instance, again) == expected
+            assert list_reexecuted_runs(instance, dg.DagsterRun("study", third)) == ()
 
 
 def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:

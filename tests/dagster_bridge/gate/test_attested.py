@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 
 import made_evidence
-from comity.attestation.bundles.engine_ids import engine_id
+from comity.attestation.bundles.engine_ids import compute_engine_id
 from comity.attestation.evaluation import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import challenge_requests
@@ -103,12 +103,14 @@ def voted(member: Member, name: str, *inputs: str, **changes: Any) -> Any:
     wait = Wait(DEADLINE_S)
     while answer.outcome == "held" or (answer.outcome == "defer" and not answer.needs):
         wait.pause()
-        answer = member.bridge.step(answer.intent)
+        answer = member.bridge.get_step(answer.intent)
     return answer
 
 
 def newest(member: Member) -> Any:
-    return member.reader().intent(max(member.reader().intents(), key=lambda intent: intent["at"])["intent"])
+    return member.reader().get_intent(
+        max(member.reader().list_intents(), key=lambda intent: intent["at"])["intent"]
+    )
 
 
 def deciding(asked: Any) -> tuple[int, str]:
@@ -135,7 +137,7 @@ def with_root(north: Member, institute: Member, kind: str, root: bytes) -> None:
 def from_intent(north: Member, institute: Member) -> str:
     """The publisher takes over the evidence of the intent that waits."""
     intent = newest(north)["intent"]
-    eventually(lambda: any(each["intent"] == intent for each in institute.reader().intents()))
+    eventually(lambda: any(each["intent"] == intent for each in institute.reader().list_intents()))
     return recognise(institute, north, "publish", "--from-intent", intent)
 
 
@@ -162,7 +164,7 @@ def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
 ) -> None:
     north, institute = study(here)
     tpm = MadeTpm()
-    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     assert not run(north, "hard").success
     from_intent(north, institute)
@@ -204,18 +206,18 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     client = RetryingClient(north.bridge, 0.0)
     context = replace(CONTEXT, **{name: newest(north)["evidence"][0].get(name, "") for name in MEASURED})
     answer = client.submit_step(north.form("hard", context=context))
-    start = north.bridge.start(StartRequest(answer.intent, "hard")).start
+    start = north.bridge.start_output(StartRequest(answer.intent, "hard")).start
     made = MaterializationRequest(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
     with pytest.raises(NodeError) as refused:
-        north.bridge.actuate(made)
-    assert refused.value.code == "output_unsigned"
-    client.actuate(made)
+        north.bridge.record_materialization(made)
+    assert refused.to_json.code == "output_unsigned"
+    client.record_materialization(made)
 
     monkeypatch.delenv("COMITY_ATTESTER")
     lower = voted(north, "lower", "hard", context=context)
     assert [need.code for need in lower.needs] == ["transition"]
     north.comity("transition", "publish", "--type", "trust", "--tier-to", 1, "--asset", "lower")
-    assert north.bridge.step(lower.intent, 10).outcome == "execute"
+    assert north.bridge.get_step(lower.intent, 10).outcome == "execute"
     recognise(institute, north, "withdraw", values)
     assert voted(north, "measured", context=context).outcome == "defer"
 
@@ -236,7 +238,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
         (bare.intent, "defer"),
     ]
     with pytest.raises(NodeError):
-        north.bridge.start(StartRequest(bare.intent, "measured"))
+        north.bridge.start_output(StartRequest(bare.intent, "measured"))
     said = north.says("why", "measured")
     assert "-> code: This combination of code and packages does not match any published" in said
     assert f"{INSTITUTE} can mark this context as trusted" in said
@@ -259,7 +261,7 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
     waiting.start()
     try:
-        (asked,) = eventually(lambda: institute.reader().intents())
+        (asked,) = eventually(lambda: institute.reader().list_intents())
         eventually(lambda: time.time() > asked["at"] + 7.2)
         assert newest(north)["asks"] == 1, "new evidence that changes nothing costs no ask"
         approve(asked["intent"])
@@ -281,7 +283,7 @@ def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies)
 def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     tpm = MadeTpm()
-    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     RetryingClient(north.bridge, 0.0).submit_step(north.form("hard_first", wait_s=0.0))
     from_intent(north, institute)
@@ -292,14 +294,16 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
         form = LaunchRequest(
             "dagster", f"{name}-{device}", "job", DIGEST, steps, purpose="study", context=context
         )
-        return north.bridge.launch(replace(form, holds=True, wait_s=2.0)).steps[0]
+        return north.bridge.submit_launch(replace(form, holds=True, wait_s=2.0)).steps[0]
 
     assert [launched("hard", device).outcome for device in ("tpm2", "")] == ["ungoverned", "defer"]
     held = launched("hard_approved", "tpm2")
     assert {need.code for need in held.needs} == {"approval", "tier"}
     officer(institute, "study")(held.intent)
     eventually(
-        lambda: north.bridge.standings(RunStatusRequest(["hard_approved-tpm2"]))[0].standing == "decided"
+        lambda: (
+            north.bridge.get_run_statuses(RunStatusRequest(["hard_approved-tpm2"]))[0].standing == "decided"
+        )
     )
     assert launched("hard_approved", "tpm2").outcome == "ungoverned"
     form = north.form("hard_approved", run="hard_approved-tpm2")
@@ -309,16 +313,18 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
 
 def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
     north, _ = study(here)
-    monkeypatch.setattr("comity.node.coalition.epoch_signing.engine_id", lambda _: engine_id(Edition.THIRD))
+    monkeypatch.setattr(
+        "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(Edition.THIRD)
+    )
     here.found("home", [north], policy({"*/**": "internal"}))
     tpm = MadeTpm()
-    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     client = RetryingClient(north.bridge, 0.0)
     sources = SourceManifest([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
     answer = client.submit_step(north.form("joint", sources=sources))
     assert answer.outcome == "execute"
     # Records of the third edition cannot name a source.
-    for coalition, source in (("home", None), ("study", sources.digests(["joint"])["joint"])):
+    for coalition, source in (("home", None), ("study", sources.compute_digests(["joint"])["joint"])):
         (intent,) = map(decode_body, north.records(coalition, "intent"))
         assert [each.source for each in intent.classes] == [source]
         bound = {
@@ -326,8 +332,8 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
             for each in map(decode_body, north.records(coalition, "attestation"))
         }
         assert ("tpm2", (source,) if source else ()) in bound
-        (asked,) = north.reader(coalition).intents()
-        shown = north.reader(coalition).intent(asked["intent"])
+        (asked,) = north.reader(coalition).list_intents()
+        shown = north.reader(coalition).get_intent(asked["intent"])
         assert (shown["evidence"][0]["type"], shown["asks"]) == ("tpm2", 1), "no ask came before the quote"
     given = client._post(
         "/v1/challenges", ChallengesRequest(answer.intent, b"no certificate", b"x"), list[CoalitionChallenges]
@@ -346,7 +352,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     assert voted(north, "measured").outcome == "defer"
 
     leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
-    leaf.write_bytes(MadeTpm().identity()[0])
+    leaf.write_bytes(MadeTpm().get_identity()[0])
     secret.write_bytes(made_evidence.pem(ROOT.certificate) + made_evidence.pem(b"key", label=b"PRIVATE KEY"))
     for words, message in (
         (("publish", "--platform", DIGEST), "require --type"),
@@ -386,7 +392,7 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
 ) -> None:
     north, institute = study(here)
     tpm, tries = MadeTpm(), itertools.count()
-    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     assert not run(north, "hard").success
     from_intent(north, institute)

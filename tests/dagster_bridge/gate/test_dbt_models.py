@@ -14,7 +14,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 from api_calls import solo
 from comity.dagster_bridge import govern
 from comity.node.client import CodedReason, PermittedOutput, WithheldData
-from comity.steps.engines.restricting import withheld_report
+from comity.steps.engines.restricting import build_withheld_report
 from dagster_runs import failure, materialize, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from fake_node import FakeNode, execute, restricted
@@ -67,7 +67,7 @@ def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
     terms.append(CodedReason("min_group_rows", {"column": "ward", "rows": 5}))
     terms += [CodedReason(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
     permitted = PermittedOutput("clinic.example/b", "", "restrict", [], all_columns=True, obligations=terms)
-    assert withheld_report([], 4, permitted).withheld == (
+    assert build_withheld_report([], 4, permitted).withheld == (
         WithheldData("without_flagged, min_count, min_group_rows", "refused, heart, lung, ward", 4),
     )
 
@@ -109,12 +109,12 @@ async def test_models_are_decided_and_recorded_one_by_one(
         assert made["released"]["comity/rows_withheld"] == 4
 
         # Each record names the versions that the same run of dbt made it from, and the tests that it passed.
-        lineage = json.dumps(await house.ask(lambda client: client.lineage("survival"), "reader"))
+        lineage = json.dumps(await house.ask(lambda client: client.get_lineage("survival"), "reader"))
         assert made["released"]["comity/record"] in lineage
         assert made["patients"]["comity/record"] in lineage
 
         # A model reads a table of a Python asset.
-        lineage = json.dumps(await house.ask(lambda client: client.lineage("plain/coded"), "reader"))
+        lineage = json.dumps(await house.ask(lambda client: client.get_lineage("plain/coded"), "reader"))
         assert made["plain/codes"]["comity/record"] in lineage
 
         # A Python asset reads a model through its IO manager, and only as dbt made it.

@@ -15,7 +15,7 @@ from dagster_dbt import DbtCliResource, dbt_assets
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.steps.evidence.sources_for_review import sources_in
+from comity.steps.evidence.sources_for_review import find_asset_sources
 from dagster_runs import materialized, run_beside
 from dbt_locations import DBT, fork_dbt, write_project
 from postgresql import postgresql
@@ -82,7 +82,9 @@ async def test_partitions_on_postgresql_are_made_from_the_seeds_of_another_step(
             result = await run_beside(assets, resources=resources, partition_key="mon")
             made = materialized(result)
             assert " ".join(sorted(made)) == "patients plain/growing[mon] released[mon]"
-            lineage = json.dumps(await house.ask(lambda client: client.lineage("released", "mon"), "reader"))
+            lineage = json.dumps(
+                await house.ask(lambda client: client.get_lineage("released", "mon"), "reader")
+            )
             assert made["patients"]["comity/record"] in lineage
             (checked,) = result.get_asset_check_evaluations()
             assert checked.passed
@@ -145,8 +147,8 @@ async def test_the_component_of_dagster_dbt_is_governed(
         result = await trio.to_thread.run_sync(job.execute_in_process)
         assert " ".join(sorted(materialized(result))) == "patients plain/growing released"
         # A reviewer gets the digest of each model from the files alone.
-        (made, *_) = (await house.ask(lambda client: client.lineage("released"), "reader"))["actuations"]
-        asked = await house.ask(lambda client: client.intent(made["intent"]), "reader")
+        (made, *_) = (await house.ask(lambda client: client.get_lineage("released"), "reader"))["actuations"]
+        asked = await house.ask(lambda client: client.get_intent(made["intent"]), "reader")
         for group in asked["body"]["classes"]:
-            (found,) = sources_in(tmp_path, [group["asset"].partition("/")[2]])
+            (found,) = find_asset_sources(tmp_path, [group["asset"].partition("/")[2]])
             assert found.digest.hex() == group["source"]

@@ -20,7 +20,7 @@ import pytest
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate import dbt_models
-from comity.node.node_dir.data_keys import derived_key
+from comity.node.node_dir.data_keys import derive_data_key
 from dagster_runs import materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from patient_values import BEFORE, after, texts, values_policy
@@ -120,12 +120,12 @@ async def test_models_get_replaced_values_and_follow_the_list(
         )
         said = "".join(capsys.readouterr())
         assert sorted(made) == ["plain/below", "released/growing", "released/table"], said
-        key = derived_key(house.home, "pseudonym survival_study")
+        key = derive_data_key(house.home, "pseudonym survival_study")
         for table in ('main_released."table"', "main_released.growing", "main_plain.below"):
             assert rows(connect, table) == after(key)
         assert made["released/growing"]["comity/columns_withheld"] == ["refused"]
         assert made["released/table"]["comity/rows_withheld"] == 4
-        lineage = json.dumps(await house.ask(lambda client: client.lineage("released/table"), "reader"))
+        lineage = json.dumps(await house.ask(lambda client: client.get_lineage("released/table"), "reader"))
         assert listed["plain/withdrawals"]["comity/record"] in lineage
         assert "materialized as view. Set materialized='table'" in said
         assert "table is now empty" in said

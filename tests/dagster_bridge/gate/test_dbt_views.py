@@ -53,7 +53,9 @@ def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch
         # The hash shows that this view has the recorded rows.
         assert run("total").success
         assert run("near", "far", "mart").success
-        assert base in {version["actuation"] for version in node.reader().lineage("own/mart")["actuations"]}
+        assert base in {
+            version["actuation"] for version in node.reader().get_lineage("own/mart")["actuations"]
+        }
         assert run("base").success
         defs = definitions(manifest)
         assert run("mart", unbound_reads="allow").success

@@ -11,7 +11,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate.gate import options_of
+from comity.dagster_bridge.gate.gate import find_gate_options
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from dagster_runs import failure, materialized
 from studies import on
@@ -357,7 +357,7 @@ def test_only_a_frame_in_a_store_of_comity_is_reversible(project, tmp_path):
 
     project.resources["io_manager"] = GovernedFilesIOManager(base=str(tmp_path))
     made = (asset(f"out/{each.__name__}", each)() for each in (everything, by_helper, table))
-    assert list(options_of(project.definitions(*made)).stores) == ["out/table"]
+    assert list(find_gate_options(project.definitions(*made)).stores) == ["out/table"]
 
 
 def reader(function=lambda export: export):

@@ -249,7 +249,7 @@ def test_a_table_that_changes_after_the_verification_is_not_handed_over(project)
 def adopt(here, monkeypatch):
     definitions = dg.Definitions([here.asset()], resources={"io_manager": here.manager})
     definitions = govern(definitions, home=here.node.home, code_root=CODE, purpose="study")
-    monkeypatch.setattr(adoption, "definitions_in", lambda *_: (definitions, CODE))
+    monkeypatch.setattr(adoption, "import_definitions", lambda *_: (definitions, CODE))
     return adoption.adopt({"home": str(here.node.home), "select": here.stored.asset}, lambda _: None)
 
 
@@ -318,7 +318,7 @@ def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(pr
     ("mode", "lost_at", "retries"), [("append", "lake", 0), ("append", "file", 0), ("overwrite", "file", 1)]
 )
 def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, mode, lost_at, retries):
-    here, actuate = project("own/plain"), NodeClient.actuate
+    here, actuate = project("own/plain"), NodeClient.record_materialization
     names = {"lake": here.stored.asset, "file": asset_in("own/plain")}
     outs = {
         "lake": dg.AssetOut(key=names["lake"].split("/"), metadata={"mode": mode}),
@@ -336,7 +336,7 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
             raise NodeUnreachableError("the connection was lost")
         return actuate(client, form)
 
-    monkeypatch.setattr(NodeClient, "actuate", lossy)
+    monkeypatch.setattr(NodeClient, "record_materialization", lossy)
     files = GovernedFilesIOManager(base=str(here.stored.folder / "files"))
     resources = {"io_manager": here.manager, "files": files}
     result = materialize(here.node, assets, resources=resources, wait_max_s=0.0)

@@ -87,8 +87,8 @@ async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_obse
         parts = project()
         govern(dg.Definitions(assets=parts), home=home, purpose="survival_study")
         assert stripped(await run_beside(parts)) == stripped(await run_beside(project()))
-        assert await house.ask(lambda client: client.intents(), "reader") == []
-        found = (await house.ask(lambda client: client.observations(), "reader"))["observations"]
+        assert await house.ask(lambda client: client.list_intents(), "reader") == []
+        found = (await house.ask(lambda client: client.get_audit_mode_report(), "reader"))["observations"]
         assert {each["asset"].partition("/")[2] for each in found} == {
             *("forbidden/x", "patients", "plain/a", "pooled", "released")
         }

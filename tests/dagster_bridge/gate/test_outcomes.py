@@ -15,11 +15,11 @@ import pytest
 import dagster_runs
 from comity.dagster_bridge import govern
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.introspection.internals import place_gate
+from comity.dagster_bridge.introspection.internals import install_gate
 from comity.node.client.step_schemas import CodedReason, RefusalRequest, StepRequest, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import measure_code
-from comity.steps.lifecycle.permit_requests import not_permitted
+from comity.steps.lifecycle.permit_requests import build_not_permitted_error
 from dagster_runs import failure, materialized
 from fake_node import FakeNode, Refusal, deferred, execute, fake_home, intent_of, refused, restricted
 
@@ -47,7 +47,9 @@ def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
 @pytest.mark.quick
 def test_a_reason_without_a_sentence_names_its_rule() -> None:
     answer = StepResponse(intent="", outcome="refuse", causes=[CodedReason("marketing", rule="no-ads")])
-    assert "was refused: marketing, from the rule no-ads" in str(not_permitted("released", answer, 0, ""))
+    assert "was refused: marketing, from the rule no-ads" in str(
+        build_not_permitted_error("released", answer, 0, "")
+    )
 
 
 def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:
@@ -127,7 +129,7 @@ def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> N
     clock = Clock()
     made = asset()
     options = GateOptions(code=measure_code(Path(__file__).parent), home=node.home, wait_max_s=10.0)
-    place_gate(made.op, Gate(options, pause=clock.pause, clock=clock))
+    install_gate(made.op, Gate(options, pause=clock.pause, clock=clock))
     node.otherwise = held
     text, metadata = failure(dg.materialize([made], raise_on_error=False), "released")
     assert metadata["comity/outcome"] == "held"

@@ -17,8 +17,8 @@ import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import StepResponse
 from comity.protocol.errors import ConfigError
-from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.preview_selection import preview_of
+from comity.steps.node_access.launch_tickets import select_credential_or_ticket
+from comity.steps.node_access.preview_selection import detect_preview
 from dagster_runs import failure
 from fake_node import FakeNode, execute
 
@@ -36,30 +36,30 @@ CLOUD = {"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1", "DAGSTER_CLOUD_GIT_BRANCH": 
     ],
 )
 def test_the_environment_names_the_preview(variables: dict[str, str], realm: str) -> None:
-    assert preview_of(variables) == realm
+    assert detect_preview(variables) == realm
 
 
 @pytest.mark.parametrize("name", ["../production", "production/x", "Ä", " ", "a/b"])
 def test_a_wrong_name_is_never_production(name: str) -> None:
     with pytest.raises(ConfigError, match="Invalid preview name"):
-        preview_of({"COMITY_PREVIEW": name})
+        detect_preview({"COMITY_PREVIEW": name})
     with pytest.raises(ConfigError, match="Invalid preview name"):
-        preview_of({"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1"})
+        detect_preview({"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1"})
 
 
 def test_an_empty_variable_is_not_production(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job of the CI may set it from a variable that has no value."""
     with pytest.raises(ConfigError, match="COMITY_PREVIEW is set but empty"):
-        preview_of({"COMITY_PREVIEW": ""})
-    assert preview_of({**CLOUD, "COMITY_PREVIEW": ""}) == "preview/feature-new-table"
+        detect_preview({"COMITY_PREVIEW": ""})
+    assert detect_preview({**CLOUD, "COMITY_PREVIEW": ""}) == "preview/feature-new-table"
     monkeypatch.setenv("COMITY_TICKET", "")
     with pytest.raises(ConfigError, match="COMITY_TICKET is set but empty"):
         govern(dg.Definitions())
 
 
 def test_no_ticket_counts_in_a_preview() -> None:
-    assert authority("preview/pr-12", "ticket") == ("preview/pr-12", "")
-    assert authority("ab" * 32, "ticket") == ("", "ticket")
+    assert select_credential_or_ticket("preview/pr-12", "ticket") == ("preview/pr-12", "")
+    assert select_credential_or_ticket("ab" * 32, "ticket") == ("", "ticket")
 
 
 def project() -> list[Any]:

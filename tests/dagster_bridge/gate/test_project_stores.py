@@ -23,7 +23,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.steps.enforcement.restriction import RestrictedTable
 from comity.steps.lifecycle import versions
 from comity.steps.project_stores import stored_content
-from comity.steps.project_stores.stored_content import declared_content, leads_elsewhere
+from comity.steps.project_stores.stored_content import is_data_reference, measure_declared_location
 from dagster_runs import failure, materialize, materialized, run_beside
 from fake_node import FakeNode, execute, restricted, ungoverned
 from houses import RunningHouse
@@ -248,7 +248,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen, held = list[object](), list[object]()
-    connect, record = DuckDbClient.connect, versions.record_kept
+    connect, record = DuckDbClient.connect, versions.record_stored_versions
 
     @contextlib.contextmanager
     def counted(*given: Any) -> Any:
@@ -259,7 +259,9 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
             yield connection
 
     monkeypatch.setattr(DuckDbClient, "connect", staticmethod(counted))
-    monkeypatch.setattr(versions, "record_kept", lambda *given: seen.append(held[:]) or record(*given))
+    monkeypatch.setattr(
+        versions, "record_stored_versions", lambda *given: seen.append(held[:]) or record(*given)
+    )
     node.otherwise = execute
     resources = database(tmp_path)
     assert materialize(node, people("inst", "time"), resources=resources).success
@@ -430,12 +432,12 @@ def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path:
 def test_a_place_that_is_named_by_text_has_the_content_of_its_file(tmp_path: Path) -> None:
     lake = tmp_path / "lake.parquet"
     TABLE.to_parquet(lake)
-    assert declared_content(lambda: str(lake), "") == declared_content(lake, "")
-    assert declared_content(lambda: "etag-1", "") != declared_content(lambda: "etag-2", "")
+    assert measure_declared_location(lambda: str(lake), "") == measure_declared_location(lake, "")
+    assert measure_declared_location(lambda: "etag-1", "") != measure_declared_location(lambda: "etag-2", "")
 
 
 def test_the_search_of_a_value_with_very_many_parts_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_content, "_PARTS_MAX", 10, raising=False)
     way = Path("lake.parquet")
-    assert leads_elsewhere([way, *([number] for number in range(5))])
-    assert not leads_elsewhere([way, *([number] for number in range(10))])
+    assert is_data_reference([way, *([number] for number in range(5))])
+    assert not is_data_reference([way, *([number] for number in range(10))])

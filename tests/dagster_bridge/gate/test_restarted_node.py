@@ -13,7 +13,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.introspection.internals import place_gate
+from comity.dagster_bridge.introspection.internals import install_gate
 from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure
 from exec_runs import Bench, Done, vouch
@@ -54,7 +54,7 @@ class Stopped:
         options = GateOptions(
             code=measure_code(Path(__file__).parent), home=self.node.home, wait_max_s=WAIT_S
         )
-        place_gate(released.op, Gate(options, pause=self.pause, clock=lambda: self.now_s))
+        install_gate(released.op, Gate(options, pause=self.pause, clock=lambda: self.now_s))
         store = GovernedFilesIOManager(base=str(folder), home=str(self.node.home))
         return dg.materialize([released], resources={"io_manager": store}, raise_on_error=False)
 

@@ -44,7 +44,7 @@ import atexit, gc, json, os, sys
 import dagster as dg
 
 from comity.dagster_bridge import govern
-from comity.steps.evidence.measurement import module_files
+from comity.steps.evidence.measurement import get_loaded_module_files
 
 opened = []
 sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "open" else None)
@@ -54,7 +54,7 @@ frozen = gc.get_freeze_count()
 def report(name):
     with open(f"{name}.json", "w") as file:
         records = [path for path in opened if path.endswith("RECORD")]
-        touched_ns = max(os.stat(path).st_ctime_ns for path in module_files() if os.path.exists(path))
+        touched_ns = max(os.stat(path).st_ctime_ns for path in get_loaded_module_files() if os.path.exists(path))
         json.dump(dict(modules=list(sys.modules), records=records, touched_ns=touched_ns, frozen=frozen), file)
 
 
@@ -96,7 +96,9 @@ async def test_the_process_of_a_step_loads_little(place: Path) -> None:
             capture_stderr=True,
             check=False,
         )
-        intents = await trio.to_thread.run_sync(NodeClient.of_home(house.home.path, "reader").intents)
+        intents = await trio.to_thread.run_sync(
+            NodeClient.from_directory(house.home.path, "reader").list_intents
+        )
     assert done.returncode == 0, done.stderr.decode()
     assert len(intents) == 2, "the steps were governed"
     written_ns = (project / "definitions.py").stat().st_ctime_ns

@@ -34,11 +34,11 @@ from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.data_subjects import subject_client
-from comity.node.data_subjects.subject_client import send_index
-from comity.node.data_subjects.subject_index import SubjectSet, subject_text
+from comity.node.data_subjects.subject_client import upload_subject_index
+from comity.node.data_subjects.subject_index import SubjectSet, canonicalize_subject
 from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.subject_indexes import keep_part
+from comity.node.node_dir.subject_indexes import write_index_chunk
 from comity.node.views import indexed_versions
 from command_line import comity
 from dagster_runs import failure, stripped
@@ -104,12 +104,22 @@ async def beside_a_node(place: Path, test: Callable[[NodeDirectory], None]) -> N
 
 def test_one_subject_has_one_text() -> None:
     same = (4711, "4711", 4711.0, " 4711 ", "4711.0", "4.711e+3", Decimal("4711.00"))
-    assert set(map(subject_text, same)) == {"4711"}
-    assert [subject_text(each) for each in ("04711", "4711.5", "1.5e+0")] == ["04711", "4711.5", "1.5e+0"]
-    assert subject_text("Jose\u0301") == subject_text("Jos\u00e9") != subject_text("jos\u00e9")
-    assert subject_text(UUID(int=1)) == subject_text(str(UUID(int=1)))
-    assert {subject_text(each) for each in (None, float("nan"), " ")} == {""}
-    assert {subject_text(each) for each in (0.5, 2.0**53, float("inf"), True, b"4711", [4711])} == {None}
+    assert set(map(canonicalize_subject, same)) == {"4711"}
+    assert [canonicalize_subject(each) for each in ("04711", "4711.5", "1.5e+0")] == [
+        "04711",
+        "4711.5",
+        "1.5e+0",
+    ]
+    assert (
+        canonicalize_subject("Jose\u0301")
+        == canonicalize_subject("Jos\u00e9")
+        != canonicalize_subject("jos\u00e9")
+    )
+    assert canonicalize_subject(UUID(int=1)) == canonicalize_subject(str(UUID(int=1)))
+    assert {canonicalize_subject(each) for each in (None, float("nan"), " ")} == {""}
+    assert {canonicalize_subject(each) for each in (0.5, 2.0**53, float("inf"), True, b"4711", [4711])} == {
+        None
+    }
 
 
 @pytest.mark.slow
@@ -256,7 +266,7 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         assets = [deciding(f"plain/{name}", pd.DataFrame({"id": [1, 2]})) for name in names]
         assert run(home, assets, files(home, place)).success
         paths = {
-            each["asset"].rpartition("/")[2]: home.subject_index(bytes.fromhex(each["index"]))
+            each["asset"].rpartition("/")[2]: home.get_subject_index_path(bytes.fromhex(each["index"]))
             for each in why(home, 1)["decisions"]
         }
         paths["changed"].write_bytes(paths["changed"].read_bytes()[:-32])
@@ -301,13 +311,13 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
 ) -> None:
     monkeypatch.setattr(subject_client, "PART_BYTES", 100)
     sent: list[bytes] = []
-    exchange = NodeClient._sent
+    exchange = NodeClient._send_request
 
     def noting(client: NodeClient, method: str, path: str, body: bytes | None, *more: Any) -> Any:
         sent.append(path.encode() + (body or b""))
         return exchange(client, method, path, body, *more)
 
-    monkeypatch.setattr(NodeClient, "_sent", noting)
+    monkeypatch.setattr(NodeClient, "_send_request", noting)
     async with serving(place) as served:
         home, access = served.house.home, await served.issue("etl", "plain/a")
         with monkeypatch.context() as worker:
@@ -325,29 +335,38 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
 
         # A worker gets no key for another asset.
         answer = await submit(served.house, step("plain/b"))
-        start = (await served.house.ask(lambda its: its.start(StartRequest(answer.intent, "plain/b")))).start
-        other, subjects = NodeClient.of_worker(access), SubjectSet("id", ["a"])
+        start = (
+            await served.house.ask(lambda its: its.start_output(StartRequest(answer.intent, "plain/b")))
+        ).start
+        other, subjects = NodeClient.from_worker_access(access), SubjectSet("id", ["a"])
         part = IndexPartRequest(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
         for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
             with pytest.raises(NotPermittedError, match="does not cover"):
-                await in_thread(other._json, path, form)
+                await in_thread(other._request_json, path, form)
         with pytest.raises(NotFoundError):
-            await in_thread(send_index, other, CODE, "", subjects)
+            await in_thread(upload_subject_index, other, CODE, "", subjects)
         # A record names only an index that the node has, and that was made for its version.
         made = MaterializationRequest(answer.intent, start, "plain/b", CODE, 1, "text/csv")
         for index in (CODE, report["decisions"][0]["index"]):
             with pytest.raises(InvalidRequestError, match="no index with this digest"):
-                await served.house.ask(lambda its, i=index: its.actuate(replace(made, subjects=i)))
+                await served.house.ask(
+                    lambda its, i=index: its.record_materialization(replace(made, subjects=i))
+                )
 
 
 def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
     home, digest = NodeDirectory(tmp_path), hashlib.sha256(b"abcd").digest()
     first, last = (IndexPartRequest(CODE, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd")))
     with pytest.raises(RequestRefusedError, match="previous part has not been uploaded"):
-        keep_part(home, last)
+        write_index_chunk(home, last)
     with pytest.raises(RequestRefusedError, match="must lie within the index"):
-        keep_part(home, replace(first, size=2**40))
+        write_index_chunk(home, replace(first, size=2**40))
     with pytest.raises(RequestRefusedError, match="don't match this digest"):
-        keep_part(home, replace(first, data=b"abcx"))
-    assert [keep_part(home, each) for each in (first, first, last, last)] == [False, False, True, True]
-    assert home.subject_index(digest).read_bytes() == b"abcd"
+        write_index_chunk(home, replace(first, data=b"abcx"))
+    assert [write_index_chunk(home, each) for each in (first, first, last, last)] == [
+        False,
+        False,
+        True,
+        True,
+    ]
+    assert home.get_subject_index_path(digest).read_bytes() == b"abcd"

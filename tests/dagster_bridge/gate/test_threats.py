@@ -27,7 +27,7 @@ from comity.node.client.step_schemas import (
     StepResponse,
 )
 from comity.steps.enforcement import restriction
-from comity.steps.tables.arrow import ReadLimits, arrow_table, parse_table, table_bytes
+from comity.steps.tables.arrow import ReadLimits, convert_to_arrow, parse_table, serialize_table
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, Refusal, execute, intent_of, restricted
@@ -95,8 +95,8 @@ def test_no_value_reaches_the_event_log_through_an_exception_of_its_own(
 ACTS: dict[str, Callable[[], object]] = {
     "csv": lambda: parse_table(f'a,b\n"{SECRET}'.encode(), "csv", as_arrow=False),
     "parquet": lambda: parse_table(SECRET.encode(), "parquet", as_arrow=False),
-    "frame": lambda: arrow_table(pd.DataFrame({"a": [1, SECRET]})),
-    "own class": lambda: arrow_table(pd.DataFrame({"a": [1, Telltale()]})),
+    "frame": lambda: convert_to_arrow(pd.DataFrame({"a": [1, SECRET]})),
+    "own class": lambda: convert_to_arrow(pd.DataFrame({"a": [1, Telltale()]})),
 }
 
 
@@ -266,9 +266,9 @@ def test_a_dictionary_behind_an_extension_type_keeps_no_withheld_value(mode: Any
     groups = CodedReason("min_group_rows", {"column": "inst", "rows": 3})
     output = PermittedOutput("c.example/released", "", mode, ["age", "inst"], True, [groups])
     with pytest.raises(UnwritableError, match="'age' has an extension type"):
-        restriction.restricted(table, output)
-    plain = restriction.restricted(table.set_column(0, "age", coded), output).table
-    assert SECRET.encode() not in table_bytes(plain, "parquet")
+        restriction.restrict_table(table, output)
+    plain = restriction.restrict_table(table.set_column(0, "age", coded), output).table
+    assert SECRET.encode() not in serialize_table(plain, "parquet")
 
 
 # The last good file
@@ -368,7 +368,7 @@ def test_an_empty_column_schema_declares_nothing(node: FakeNode, tmp_path: Path)
 
 def large(columns: int = 2, rows: int = 1_000_000) -> bytes:
     zeros = np.zeros(rows, dtype="int64")
-    return table_bytes(pa.table({f"c{number}": zeros for number in range(columns)}), "parquet")
+    return serialize_table(pa.table({f"c{number}": zeros for number in range(columns)}), "parquet")
 
 
 def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
@@ -385,7 +385,7 @@ def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
 @pytest.mark.slow
 def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
     long = pa.array(["x" * 1_000]).take(pa.array(np.zeros(20_000, dtype="int64")))
-    data = table_bytes(pa.table({"a": long}), "parquet")
+    data = serialize_table(pa.table({"a": long}), "parquet")
     assert len(data) < 100_000
     with pytest.raises(UnwritableError) as caught:
         parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(1_000_000))

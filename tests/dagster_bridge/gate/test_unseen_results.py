@@ -13,7 +13,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.introspection.return_types import AssetProducer
-from comity.steps.tables.table_inspection import columns_in
+from comity.steps.tables.table_inspection import find_column_names
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted
 
@@ -95,7 +95,9 @@ def test_the_annotation_and_the_source_tell_a_value_only_if_it_is_certain() -> N
     for kind, functions in expected.items():
         for function in functions:
             made = dg.asset(function)
-            assert AssetProducer(made.key, made.op, made.op.output_defs[0]).kind() is kind, function.__name__
+            assert AssetProducer(made.key, made.op, made.op.output_defs[0]).infer_value_type() is kind, (
+                function.__name__
+            )
 
 
 @pytest.mark.slow
@@ -154,10 +156,10 @@ def test_rows_have_the_columns_that_they_name() -> None:
     row = namedtuple("Row", ["name", "days"])  # noqa: PYI024  # as projects write it
     rows = [{"name": "Ada"}, {"days": 3}]
     for value in (rows, [Person("Ada", 3)], [row("Ada", 3)], PEOPLE.to_dict("list"), {"a": PEOPLE}, [PEOPLE]):
-        assert columns_in(value) == ["name", "days"]
-    assert columns_in(PEOPLE.set_index("name")) == ["name", "days"]
+        assert find_column_names(value) == ["name", "days"]
+    assert find_column_names(PEOPLE.set_index("name")) == ["name", "days"]
     for value in ([("Ada", 3)], {"Ada": 3}, "name,days", Person("Ada", 3), [rows]):
-        assert columns_in(value) is None
+        assert find_column_names(value) is None
 
 
 def test_the_list_of_a_policy_holds_for_every_value(node: FakeNode, tmp_path: Path) -> None:

@@ -24,9 +24,9 @@ from audited import CONTEXT
 from audited import run as command
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import OutputSpec
-from comity.node.client.permit_values import key_id
+from comity.node.client.permit_values import compute_pseudonym_key_id
 from comity.node.maintenance.backup import unpack_backup, write_backup
-from comity.node.node_dir.data_keys import derived_key, shared_key
+from comity.node.node_dir.data_keys import derive_data_key, load_shared_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import PIPE, ComityProcess
 from command_line import comity
@@ -101,7 +101,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
             make(home, store, f"released/{name}", before().to_pandas()) for name, store in stores.items()
         ]
         assert [each for each in results if isinstance(each, str)] == []
-        key = derived_key(home, "pseudonym survival_study")
+        key = derive_data_key(home, "pseudonym survival_study")
         assert parquet_rows(place / "released/a.parquet") == after(key)
         assert csv_rows(place / "released/b.csv") == after(key)
         assert database_rows(place / "governed.duckdb", "released.c") == after(key)
@@ -113,7 +113,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
         made = comity("lineage", "show", "released/a", "--home", home.path, "--json").json["actuations"]
         assert [each["asset"] for each in made] == [f"{NORTH}/released/a", f"{NORTH}/plain/withdrawals"]
         record = comity("record", "show", made[0]["actuation"], "--home", home.path, "--json").json
-        assert record["body"]["pseudonym_keys"] == [key_id(key).hex()]
+        assert record["body"]["pseudonym_keys"] == [compute_pseudonym_key_id(key).hex()]
         words = ("--asset", "released/a", "--purpose", "care", "--home", home.path)
         assert "replace id with a purpose-specific pseudonym" in comity("intent", "explain", *words).output
         # Another purpose has other pseudonyms, and the next version follows the list.
@@ -121,7 +121,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
         assert make(home, stores["a"], "released/a", before(), "care").success
         rows = parquet_rows(place / "released/a.parquet")
         assert [row[1] for row in rows] == ["1970", "1984", "1990"]
-        assert rows[1:] == after(derived_key(home, "pseudonym care")) != after(key)
+        assert rows[1:] == after(derive_data_key(home, "pseudonym care")) != after(key)
 
     async with solo(place, policy=values_policy()) as house:
         await in_thread(test, house.home)
@@ -171,7 +171,7 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
         assert "only Comity can do" in said
         for form, rows in (("parquet", parquet_rows), ("csv", csv_rows)):
             run(home, form)
-            assert rows(place / f"x.{form}") == after(derived_key(home, "pseudonym care"))
+            assert rows(place / f"x.{form}") == after(derive_data_key(home, "pseudonym care"))
         assert "without_listed" in comity("withheld", "--home", home.path, "--json").output
 
     async with solo(place, policy=values_policy()) as house:
@@ -194,7 +194,7 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         )
         assert handed.stat().st_mode & 0o077 == 0
         comity("key", "take", handed, "--home", south.path)
-        key = shared_key(north, "survival_study")
+        key = load_shared_key(north, "survival_study")
         for home in (north, south):
             assert make(home, files(home, home.path / "data"), "released/a", before()).success
             assert parquet_rows(home.path / "data/released/a.parquet") == after(key)
@@ -212,7 +212,7 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         write_backup(south, place / "backup")
         (place / "restored").mkdir()
         unpack_backup(place / "backup", NodeDirectory(place / "restored"))
-        assert shared_key(NodeDirectory(place / "restored"), "survival_study") == key
+        assert load_shared_key(NodeDirectory(place / "restored"), "survival_study") == key
 
     async with inhabited(found(place, (NORTH, SOUTH), policy=values_policy("shared"))) as houses:
         for house in houses.values():

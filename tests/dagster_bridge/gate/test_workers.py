@@ -18,11 +18,11 @@ import pytest
 from api_calls import SOLO, step
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 from comity.dagster_bridge.gate import gate
-from comity.node.client import NodeClient, WorkerAccess, worker_access
+from comity.node.client import NodeClient, WorkerAccess, read_worker_access
 from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_certificates import trusted_by_workers
+from comity.node.node_dir.worker_certificates import encode_worker_ca_certificate
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access import governed_assets
@@ -50,8 +50,8 @@ def node(place: Path) -> Any:
     try:
         node.ready()
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-        NodeClient.of_home(home.path, "operator").submit_record(
-            sign_credential(hand_of(home), wish)[0].encoded()
+        NodeClient.from_directory(home.path, "operator").submit_record(
+            sign_credential(hand_of(home), wish)[0].to_bytes()
         )
         yield node
     finally:
@@ -67,7 +67,7 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, node: str, token: str, ca: st
 def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
     node: Organization, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    access = worker_access(node.comity("worker", "issue", "etl", "--asset", "**")["variables"])
+    access = read_worker_access(node.comity("worker", "issue", "etl", "--asset", "**")["variables"])
     assert access is not None
     proxy = CuttingProxy(access, NodeDirectory(node.home))
     began: list[threading.Thread] = []
@@ -97,7 +97,7 @@ def test_neither_a_killed_node_nor_lost_answers_cost_a_worker_its_work(
     made = materialized(result)
     assert made["released"]["comity/inputs"][0]["asset"] == f"{NORTH}/patients"
     node.ready()
-    lineage: Any = NodeClient.of_home(node.home, "reader").lineage("released")
+    lineage: Any = NodeClient.from_directory(node.home, "reader").get_lineage("released")
     assert lineage["complete"]
     assert [each["generation"] for each in lineage["actuations"]] == [1, 1]
 
@@ -106,7 +106,7 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
     place: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     home = found(place, SOLO)[NORTH]
-    ca = trusted_by_workers(home, read_config(home.config), int(time.time()))
+    ca = encode_worker_ca_certificate(home, read_config(home.config), int(time.time()))
     set_variables(monkeypatch, f"https://127.0.0.1:{free_ports(1)[0]}", "etl.token", ca)
     asked: list[object] = []
     for module in (gate, governed_assets):
@@ -146,10 +146,10 @@ NOBODY = 65_534
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can work as another user")
 @pytest.mark.slow
 def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys(node: Organization) -> None:
-    access = worker_access(node.comity("worker", "issue", "dagster", "--asset", "**")["variables"])
+    access = read_worker_access(node.comity("worker", "issue", "dagster", "--asset", "**")["variables"])
     assert access is not None
     # The first request imports what the other user may not be able to read.
-    assert NodeClient.of_worker(access).partner_assets() == []
+    assert NodeClient.from_worker_access(access).list_partner_assets() == []
     ours, theirs = os.pipe()
     child = os.fork()
     if not child:
@@ -172,9 +172,16 @@ def _said_by_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
     os.setgid(NOBODY)
     os.setuid(NOBODY)
     kept = 0
-    for secret in (home.key("node"), home.token("operator"), home.store, home.worker_authority):
+    for secret in (
+        home.get_key_path("node"),
+        home.get_token_path("operator"),
+        home.store,
+        home.worker_authority,
+    ):
         try:
             secret.read_bytes()
         except PermissionError:
             kept += 1
-    return f"{kept} secrets kept, {NodeClient.of_worker(access).submit_step(step('scratch')).outcome}"
+    return (
+        f"{kept} secrets kept, {NodeClient.from_worker_access(access).submit_step(step('scratch')).outcome}"
+    )

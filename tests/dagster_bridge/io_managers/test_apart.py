@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.node.client import CodedReason, ExecutionModePrediction, StepRequest, StepResponse
-from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX, sample_of
+from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX, sample_rows
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
 
@@ -300,7 +300,7 @@ def test_the_node_is_told_which_outputs_can_be_kept_apart(
 @given(st.integers(0, 3 * SAMPLE_ROWS_MAX))
 def test_a_sample_is_small_in_order_and_always_the_same(rows: int) -> None:
     table = frame(rows)
-    one, other = sample_of(table), sample_of(table.copy())
+    one, other = sample_rows(table), sample_rows(table.copy())
     assert one.equals(other)
     assert one.num_rows == min(rows, SAMPLE_ROWS_MAX)
     numbers = one.column("n").to_pylist()

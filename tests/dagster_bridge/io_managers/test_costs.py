@@ -86,13 +86,13 @@ def test_the_newest_version_of_a_partition_is_written_without_reading_the_sideca
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.otherwise, own, asked = execute, Own(tmp_path), []
-    ask: Any = duckdb_versions.asked
+    ask: Any = duckdb_versions.fetch_all_rows
 
     def noted(connection: Any, sql: str, *parameters: object) -> Any:
         asked.append(sql)
         return ask(connection, sql, *parameters)
 
-    monkeypatch.setattr(duckdb_versions, "asked", noted)
+    monkeypatch.setattr(duckdb_versions, "fetch_all_rows", noted)
     for _ in range(2):
         assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success
     assert len(asked) > len(DAYS)
@@ -177,7 +177,7 @@ def test_code_is_measured_once_before_and_once_after_it_has_run(
 ) -> None:
     node.otherwise, measured = execute, []
     monkeypatch.setattr(interfaces, "TOGETHER_MAX", len(DAYS) // 3)
-    monkeypatch.setattr(GovernedStep, "require_same_code", lambda step: measured.append(step.name))
+    monkeypatch.setattr(GovernedStep, "require_code_unchanged", lambda step: measured.append(step.name))
 
     @dg.asset(
         partitions_def=dg.StaticPartitionsDefinition(DAYS), backfill_policy=dg.BackfillPolicy.single_run()

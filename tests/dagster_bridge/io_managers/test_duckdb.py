@@ -20,7 +20,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
 from comity.node.client import CodedReason
 from comity.steps.storage.interfaces import AssetPartition, FileError
-from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
+from comity.steps.tables.digest import TABLE_MEDIA_TYPE, compute_table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
 from example_project import definitions
@@ -49,7 +49,7 @@ def test_a_table_is_shown_under_its_own_name_and_its_digest_is_recorded(node: Fa
     assert result.success
     assert own.ask("SELECT * FROM released") == [(1, 1), (2, 1), (3, 2)]
     (said,) = node.actuations
-    digest = table_digest(pa.Table.from_pandas(frame(), preserve_index=False))
+    digest = compute_table_digest(pa.Table.from_pandas(frame(), preserve_index=False))
     assert (said.digest, said.size) == (digest.digest, digest.size)
     assert (said.media_type, said.rows, said.columns) == (TABLE_MEDIA_TYPE, 3, COLUMNS)
     assert materialized(result)["released"]["comity/content"] == "bound"
@@ -78,7 +78,7 @@ def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, o
     assert "was discarded" in text
     assert "the permit does not allow: 'name'" in text
     (said,) = node.discards
-    assert (said.size > 0, said.digest) == (True, table_digest(pa.Table.from_pandas(table)).digest)
+    assert (said.size > 0, said.digest) == (True, compute_table_digest(pa.Table.from_pandas(table)).digest)
     assert (own.ask("SELECT * FROM released"), own.tables()) == ([(1, 1), (2, 1), (3, 2)], 1)
     assert b"secret" in own.scratch.read_bytes()
     assert not any(b"secret" in each.read_bytes() for each in own.path.parent.glob(f"{own.path.name}*"))
@@ -121,7 +121,7 @@ def test_every_type_of_the_form_comes_back_as_it_was_written(
     assert materialize(node, returning(EVERY_TYPE), resources=own.resources()).success
     read: Any = consumed(node, own, annotation)
     assert isinstance(read, kind)
-    assert table_digest(arrow_of(read)) == table_digest(EVERY_TYPE)
+    assert compute_table_digest(arrow_of(read)) == compute_table_digest(EVERY_TYPE)
 
 
 def test_a_table_without_rows_is_a_version(node: FakeNode, own: Own) -> None:
@@ -182,7 +182,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) 
         own.ask("SELECT * FROM released")
     # Who asks Comity reads each as it was written.
     for key, value in (("a", 1), ("b", "x")):
-        kept = own.storage().current(AssetPartition(("released",), key))
+        kept = own.storage().load_current_table(AssetPartition(("released",), key))
         assert kept is not None
         assert kept.table.column("n").to_pylist() == [value]
 
@@ -192,10 +192,10 @@ def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.
     storage = own.storage()
     for key in "abc":
         slot = AssetPartition(("released",), key)
-        storage.promote(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
+        storage.commit_version(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
     with pytest.raises(duckdb.Error, match="has more than 2 partitions"):
         own.ask("SELECT * FROM released")
-    assert storage.current(AssetPartition(("released",), "b")) is not None
+    assert storage.load_current_table(AssetPartition(("released",), "b")) is not None
 
 
 # How it meets the rest
@@ -273,17 +273,17 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = own.storage()
-    storage.promote(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
+    storage.commit_version(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.FILE_BYTES_MAX", 10)
     with pytest.raises(FileError, match="limit of 10 bytes"):
-        storage.current(RELEASED)
+        storage.load_current_table(RELEASED)
 
 
 def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: Path) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute("CREATE VIEW t AS SELECT CAST(x AS INTEGER) AS n FROM (VALUES ('secret-7')) v(x)")
     with pytest.raises(FileError) as caught:
-        own.storage().adopt(WrittenTable(own.scratch, "t"))
+        own.storage().import_written_table(WrittenTable(own.scratch, "t"))
     assert "secret-7" not in str(caught.value)
     assert caught.value.__cause__ is None
     assert list(tmp_path.iterdir()) == [own.scratch]

@@ -95,7 +95,7 @@ def shown(own: Own, rows: int = 1) -> int:
 def read_by_a_consumer(own: Own, node: FakeNode, partition: str = "") -> int:
     """What whoever comes next reads, verified."""
     reader = AssetReader(gate=None, step=None, home=node.home)
-    found = reader.admitted(StoredAsset("released", own.storage(), ("released",)), partition)
+    found = reader.read_verified_version(StoredAsset("released", own.storage(), ("released",)), partition)
     (value,) = set(found.content.table.column("n").to_pylist())
     return int(value)
 

@@ -14,10 +14,13 @@ import pytest
 import trio
 
 from api_calls import approver, equip, submit_record
-from comity.attestation.state_machines.releases import agreement, version_agreement
+from comity.attestation.state_machines.releases import (
+    sign_asset_release_approval,
+    sign_version_release_approval,
+)
 from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
 from comity.node.client import CodedReason, NodeClient, ReleaseRequest, VerificationRequest
-from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
 from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.serialization.body_decoding import decode_body
@@ -86,7 +89,9 @@ class Project:
         """The number that a step reads, once the node has learnt that this version was copied."""
         waiting = Wait(60)
         while [
-            each.generation for each in await self.house.ask(NodeClient.partner_assets) if each.asset == ASSET
+            each.generation
+            for each in await self.house.ask(NodeClient.list_partner_assets)
+            if each.asset == ASSET
         ] != [generation]:
             await waiting.let_run()
         return await self.make("plain/read")
@@ -119,16 +124,22 @@ async def see_nothing_else_count(north: Project, south: RunningHouse, key: Path,
     version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
     theirs = await approver(south, key.with_name("theirs.pem"), OFFICER)
     own, other = hand_of(north.house.home), hand_of(south.home)
-    credentials = await trio.to_thread.run_sync(lambda: (own.credential(held), other.credential(theirs)))
-    officer, stranger = (
-        own.holder(key, credentials[0]),
-        other.holder(key.with_name("theirs.pem"), credentials[1]),
+    credentials = await trio.to_thread.run_sync(
+        lambda: (own.load_credential(held), other.load_credential(theirs))
     )
-    await submit_record(north.house, agreement(officer, ASSET, "*", until, now()))
-    await submit_record(north.house, version_agreement(officer, version, bytes(32), "*", until, now()))
-    await submit_record(south, signed := version_agreement(stranger, version, digest, "*", until, now()))
+    officer, stranger = (
+        own.load_holder_identity(key, credentials[0]),
+        other.load_holder_identity(key.with_name("theirs.pem"), credentials[1]),
+    )
+    await submit_record(north.house, sign_asset_release_approval(officer, ASSET, "*", until, now()))
+    await submit_record(
+        north.house, sign_version_release_approval(officer, version, bytes(32), "*", until, now())
+    )
+    await submit_record(
+        south, signed := sign_version_release_approval(stranger, version, digest, "*", until, now())
+    )
     waiting = Wait(60)
-    while not await north.house.ask(lambda client: client.ids(signed.id.hex()), "reader"):
+    while not await north.house.ask(lambda client: client.find_records_by_prefix(signed.id.hex()), "reader"):
         await waiting.let_run()
     assert await north.copied() is None
 
@@ -146,7 +157,7 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
             await (other := Project(place, houses[NORTH], NORTH, dg.InMemoryIOManager())).make()
         assert other.number == 0
     with open_store(homes[NORTH].store) as store:
-        carry_out(store, plan(store, now() + 1), lambda _: None)
+        execute_pruning_plan(store, plan_pruning(store, now() + 1), lambda _: None)
     async with inhabited(homes) as houses:
         north.house, south = houses[NORTH], Project(place, houses[SOUTH], SOUTH)
         rows, officer = await north.listed_versions(), ("--key", key, "--credential", held)
@@ -161,13 +172,13 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         record = json.loads(await approve("--version", rows[2]["version"][:8], "--json"))["record"]
         assert (await north.copied(), north.kept(), await south.reads(2)) == (2, [2, 3, 4], 2)
         asked = await north.house.ask(
-            lambda client: client.releasable(ReleaseRequest(rows[2]["version"], "*"))
+            lambda client: client.check_release(ReleaseRequest(rows[2]["version"], "*"))
         )
-        copy = await trio.to_thread.run_sync(hand_of(homes[NORTH]).record, asked.record)
+        copy = await trio.to_thread.run_sync(hand_of(homes[NORTH]).load_record, asked.record)
         assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
         assert "generation 2, approved by person/" in await north.run("uses", "pooled")
         older = await north.house.ask(
-            lambda client: client.releasable(ReleaseRequest(rows[1]["version"], "*"))
+            lambda client: client.check_release(ReleaseRequest(rows[1]["version"], "*"))
         )
         assert "a newer version was already copied" in older.causes[0].message
 
@@ -188,7 +199,7 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await north.make()
         await approve("--yes")
         failed = VerificationRequest("pooled", "failed", checks=[CodedReason("row_count_wrong")])
-        await north.house.ask(lambda client: client.verify_version(failed), "operator")
+        await north.house.ask(lambda client: client.publish_verification(failed), "operator")
         assert (await north.copied(), north.kept()) == (2, [2])
         await north.make()
         await approve("--yes")

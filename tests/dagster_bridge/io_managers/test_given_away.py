@@ -17,7 +17,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client.governance_schemas import ReleaseRequest, ReleaseResponse
 from comity.node.client.step_schemas import PublicationRequest
 from comity.node.clock import SystemClock
-from comity.node.maintenance.doctor import examine
+from comity.node.maintenance.doctor import run_doctor
 from comity.node.node_dir.node_directory import NodeDirectory
 from dagster_runs import materialize, materialized, run_beside
 from fake_node import FakeNode, Refusal, execute
@@ -59,7 +59,7 @@ def warnings_of(instance: dg.DagsterInstance, run: str) -> list[str]:
 
 def found_by_doctor(home: Path) -> dict[str, str]:
     """What the doctor warns of, by asset."""
-    found = [each for each in examine(NodeDirectory(home), SystemClock(), {}) if each.check == "published"]
+    found = [each for each in run_doctor(NodeDirectory(home), SystemClock(), {}) if each.check == "published"]
     return {each.about: each.sentence for each in found if each.verdict == "warning"}
 
 

@@ -18,7 +18,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader
 from comity.node.client import CodedReason
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, sidecar_of
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, get_sidecar_path
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
@@ -212,10 +212,10 @@ from types import SimpleNamespace
 import pandas as pd
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.lifecycle.versions import NewVersion, commit, read_back, release, stage
+from comity.steps.lifecycle.versions import NewVersion, record_and_commit, verify_staged_versions, release_versions, stage_versions
 from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.interfaces import AssetPartition
-from comity.steps.tables.arrow import arrow_table
+from comity.steps.tables.arrow import convert_to_arrow
 from comity.node.client import NodeClient, PermittedOutput, StartRequest, StepResponse
 
 base, home = Path(sys.argv[1]), sys.argv[2]
@@ -241,7 +241,7 @@ def write(number, at, after, put_back):
     permitted = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
     answer = StepResponse("ab" * 32, "execute")
     dying = SimpleNamespace(actuate=mortal(client.actuate), discard=client.discard)
-    prepared = storage.prepare(arrow_table(pd.DataFrame({"n": [number]})))
+    prepared = storage.prepare(convert_to_arrow(pd.DataFrame({"n": [number]})))
     for name in ("open", "fsync", "replace", "link", "unlink", "mkdir"):
         setattr(os, name, mortal(getattr(os, name)))
     if put_back:
@@ -249,10 +249,10 @@ def write(number, at, after, put_back):
     else:
         output = StartedOutput(dying, answer, permitted, client.start(StartRequest(answer.intent, permitted.asset)))
         versions = [NewVersion(AssetPartition(("released",)), output, prepared)]
-        stage(storage, versions)
-        read_back(storage, versions)
-        commit(storage, versions, 0, lambda _: None)
-        release(storage, versions)
+        stage_versions(storage, versions)
+        verify_staged_versions(storage, versions)
+        record_and_commit(storage, versions, 0, lambda _: None)
+        release_versions(storage, versions)
 
 for line in sys.stdin:
     number, at, when, *put_back = line.split()
@@ -296,8 +296,8 @@ def nursery(node: FakeNode, own: Own) -> Iterator[Nursery]:
 
 def read_next(own: Own, node: FakeNode) -> int:
     """What whoever comes next reads, verified."""
-    asset = Files(own.base, format="csv").own("released", ("released",))
-    found = AssetReader(gate=None, step=None, home=node.home).admitted(asset, "")
+    asset = Files(own.base, format="csv").get_own_asset("released", ("released",))
+    found = AssetReader(gate=None, step=None, home=node.home).read_verified_version(asset, "")
     return int(found.content.file.data.decode().splitlines()[1])
 
 
@@ -353,11 +353,11 @@ def test_whoever_is_killed_while_a_version_is_put_back_leaves_one_of_both_whole(
         FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv"),
         AssetPartition(("released",)),
     )
-    path = storage.path(slot)
+    path = storage.get_path(slot)
     versions: dict[bytes, bytes] = {}
     for number in (1, 2):
         assert nursery.write(number, 0, when) == 0
-        versions[path.read_bytes()] = sidecar_of(path).read_bytes()
+        versions[path.read_bytes()] = get_sidecar_path(path).read_bytes()
     digests = [hashlib.sha256(data).hexdigest() for data in versions]
     deaths = 0
     for at in itertools.count(1, 1 if thorough else 2):
@@ -368,7 +368,7 @@ def test_whoever_is_killed_while_a_version_is_put_back_leaves_one_of_both_whole(
         deaths += 1
         assert path.read_bytes() in versions
         # Whoever comes next does it again, whatever was done of it.
-        assert storage.put_back(slot, digests[0])
-        assert [path.read_bytes(), sidecar_of(path).read_bytes()] == list(next(iter(versions.items())))
-        assert storage.put_back(slot, digests[1]), "what stood there is kept, too"
+        assert storage.restore_version(slot, digests[0])
+        assert [path.read_bytes(), get_sidecar_path(path).read_bytes()] == list(next(iter(versions.items())))
+        assert storage.restore_version(slot, digests[1]), "what stood there is kept, too"
     assert deaths > 5

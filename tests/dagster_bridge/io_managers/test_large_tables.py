@@ -17,10 +17,10 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
 from comity.node.client import CodedReason
-from comity.steps.enforcement.restriction import _restricted_whole
+from comity.steps.enforcement.restriction import _restrict_whole_table
 from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches
-from comity.steps.tables.arrow import table_bytes
+from comity.steps.tables.arrow import serialize_table
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, restricted
 
@@ -88,7 +88,7 @@ def test_a_large_table_is_restricted_as_a_small_one(node: FakeNode, tmp_path: Pa
     node.otherwise = restricted(["time", "ward"], *GROUPS)
     assert made(node, tmp_path, GIVERS[giver](TABLE)).success
     permitted = execute_permit(node)
-    expected = _restricted_whole(TABLE, permitted)
+    expected = _restrict_whole_table(TABLE, permitted)
     assert 0 < expected.table.num_rows < ROWS, "some rows are withheld, and others are not"
     file = tmp_path / "own" / "released.parquet"
     assert (
@@ -112,7 +112,7 @@ def test_a_large_table_has_the_bytes_that_it_has_as_a_whole(node: FakeNode, tmp_
         assert made(node, tmp_path / giver, give(TABLE)).success
         file = tmp_path / giver / "own" / "released.parquet"
         kind = pq.read_schema(file).metadata
-        assert file.read_bytes() == table_bytes(TABLE.replace_schema_metadata(kind), "parquet"), giver
+        assert file.read_bytes() == serialize_table(TABLE.replace_schema_metadata(kind), "parquet"), giver
 
 
 def test_a_large_file_that_the_function_wrote_is_held_to_its_permit(node: FakeNode, tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: P
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
     for give in GIVERS.values():
         assert made(node, tmp_path, give(TABLE), manager).success
-    expected = _restricted_whole(TABLE, execute_permit(node)).table
+    expected = _restrict_whole_table(TABLE, execute_permit(node)).table
     with duckdb.connect(str(tmp_path / "own.duckdb"), read_only=True) as connection:
         assert connection.table("released").to_arrow_table().equals(expected.replace_schema_metadata(None))
     said = {(each.media_type, each.digest, each.rows) for each in node.actuations}

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern, pooled_asset
-from comity.dagster_bridge.introspection.internals import function_of
+from comity.dagster_bridge.introspection.internals import get_op_function
 from comity.node.launching.ticket_tags import TICKET_TAG
 from comity.protocol.errors import ConfigError
 from fake_node import execute
@@ -101,7 +101,7 @@ def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
 def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_LOCAL", "1")
     # The report of the refusal would start the node.
-    monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.failed", lambda *_: None)
+    monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.on_step_failure", lambda *_: None)
     (tmp_path / "definitions.py").touch()
     result = run([pooled_asset("wards", SQL)], None, tmp_path, code_root=tmp_path)
     assert "no sites to query" in failure(result).description
@@ -116,7 +116,7 @@ def test_a_wrong_option_is_refused_at_once(options):
 @pytest.mark.slow
 def test_a_function_that_looks_like_a_pooled_asset_meets_the_gate(node, tmp_path):
     @dg.asset(name="wards")
-    @functools.wraps(function_of(pooled_asset("wards", SQL).op))
+    @functools.wraps(get_op_function(pooled_asset("wards", SQL).op))
     def wrapped():
         return pd.DataFrame({"patients": [1]})
 

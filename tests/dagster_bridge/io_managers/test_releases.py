@@ -15,14 +15,14 @@ import trio
 from api_calls import approver, equip
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.failures import WriteRefused
-from comity.node.api.app import application
+from comity.node.api.app import build_starlette_app
 from comity.node.client import NodeClient
-from comity.node.client.node_errors import error_of_answer
+from comity.node.client.node_errors import parse_error_response
 from comity.node.client.problems import ErrorResponse
 from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.partner_copies import PartnerCopies
-from comity.steps.storage.exchange.settings import shared_locations
+from comity.steps.storage.exchange.settings import parse_shared_locations
 from command_line import comity
 from dagster_runs import materialized
 from houses import RunningHouse, found, inhabited
@@ -74,7 +74,7 @@ class Clinic:
         ]
 
     async def why(self) -> list[str]:
-        said = await self.house.ask(lambda client: client.why("plain/table"), "reader")
+        said = await self.house.ask(lambda client: client.get_explanation("plain/table"), "reader")
         return [each["message"] for each in said["refused"]]
 
 
@@ -86,7 +86,7 @@ async def router_without_the_path() -> bytes:
         sent.append(message)
 
     scope = {"type": "http", "method": "POST", "path": "/v1/releases", "headers": [], "query_string": b""}
-    await application([])(scope, trio.sleep_forever, send)
+    await build_starlette_app([])(scope, trio.sleep_forever, send)
     assert sent[0]["status"] == 404
     return bytes(sent[1]["body"])
 
@@ -102,14 +102,14 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
 
     class Node(NodeClient):
         def _post(self, *_: Any, **__: Any) -> Any:
-            raise error_of_answer(404, answers[who])
+            raise parse_error_response(404, answers[who])
 
     own = tmp_path / "own" / "table.parquet"
     AssetFolder(own.parent, shared=False).write(own, b"rows")
     copies = PartnerCopies(
-        f"{NORTH}/table", "table", "copy", "copy", own, shared_locations(str(tmp_path / "shared"))
+        f"{NORTH}/table", "table", "copy", "copy", own, parse_shared_locations(str(tmp_path / "shared"))
     )
-    copied = copies.make(Node(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
+    copied = copies.write_copies(Node(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
     if who == "an earlier release":
         assert (tmp_path / "shared" / "copy").read_bytes() == b"rows"
         assert not copied.refused
@@ -117,7 +117,7 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
         assert not (tmp_path / "shared").exists()
         assert [each.code for each in copied.refused] == ["copy_undecided"]
         # It is due: the next run that reads it asks again.
-        assert copies.are_due(b"", recovered=False)
+        assert copies.needs_copying(b"", recovered=False)
 
 
 @pytest.mark.slow

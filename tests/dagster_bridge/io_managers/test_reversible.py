@@ -12,19 +12,19 @@ import pytest
 
 from api_calls import solo, step, submit, submit_record
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate.govern import warn_of_misspelled
-from comity.dagster_bridge.introspection.asset_facts import outputs_made
+from comity.dagster_bridge.gate.govern import warn_about_misspelled_publish
+from comity.dagster_bridge.introspection.asset_facts import iter_output_specs
 from comity.dagster_bridge.introspection.gate_facts import (
     ConflictingGatesError,
     GateFacts,
-    announce,
-    gate_facts,
+    read_gate_facts,
+    write_gate_facts,
 )
-from comity.dagster_bridge.introspection.reversibility import NO_STORES, stores_of
+from comity.dagster_bridge.introspection.reversibility import NO_STORES, collect_reversibility
 from comity.node.client import OutputSpec, StepMeasurement
 from comity.node.coalition.policy_templates import RULES_TEMPLATE
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.approvals_and_tickets import approval
+from comity.node.signing.approvals_and_tickets import sign_approval
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
@@ -79,19 +79,19 @@ def test_what_can_be_taken_back_is_what_an_io_manager_keeps(tmp_path: Path) -> N
         "elsewhere": dg.FilesystemIOManager(base_dir=str(tmp_path)),
     }
     assets = [kept, by_itself, swapped, unknown, pickled, both]
-    assert stores_of(dg.Definitions(assets=assets, resources=resources)) == {
+    assert collect_reversibility(dg.Definitions(assets=assets, resources=resources)) == {
         "kept": "versioned",
         "deep/l": "versioned",
         "swapped": "swap",
     }
-    assert stores_of(dg.Definitions(assets=assets)) == {}
+    assert collect_reversibility(dg.Definitions(assets=assets)) == {}
 
 
 def test_a_misspelled_name_in_publish_is_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Names of other code locations, which share the IO manager, are not."""
     publish = ["kpet", "deep/l", "swapped", "of/another/location", "pickle*"]
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
-    warn_of_misspelled(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
+    warn_about_misspelled_publish(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
     assert [each.message for each in caplog.records] == [
         "`publish` lists kpet, which is not an asset in this code location. Did you mean kept?"
     ]
@@ -105,21 +105,21 @@ def said(**changes: Any) -> GateFacts:
 
 def test_gates_that_differ_only_in_their_assets_are_one() -> None:
     defs = dg.Definitions()
-    announce(defs, said(stores={"b": "swap", "a": "versioned"}))
-    announce(defs, said(stores={"c": "versioned"}))
-    found = gate_facts(defs.metadata)
+    write_gate_facts(defs, said(stores={"b": "swap", "a": "versioned"}))
+    write_gate_facts(defs, said(stores={"c": "versioned"}))
+    found = read_gate_facts(defs.metadata)
     assert found is not None
     assert found.stores == {"a": "versioned", "b": "swap", "c": "versioned"}
-    announce(defs, said(purpose="other"))
+    write_gate_facts(defs, said(purpose="other"))
     with pytest.raises(ConflictingGatesError):
-        gate_facts(defs.metadata)
+        read_gate_facts(defs.metadata)
 
 
 @pytest.mark.parametrize("said", [True, False, dg.MetadataValue.bool(True), "yes", 1, None])
 def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
     letters = dg.AssetSpec("letters", metadata={"comity/external_effect": said})
     graph = dg.Definitions(assets=[letters]).resolve_asset_graph()
-    outputs = outputs_made("step letters", graph, [letters.key], (), NO_STORES, ())
+    outputs = iter_output_specs("step letters", graph, [letters.key], (), NO_STORES, ())
     declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
     if not isinstance(declared, bool):
         with pytest.raises(ConfigError, match="comity/external_effect metadata on letters"):
@@ -150,9 +150,9 @@ async def approved(house: RunningHouse, place: Path, intent: str) -> None:
     hand = hand_of(house.home)
     credential, _ = sign_credential(hand, wish)
     await submit_record(house, credential)
-    shown = await house.ask(lambda client: client.record(intent), "reader")
-    holder = hand.holder(place / "own.pem", credential)
-    record = approval(holder, decode_record(base64.b64decode(shown["record"])), hours=1)
+    shown = await house.ask(lambda client: client.get_record(intent), "reader")
+    holder = hand.load_holder_identity(place / "own.pem", credential)
+    record = sign_approval(holder, decode_record(base64.b64decode(shown["record"])), hours=1)
     await submit_record(house, record)
 
 

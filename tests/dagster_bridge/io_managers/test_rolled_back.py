@@ -17,7 +17,7 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from comity.node.client import VerificationRequest
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
-from comity.steps.storage.disk.asset_folder import kept_versions
+from comity.steps.storage.disk.asset_folder import list_earlier_versions
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.files.storage import FilesStorage
 from dagster_runs import failure, materialized, run_beside
@@ -88,7 +88,7 @@ class Pipeline:
 
 async def fail(house: RunningHouse, version: str) -> None:
     form = VerificationRequest(version, "failed")
-    said = await house.ask(lambda client: client.verify_version(form), "operator")
+    said = await house.ask(lambda client: client.publish_verification(form), "operator")
     assert said.counts
 
 
@@ -121,7 +121,7 @@ async def test_partners_get_the_version_that_was_put_back_if_it_is_released(plac
             first, second = [await pipeline.make(number) for number in (1, 2)]
 
             def there() -> str:
-                sidecar = shared.sidecar(f"{NORTH}/plain/a.parquet")
+                sidecar = shared.read_sidecar(f"{NORTH}/plain/a.parquet")
                 assert sidecar is not None
                 return decode_sidecar(sidecar).actuation.hex()
 
@@ -138,9 +138,11 @@ async def test_a_writer_that_was_late_replaces_no_later_version(
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
         late: list[Callable[[], None]] = []
-        promote = FilesStorage.promote
+        promote = FilesStorage.commit_version
         with monkeypatch.context() as patched:
-            patched.setattr(FilesStorage, "promote", lambda *given: late.append(lambda: promote(*given)))
+            patched.setattr(
+                FilesStorage, "commit_version", lambda *given: late.append(lambda: promote(*given))
+            )
             await pipeline.make(2)
         assert pipeline.on_disk() == [1]
         third = await pipeline.make(3)
@@ -169,7 +171,7 @@ async def test_a_version_that_is_kept_no_more_is_made_anew(place: Path) -> None:
         pipeline = Pipeline(house, place / "own")
         await pipeline.make(1)
         second = await pipeline.make(2)
-        for kept in kept_versions(place / "own" / "plain" / "a.parquet"):
+        for kept in list_earlier_versions(place / "own" / "plain" / "a.parquet"):
             kept.unlink()
         await fail(house, second)
         result = await pipeline.run("b")
@@ -204,7 +206,7 @@ async def test_a_table_is_lineage_and_one_that_was_changed_is_refused(place: Pat
         result = await pipeline.run("b")
         assert result.success
         assert [entry["actuation"] for entry in materialized(result)["plain/b"]["comity/inputs"]] == [first]
-        shown = await house.ask(lambda client: client.lineage("plain/b"), "reader")
+        shown = await house.ask(lambda client: client.get_lineage("plain/b"), "reader")
         assert {row["media_type"] for row in shown["actuations"]} == {"application/vnd.comity.table.v1"}
         ((name,),) = pipeline.do("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
         pipeline.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")

@@ -20,13 +20,18 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, WrittenTable
 from comity.node.client import MaterializationRequest
-from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, sidecar_of, unfinished
-from comity.steps.storage.disk.file_system import make_private
-from comity.steps.storage.disk.locks import folder_lock
+from comity.steps.storage.disk.asset_folder import (
+    AssetFolder,
+    get_sidecar_path,
+    list_earlier_versions,
+    list_staged_files,
+)
+from comity.steps.storage.disk.file_system import create_private_folder
+from comity.steps.storage.disk.locks import lock_folder
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.exchange.location import FolderExchange, in_turn
+from comity.steps.storage.exchange.location import FolderExchange, lock_content_for_copy
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.storage.generations import generation_of
+from comity.steps.storage.generations import parse_generation
 from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.interfaces import AssetPartition, FileError, Storage
 from dagster_runs import materialize
@@ -56,20 +61,20 @@ class Kept:
 
     def stage(self, number: int) -> Any:
         staged = self.storage.stage(RELEASED, self.storage.prepare(pa.table({"n": [number]})))
-        self.digests[number] = self.storage.describe(staged).digest
+        self.digests[number] = self.storage.measure_staged(staged).digest
         return staged
 
     def make(self, *generations: int, **changes: Any) -> None:
         for generation in generations:
-            self.storage.promote(RELEASED, self.stage(generation), sidecar(generation, **changes))
+            self.storage.commit_version(RELEASED, self.stage(generation), sidecar(generation, **changes))
 
     def back(self, number: int) -> bool:
-        return self.storage.put_back(RELEASED, self.digests[number])
+        return self.storage.restore_version(RELEASED, self.digests[number])
 
     def there(self) -> int:
         """The number in the version that lies in its place, which its sidecar vouches for."""
-        found = self.asset.find("")
-        made = generation_of(found.sidecar)
+        found = self.asset.read_current("")
+        made = parse_generation(found.sidecar)
         (number,) = [n for n, digest in self.digests.items() if digest == found.digest]
         assert made is not None
         assert made.number == number
@@ -87,7 +92,7 @@ def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> 
     for versions, word in ((2, "versioned"), (0, "swap")):
         kept = Kept(tmp_path / word, store, versions)
         kept.make(1, 2, 3, 4)
-        assert not kept.storage.put_back(AssetPartition(("other",)), kept.digests[2])
+        assert not kept.storage.restore_version(AssetPartition(("other",)), kept.digests[2])
         assert [kept.back(number) for number in (1, 2)] == [False, versions > 0]
 
 
@@ -153,7 +158,7 @@ def test_a_mount_that_lacks_operations_keeps_versions_as_well(
         assert (kept.back(1), kept.there()) == (True, 1)
         kept = Kept(kept.folder / "next", "files")
     monkeypatch.setattr(os, "link", link)
-    make_private(kept.folder / "between")
+    create_private_folder(kept.folder / "between")
 
 
 # Late
@@ -166,9 +171,9 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
     kept.make(1)
     late = kept.stage(2)
     kept.make(later)
-    kept.storage.promote(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, sidecar(2))
     assert kept.there() == later
-    assert list(kept.storage.unfinished(RELEASED)) == []
+    assert list(kept.storage.iter_staged_versions(RELEASED)) == []
     # It is the version before, and that is what it is put back as.
     assert (kept.back(2), kept.there()) == (True, 2)
     assert (kept.back(1), kept.there()) == (True, 1)
@@ -178,13 +183,13 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
 def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(kept: Kept) -> None:
     kept.make(1)
     late = kept.stage(2)
-    (staged,) = kept.storage.unfinished(RELEASED)
-    kept.storage.finish(RELEASED, staged, sidecar(2))
+    (staged,) = kept.storage.iter_staged_versions(RELEASED)
+    kept.storage.commit_recovered_version(RELEASED, staged, sidecar(2))
     assert kept.there() == 2
-    kept.storage.promote(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, sidecar(2))
     assert kept.there() == 2
     kept.make(3)
-    kept.storage.promote(RELEASED, late, sidecar(2))
+    kept.storage.commit_version(RELEASED, late, sidecar(2))
     assert kept.there() == 3
 
 
@@ -193,15 +198,15 @@ def test_what_a_writer_makes_again_with_the_same_content_stays_its_own(kept: Kep
     kept.make(1, 2)
     for is_recorded in (False, True):
         again = kept.stage(2)
-        (staged,) = kept.storage.unfinished(RELEASED)
-        kept.storage.finish(RELEASED, staged, sidecar(2))
+        (staged,) = kept.storage.iter_staged_versions(RELEASED)
+        kept.storage.commit_recovered_version(RELEASED, staged, sidecar(2))
         if is_recorded:
-            kept.storage.promote(RELEASED, again, sidecar(3))
+            kept.storage.commit_version(RELEASED, again, sidecar(3))
         else:
             kept.storage.discard(again)
-        found = kept.asset.find("")
+        found = kept.asset.read_current("")
         assert (found.digest, found.sidecar) == (kept.digests[2], sidecar(3 if is_recorded else 2))
-        assert list(kept.storage.unfinished(RELEASED)) == []
+        assert list(kept.storage.iter_staged_versions(RELEASED)) == []
     # One of both gives way to those that follow, and the other is still kept.
     kept.make(4, 5)
     assert kept.back(2)
@@ -212,7 +217,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
     staged = kept.stage(2)
     kept.storage.discard(staged)
     with pytest.raises(FileError, match=r"The staged data for .* no longer"):
-        kept.storage.promote(RELEASED, staged, sidecar(2))
+        kept.storage.commit_version(RELEASED, staged, sidecar(2))
     assert kept.there() == 1
 
 
@@ -250,7 +255,7 @@ def test_no_version_replaces_one_whose_records_cannot_be_read(
     with monkeypatch.context() as patched:
         patched.setattr(os, "open", fails)
         with pytest.raises(FileError, match=r"Cannot read .+: Input/output error"):
-            kept.storage.promote(RELEASED, late, sidecar(1))
+            kept.storage.commit_version(RELEASED, late, sidecar(1))
     assert kept.there() == 2
     assert kept.back(1)
 
@@ -263,24 +268,24 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
 
     def promote(generation: int) -> None:
         start.wait()
-        kept.storage.promote(RELEASED, staged[generation], sidecar(generation))
+        kept.storage.commit_version(RELEASED, staged[generation], sidecar(generation))
 
     with ThreadPoolExecutor(len(staged)) as pool:
         list(pool.map(promote, staged))
     assert kept.there() == 20
     path = tmp_path / "own" / "released.parquet"
-    made = [generation_of(sidecar_of(each).read_bytes()) for each in kept_versions(path)]
+    made = [parse_generation(get_sidecar_path(each).read_bytes()) for each in list_earlier_versions(path)]
     assert [each.number for each in made if each is not None] == list(range(1, 20))
 
 
 def test_a_process_that_is_alone_in_a_folder_is_waited_for_so_long_at_most(tmp_path: Path) -> None:
     with (
-        folder_lock(tmp_path),
+        lock_folder(tmp_path),
         pytest.raises(TimeoutError, match="has held the directory lock"),
-        folder_lock(tmp_path, 0.01),
+        lock_folder(tmp_path, 0.01),
     ):
         raise AssertionError
-    with folder_lock(tmp_path, 0.0):
+    with lock_folder(tmp_path, 0.0):
         pass
 
 
@@ -290,14 +295,14 @@ def test_a_late_copy_for_partners_leaves_the_later_one(tmp_path: Path) -> None:
     own, copy = tmp_path / "own" / "released.parquet", tmp_path / "exchange" / "released.parquet"
 
     def write_copy(data: bytes, generation: int) -> None:
-        with in_turn(own, sidecar(generation), data) as content:
+        with lock_content_for_copy(own, sidecar(generation), data) as content:
             if content is not None:
                 shared.write("released.parquet", content, sidecar(generation))
 
     kept.make(1, 2)
     write_copy(b"two", 2)
     write_copy(b"one", 1)
-    assert (copy.read_bytes(), sidecar_of(copy).read_bytes()) == (b"two", sidecar(2))
+    assert (copy.read_bytes(), get_sidecar_path(copy).read_bytes()) == (b"two", sidecar(2))
     # What was rolled back gives way there, too.
     assert kept.back(1)
     write_copy(b"one", 1)
@@ -325,14 +330,14 @@ def grow_old(kept: Kept) -> None:
         with duckdb.connect(str(kept.storage.path)) as connection:
             connection.execute("UPDATE comity.versions SET staged_at = staged_at - ?", [LONG_AGO_S * 1_000])
         return
-    for staged in unfinished(kept.folder / "own" / "released.parquet"):
+    for staged in list_staged_files(kept.folder / "own" / "released.parquet"):
         then = staged.stat().st_mtime - LONG_AGO_S
         os.utime(staged, (then, then))
 
 
 def recorded(node: FakeNode, kept: Kept, number: int) -> None:
     """Let a writer end after the node has recorded its version, and before that has its place."""
-    said = kept.storage.describe(kept.stage(number))
+    said = kept.storage.measure_staged(kept.stage(number))
     node._actuate(
         MaterializationRequest("", "", f"{MEMBER}/released", said.digest, said.size, said.media_type)
     )
@@ -366,7 +371,7 @@ def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_
     node.decisions["released"] = restricted(["sex"])
     assert not materialize(node, writing(kept, frame), resources=manager(kept)).success
     assert len(node.discards) == 1
-    assert kept.asset.find("").digest == kept.digests[2]
+    assert kept.asset.read_current("").digest == kept.digests[2]
 
 
 def test_what_the_node_knows_nothing_of_goes_after_a_day(node: FakeNode, kept: Kept) -> None:
@@ -376,4 +381,4 @@ def test_what_the_node_knows_nothing_of_goes_after_a_day(node: FakeNode, kept: K
     writers = kept.stage(9)
     assert materialize(node, returning(pd.DataFrame({"n": [1]})), resources=manager(kept)).success
     assert writers is not None
-    assert [found.digest for found in kept.storage.unfinished(RELEASED)] == [kept.digests[9]]
+    assert [found.digest for found in kept.storage.iter_staged_versions(RELEASED)] == [kept.digests[9]]

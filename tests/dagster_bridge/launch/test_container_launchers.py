@@ -164,7 +164,7 @@ def test_a_worker_that_kubernetes_does_not_know_has_time_to_begin(
         ((_, asked),) = engine.asked
         assert asked["spec"]["template"]["spec"]["containers"][0]["image"] == "ours:2"
         launched = time.time()
-        made.coordinator.look(launched + LAUNCH_S_MAX + 1)
+        made.coordinator.poll_runs(launched + LAUNCH_S_MAX + 1)
         assert made.status(run) == "STARTING"
-        made.coordinator.look(launched + made.launcher.start_max_s + 1)
+        made.coordinator.poll_runs(launched + made.launcher.start_max_s + 1)
         assert made.status(run) == "FAILURE"

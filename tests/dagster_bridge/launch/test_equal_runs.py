@@ -70,11 +70,11 @@ class Approved:
     def make(self, intent: str) -> None:
         """Do the work that was permitted, as the process of a run does."""
         client = self.house.client()
-        started = client.start(StartRequest(intent, "pooled"))
+        started = client.start_output(StartRequest(intent, "pooled"))
         made = MaterializationRequest(
             intent, started.start, "pooled", sha256(b"pooled").hex(), 6, "text/csv", rows=1
         )
-        client.actuate(made)
+        client.record_materialization(made)
 
 
 async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str = POOLED) -> None:
@@ -109,10 +109,10 @@ async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approv
         assert list(desk.made.launched) == [first]
         # What the first one makes is no longer to be made: the officer is asked for the next version.
         desk.make(intent)
-        desk.made.coordinator.look(time.time() + ASK_AGAIN_S_MIN)
+        desk.made.coordinator.poll_runs(time.time() + ASK_AGAIN_S_MIN)
         desk.until(lambda: desk.made.tags(second)["intent"] != another)
         newest = desk.held(second)
-        assert [row["intent"] for row in desk.house.client("reader").waiting()] == [newest]
+        assert [row["intent"] for row in desk.house.client("reader").list_waiting_intents()] == [newest]
         desk.approve(newest)
         desk.launched(second)
 

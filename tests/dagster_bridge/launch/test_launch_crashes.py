@@ -13,7 +13,7 @@ import pytest
 from dagster._core.launcher.base import CheckRunHealthResult, WorkerStatus
 
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
-from comity.node.client import continuation_of
+from comity.node.client import compute_continuation_id
 from dagster_queue import Queue
 from fake_node import FakeNode, deferred, execute, fake_home, refused
 from launching import launching
@@ -79,7 +79,7 @@ def settle(made: Queue, *, node: FakeNode) -> None:
     node.decisions.pop("held", None)
     later = time.time() + LAUNCH_S_MAX + 1
     for ahead in (0.0, LAUNCH_S_MAX, made.launcher.start_max_s + 1, made.launcher.start_max_s + LAUNCH_S_MAX):
-        made.coordinator.look(later + ahead)
+        made.coordinator.poll_runs(later + ahead)
         made.turn()
 
 
@@ -151,7 +151,7 @@ def test_no_run_is_left_in_limbo(
             starting = made.instance.get_runs(dg.RunsFilter(statuses=[dg.DagsterRunStatus.STARTING]))
             assert {each.run_id for each in starting} <= set(launched), at
             if scenario is in_part:
-                assert made.instance.get_run_by_id(continuation_of(run)) is not None
+                assert made.instance.get_run_by_id(compute_continuation_id(run)) is not None
             ended.add(end)
         if not mortal.died:
             break
@@ -166,9 +166,9 @@ def test_a_run_whose_process_is_not_found_has_time_to_begin(tmp_path: Path, node
         RecordingLauncher.health = WorkerStatus.NOT_FOUND
         launched = time.time()
         # A container that waits for its image.
-        made.coordinator.look(launched + LAUNCH_S_MAX + 1)
+        made.coordinator.poll_runs(launched + LAUNCH_S_MAX + 1)
         assert made.status(run) == "STARTING"
-        made.coordinator.look(launched + made.launcher.start_max_s + 1)
+        made.coordinator.poll_runs(launched + made.launcher.start_max_s + 1)
         assert made.status(run) == "FAILURE"
 
 
@@ -188,5 +188,5 @@ def test_a_run_of_which_nothing_can_be_told_hinders_no_other(
 
         RecordingLauncher.health = WorkerStatus.FAILED
         monkeypatch.setattr(RecordingLauncher, "check_run_worker_health", health)
-        made.coordinator.look(time.time() + LAUNCH_S_MAX + 1)
+        made.coordinator.poll_runs(time.time() + LAUNCH_S_MAX + 1)
         assert [made.status(run) for run in (unknown, begins, failed)] == ["STARTING", "STARTED", "FAILURE"]

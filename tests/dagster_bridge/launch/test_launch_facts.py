@@ -12,7 +12,7 @@ from typing import Any
 import dagster as dg
 import pytest
 
-from comity.node.intents.runs.launches import step_form
+from comity.node.intents.runs.launches import build_step_request
 from fake_node import FakeNode, execute, fake_home
 from launching import launching
 
@@ -221,7 +221,7 @@ def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, fo
             assert purposes == {"x": "research", "y": "billing", "z": "teaching"}
         for unit in launched.steps:
             own = said[unit.step]
-            asked = step_form(launched, unit)
+            asked = build_step_request(launched, unit)
             # The run is another one here, which was started by hand and from no code location. Of what was begun before
             # a step nothing is said at the launch. Once it runs a step makes all that it was started for, or fails.
             # Only dbt leaves out models.
@@ -231,9 +231,9 @@ def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, fo
             # The node tracks readers when the step itself asks.
             same = replace(same, outputs=[replace(output, has_reader=None) for output in same.outputs])
             assert asked.sources is not None
-            sources = asked.sources.only(sorted(each.asset for each in asked.outputs))
+            sources = asked.sources.select_assets(sorted(each.asset for each in asked.outputs))
             assert own.sources is not None
-            assert own.sources.digests(own.sources.assets) == sources.digests(sources.assets)
+            assert own.sources.compute_digests(own.sources.assets) == sources.compute_digests(sources.assets)
             assert replace(same, sources=None) == replace(asked, wait_s=0.0, sources=None)
 
 

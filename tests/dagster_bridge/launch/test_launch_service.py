@@ -17,9 +17,9 @@ import trio
 
 from api_calls import equip, submit_record
 from comity.node.launching.dagster_webserver import TICKET_TAG
-from comity.node.launching.ticket_tags import ticket_in
-from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.launching.ticket_tags import read_ticket_from_tags
+from comity.node.node_dir.keystore import create_key, get_public_key_path
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
@@ -106,7 +106,7 @@ async def runs_are_permitted_and_refused(house: RunningHouse, dagster: Service) 
     assert "comity/table" in event["metadata"]
     assert "comity/votes" in event["metadata"]
     # One decision for each step: the launch has asked for what the step has used.
-    intents = await house.ask(lambda client: client.intents(), "reader")
+    intents = await house.ask(lambda client: client.list_intents(), "reader")
     assert [sum(each["run"] == run for each in intents) for run in (good, bad)] == [1, 1]
 
 
@@ -131,7 +131,7 @@ async def a_run_is_held_over_restarts_of_daemon_and_node_and_released(
     await apart(dagster.run_until, other, "QUEUED", hold="held", reason="node_not_running")
     back = await here.start(house.home)
     await apart(dagster.run_until, other, "SUCCESS", hold="released")
-    assert (await apart(dagster.web.state, held)).status == "QUEUED"
+    assert (await apart(dagster.web.get_run_state, held)).status == "QUEUED"
     await approve(back, state.tags["comity/intent"])
     await apart(dagster.run_until, held, "SUCCESS", hold="released")
     events = await apart(dagster.metadata, held)
@@ -148,11 +148,11 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     clicker = await person(
         house, CredentialOptions("operator/clicks", "person", ("data-steward",), assets=("survival",))
     )
-    ticket = launch_ticket(clicker, TicketOptions(clicked, "__ASSET_JOB", ("survival",)))
+    ticket = sign_launch_ticket(clicker, TicketOptions(clicked, "__ASSET_JOB", ("survival",)))
     await submit_record(house, ticket)
     state = await apart(dagster.run_until, clicked, "SUCCESS", hold="released", outcome="execute")
-    assert ticket_in(state.tags) == base64.b64encode(ticket.encoded()).decode()
-    told = (await house.ask(lambda client: client.why(clicked), "reader"))["intents"]
+    assert read_ticket_from_tags(state.tags) == base64.b64encode(ticket.to_bytes()).decode()
+    told = (await house.ask(lambda client: client.get_explanation(clicked), "reader"))["intents"]
     made = [each["intent"]["requester"] for each in told if each["work"]]
     assert made == [f"spiffe://{NORTH}/operator/clicks"]
     place = await apart(dagster.web.find, "__ASSET_JOB")
@@ -160,34 +160,36 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
         await apart(dagster.web.require_partition, place, "mon", ["survival"])
     launched = await launched_by_agent(house, dagster, "--wait", "100")
     assert (launched["status"], launched["tags"]["comity/outcome"]) == ("SUCCESS", "execute")
-    state = await apart(dagster.web.state, launched["run"])
+    state = await apart(dagster.web.get_run_state, launched["run"])
     tags = {TICKET_TAG: state.tags[TICKET_TAG]}
     # Whoever sees the ticket in the tags launches nothing with it.
     again = await apart(dagster.launch, "survival", tags=tags)
     await apart(dagster.run_until, again, "FAILURE", outcome="refuse", reason="ticket_used")
     (event,) = await apart(dagster.metadata, again)
-    (refusal,) = (await house.ask(lambda client: client.why(again), "reader"))["refused"]
+    (refusal,) = (await house.ask(lambda client: client.get_explanation(again), "reader"))["refused"]
     for text in (event["message"], refusal["message"]):
         assert "Start a new run with `comity launch`, or remove the comity/ticket tag" in text
     other = await apart(dagster.launch, "plain/a", tags=tags)
     await apart(dagster.run_until, other, "FAILURE", outcome="refuse")
-    lineage = await house.ask(lambda client: client.why(f"{NORTH}/survival"), "reader")
+    lineage = await house.ask(lambda client: client.get_explanation(f"{NORTH}/survival"), "reader")
     assert lineage
 
 
 async def person(house: RunningHouse, wish: CredentialOptions) -> Any:
     path = house.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
-    credential, _ = sign_credential(hand_of(house.home), dataclasses.replace(wish, public=companion(path)))
+    credential, _ = sign_credential(
+        hand_of(house.home), dataclasses.replace(wish, public=get_public_key_path(path))
+    )
     await submit_record(house, credential)
-    return hand_of(house.home).holder(path, credential)
+    return hand_of(house.home).load_holder_identity(path, credential)
 
 
 async def launched_by_agent(house: RunningHouse, dagster: Service, *more: str) -> Any:
     """`comity launch`, with no more than the agent's key, its credential as a file, and the webserver's address."""
     wish = CredentialOptions("operator/agent", "person", ("data-steward",), assets=("survival",))
     holder = await person(house, wish)
-    record = (await house.ask(lambda client: client.record(holder.authority.hex()), "reader"))["record"]
+    record = (await house.ask(lambda client: client.get_record(holder.authority.hex()), "reader"))["record"]
     credential = house.home.path / "agent.credential"
     credential.write_bytes(base64.b64decode(record))
     words = ["launch", "__ASSET_JOB", "--select", "survival", "--key", str(house.home.path / "agent.pem")]
@@ -199,12 +201,12 @@ async def launched_by_agent(house: RunningHouse, dagster: Service, *more: str) -
 
 
 async def approve(house: RunningHouse, intent: str) -> None:
-    from comity.node.signing.approvals_and_tickets import approval
+    from comity.node.signing.approvals_and_tickets import sign_approval
     from comity.protocol.serialization.envelope import decode_record
 
     wish = CredentialOptions(
         "operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",)
     )
     officer = await person(house, wish)
-    record = (await house.ask(lambda client: client.record(intent), "reader"))["record"]
-    await submit_record(house, approval(officer, decode_record(base64.b64decode(record)), hours=1))
+    record = (await house.ask(lambda client: client.get_record(intent), "reader"))["record"]
+    await submit_record(house, sign_approval(officer, decode_record(base64.b64decode(record)), hours=1))

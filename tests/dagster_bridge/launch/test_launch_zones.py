@@ -51,7 +51,7 @@ def begins_in_time(made: Queue, run: str) -> None:
         (LAUNCH_S_MAX, "STARTING"),
         (made.launcher.start_max_s, "FAILURE"),
     ):
-        made.coordinator.look(launched + after_s + 1)
+        made.coordinator.poll_runs(launched + after_s + 1)
         assert made.status(run) == status, after_s
 
 

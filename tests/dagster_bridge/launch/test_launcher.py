@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
+from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, build_no_retry_tags
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
 from comity.node.client import (
     CodedReason,
     ExecutionModePrediction,
     StepRequest,
     StepResponse,
-    continuation_of,
+    compute_continuation_id,
 )
 from dagster_queue import Queue
 from fake_node import FakeNode, deferred, execute, fake_home, refused, restricted, ungoverned
@@ -220,9 +220,9 @@ def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) 
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a")
         since = made.time(run, "held_since")
-        made.coordinator.look(since + 100)
+        made.coordinator.poll_runs(since + 100)
         assert made.status(run) == "QUEUED"
-        made.coordinator.look(since + 101)
+        made.coordinator.poll_runs(since + 101)
         assert made.status(run) == "FAILURE"
         assert made.told(run)[0][0].startswith("The run exceeded the maximum hold time of 100 s.")
         made.turn()
@@ -242,7 +242,7 @@ def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
                 made.turn()
                 # Its node knows nothing of it yet: it is asked for after a pause.
                 assert made.status(run) == "QUEUED"
-                made.coordinator.look(made.time(run, "asked_at") + 11)
+                made.coordinator.poll_runs(made.time(run, "asked_at") + 11)
                 made.turn()
                 assert list(made.launched) == [free, run]
 
@@ -306,7 +306,7 @@ def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
         assert made.run(second).tags["dagster/will_retry"] == "false"
         node.decisions["a"] = execute
         # As the gate of a step leaves it that was refused.
-        step = no_retry_tags(made.run(second), RETRY_ON_FAILURE_TAG, "false")
+        step = build_no_retry_tags(made.run(second), RETRY_ON_FAILURE_TAG, "false")
         third = submitted(made, "a", tags=copied | step)
         assert list(made.launched) == [third]
         tags = made.run(third).tags
@@ -357,7 +357,7 @@ def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(made: Qu
     made.turn()
     assert (made.status(run), list(made.launched)) == ("STARTING", [])
     # Where the other one is no more either, it begins anew.
-    made.coordinator.look(time.time() + LAUNCH_S_MAX + 1)
+    made.coordinator.poll_runs(time.time() + LAUNCH_S_MAX + 1)
     made.turn()
     assert list(made.launched) == [run]
 
@@ -408,7 +408,7 @@ def test_tags_that_somebody_else_wrote_decide_nothing(
 ) -> None:
     node.decisions["a"] = refused
     run = submitted(made, "a", tags=tags)
-    made.coordinator.look(time.time() + 30)
+    made.coordinator.poll_runs(time.time() + 30)
     made.turn()
     assert (made.status(run), list(made.launched)) == ("FAILURE", [])
 
@@ -417,7 +417,7 @@ def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNo
     node.decisions["a"] = deferred
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = submitted(made, "a", tags={"comity/hold": "held", "comity/held_since": "99999999999"})
-        made.coordinator.look(time.time() + 200)
+        made.coordinator.poll_runs(time.time() + 200)
         assert made.status(run) == "FAILURE"
 
 
@@ -430,7 +430,7 @@ def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: Queue, 
     node.decisions["parts"] = only(("one", ""))
     again = submitted(made, "one", "two", tags=made.run(child).tags)
     assert (node.launches[-1].run, node.launches[-1].continues) == (again, "")
-    assert narrowed(made, again) == [continuation_of(again)]
+    assert narrowed(made, again) == [compute_continuation_id(again)]
 
 
 # What is narrowed
@@ -452,7 +452,7 @@ def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: Queue, node: F
     config = {"ops": {"a": {"config": 1}, "other": {"config": 2}}}
     tags = {"team": "x", "comity/ticket": "", "comity/purpose": "audit"}
     run = submitted(made, "a", "b", "c", "other", tags=tags, config=config)
-    child = continuation_of(run)
+    child = compute_continuation_id(run)
     assert narrowed(made, run) == [child]
     found = made.run(child)
     assert {key.to_user_string() for key in found.asset_selection or ()} == {"other"}
@@ -542,7 +542,7 @@ def test_a_narrowed_run_may_be_narrowed_again(made: Queue, node: FakeNode) -> No
     node.decisions["other"] = refused
     made.turn()
     (grandchild,) = narrowed(made, child)
-    assert grandchild == continuation_of(run, 1)
+    assert grandchild == compute_continuation_id(run, 1)
     assert made.tags(grandchild)["continues"] == run
 
 

@@ -15,7 +15,12 @@ import pytest
 from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
 from comity.dagster_bridge.launch.run_tags_and_log import HELD_SINCE_TAG
 from comity.node.client import CodedReason, HeldRunStatus, StepRequest, StepResponse
-from comity.node.launching.ticket_tags import PART_CHARACTERS, TICKET_TAG, ticket_in, ticket_tags
+from comity.node.launching.ticket_tags import (
+    PART_CHARACTERS,
+    TICKET_TAG,
+    build_ticket_tags,
+    read_ticket_from_tags,
+)
 from fake_node import FakeNode, deferred, execute, fake_home, refused
 from launching import launching
 from postgresql import postgresql
@@ -35,20 +40,20 @@ def waits(form: StepRequest) -> StepResponse:
 def test_a_short_ticket_leaves_nothing_of_a_longer_one() -> None:
     short, launcher = b"short", SimpleNamespace(hold_max_s=60)
     with dg.DagsterInstance.ephemeral() as instance:
-        tags = ticket_tags(bytes(2 * PART_CHARACTERS)) | {HELD_SINCE_TAG: "1"}
+        tags = build_ticket_tags(bytes(2 * PART_CHARACTERS)) | {HELD_SINCE_TAG: "1"}
         run = instance.add_run(dg.DagsterRun("job", tags=tags))
         coordinator = GovernedRunCoordinator()
         coordinator.register_instance(instance)
         signed = HeldRunStatus(run.run_id, "decided", ticket=base64.b64encode(short).decode())
-        coordinator._look_at(launcher, run, signed, 2.0)
-        assert ticket_in(instance.get_run_by_id(run.run_id).tags) == signed.ticket
+        coordinator._update_held_run(launcher, run, signed, 2.0)
+        assert read_ticket_from_tags(instance.get_run_by_id(run.run_id).tags) == signed.ticket
 
 
 @pytest.mark.slow
 def test_long_tickets_and_reasons_fit_into_postgresql(tmp_path: Path) -> None:
     ticket = NOISE.randbytes(20_000)
     text = base64.b64encode(ticket).decode()
-    tags = ticket_tags(ticket)
+    tags = build_ticket_tags(ticket)
     assert (len(tags), tags[TICKET_TAG]) == (14, text[:2_000])
     with (
         fake_home() as home,
@@ -65,8 +70,8 @@ def test_long_tickets_and_reasons_fit_into_postgresql(tmp_path: Path) -> None:
         # Somebody signs a short ticket for a run that had a long one.
         short = base64.b64encode(b"short").decode()
         signed = HeldRunStatus(waiting, "decided", ticket=short)
-        made.coordinator._look_at(made.launcher, made.run(waiting), signed, time.time())
-        assert ticket_in(made.run(waiting).tags) == short
+        made.coordinator._update_held_run(made.launcher, made.run(waiting), signed, time.time())
+        assert read_ticket_from_tags(made.run(waiting).tags) == short
         # The part of the run that is permitted takes the ticket along.
         assert made.status(run) == "CANCELED"
         made.turn()

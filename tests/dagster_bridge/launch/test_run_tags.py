@@ -6,9 +6,9 @@ import dagster as dg
 import pytest
 
 from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, PlannedStep
-from comity.dagster_bridge.launch.narrowing import parts_of
-from comity.dagster_bridge.launch.run_tags_and_log import TAG_BYTES_MAX, runs_named
-from comity.node.client import continuation_of
+from comity.dagster_bridge.launch.narrowing import split_into_run_parts
+from comity.dagster_bridge.launch.run_tags_and_log import TAG_BYTES_MAX, format_run_ids
+from comity.node.client import compute_continuation_id
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -21,10 +21,10 @@ def test_no_permitted_partition_is_dropped_however_many_gaps_there_are() -> None
     graph = dg.Definitions(assets=[daily]).resolve_asset_graph()
     wanted = {day for day in days if int(day) % 7}
     facts = LaunchFacts(graph, (PlannedStep("daily", {"daily": key}, (), ()),), days, frozenset())
-    parts = parts_of(facts, frozenset(("daily", day) for day in wanted))
+    parts = split_into_run_parts(facts, frozenset(("daily", day) for day in wanted))
     assert len(parts) == 52
     made = [day for part in parts for day in days if part.first <= day <= part.last]
     assert set(made) == wanted
-    named = runs_named([continuation_of("run", number) for number in range(len(parts))])
-    assert named.endswith(f", {continuation_of('run', 23)}, and 28 more")
+    named = format_run_ids([compute_continuation_id("run", number) for number in range(len(parts))])
+    assert named.endswith(f", {compute_continuation_id('run', 23)}, and 28 more")
     assert len(named) <= TAG_BYTES_MAX

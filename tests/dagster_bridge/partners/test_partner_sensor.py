@@ -15,11 +15,16 @@ import pytest
 from dagster_shared.serdes import serialize_value
 
 from comity.dagster_bridge import partner_sensor
-from comity.dagster_bridge.partners.sensor import REQUESTS_MAX, _cursor, _met, _request
+from comity.dagster_bridge.partners.sensor import (
+    REQUESTS_MAX,
+    _build_run_request,
+    _decode_cursor,
+    _encode_cursor,
+)
 from comity.node.client import NodeClient
 from comity.node.client.step_schemas import GovernanceSummary, PartnerAsset
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
+from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from fake_node import FakeNode
 
 NORTH, SOUTH = "clinic-north.example/released", "clinic-south.example/released"
@@ -144,9 +149,9 @@ def test_a_cursor_of_an_earlier_release_goes_on(node: FakeNode) -> None:
 def test_the_cursor_and_the_requests_of_thousands_of_partitions_fit_into_mysql(node: FakeNode) -> None:
     """Dagster keeps them together in a column of type TEXT, which has 65,535 bytes there."""
     met = {str(date(2010, 1, 1) + timedelta(n)): NOISE.randbytes(4).hex() for n in range(4_000)}
-    cursor = _cursor(met)
-    assert _met(cursor) == met
-    requests = [_request(day, ("57" * 32, "58" * 32), "", digest) for day, digest in met.items()]
+    cursor = _encode_cursor(met)
+    assert _decode_cursor(cursor) == met
+    requests = [_build_run_request(day, ("57" * 32, "58" * 32), "", digest) for day, digest in met.items()]
     size = len(cursor) + sum(len(serialize_value(each)) for each in requests[:REQUESTS_MAX])
     # The ids and keys of the runs are there as well.
     assert size + 150 * REQUESTS_MAX < 65_535
@@ -167,7 +172,7 @@ def test_what_is_there_no_more_is_forgotten(node: FakeNode) -> None:
     node.published[0] = version(NORTH, 3, "b")
     watch.look()
     assert watch.cursor is not None
-    assert set(_met(watch.cursor)) == {"b"}
+    assert set(_decode_cursor(watch.cursor)) == {"b"}
 
 
 def test_while_the_node_is_down_nothing_is_asked_for_and_nothing_is_lost(
@@ -194,9 +199,9 @@ def test_with_an_exchange_only_what_lies_there_counts(node: FakeNode, tmp_path: 
     place = AssetFolder(tmp_path, shared=True)
 
     def publish(asset: str) -> None:
-        path = place.path(asset.split("/"), "", "parquet")
+        path = place.resolve_path(asset.split("/"), "", "parquet")
         place.write(path, b"bytes")
-        place.write(sidecar_of(path), b"{}")
+        place.write(get_sidecar_path(path), b"{}")
 
     watch = Watch(node, exchange=tmp_path)
     publish(NORTH)

@@ -14,7 +14,7 @@ from comity.dagster_bridge import Requester, TicketFacts, govern, partner_assets
 from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.step_schemas import CodedReason, GovernanceSummary, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
+from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from comity.steps.storage.exchange.bucket import BucketExchange
 from dagster_runs import failure
 from fake_node import MEMBER, FakeNode, execute, fake_home
@@ -90,9 +90,9 @@ def exchange_with(folder: Path, *slots: tuple[str, str], member: str = "clinic-s
     """An exchange in which these partitions of assets lie, with sidecars."""
     place = AssetFolder(folder, shared=True)
     for asset, partition in slots:
-        path = place.path([member, *asset.split("/")], partition, "parquet")
+        path = place.resolve_path([member, *asset.split("/")], partition, "parquet")
         place.write(path, b"bytes")
-        place.write(sidecar_of(path), SIDECAR)
+        place.write(get_sidecar_path(path), SIDECAR)
     return folder
 
 
@@ -125,7 +125,7 @@ def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
         assert spec.key.path[-1] == "released"
     assert partner_assets(node.home, **given) == [spec]
     with fake_home() as other:
-        uncached = partner_assets(other, client=NodeClient.of_home(node.home), **given)
+        uncached = partner_assets(other, client=NodeClient.from_directory(node.home), **given)
     assert spec.key in [listed.key for listed in uncached]
 
 

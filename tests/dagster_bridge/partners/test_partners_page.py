@@ -115,4 +115,4 @@ def test_a_store_is_not_taken_for_a_folder_that_was_removed(
     monkeypatch.chdir(tmp_path)
     Path("s3:/study").mkdir(parents=True)
     note = WildcardCopy("a", "*", "s3://study/a", "s3://study", ())
-    assert not note.removed
+    assert not note.is_removed

@@ -9,11 +9,11 @@ import pytest
 
 from comity.dagster_bridge.adoption import adopt
 from comity.dagster_bridge.projects.agent_reads import ProjectSource
-from comity.dagster_bridge.projects.loading import definitions_in
-from comity.dagster_bridge.projects.program import governed_project
+from comity.dagster_bridge.projects.loading import import_definitions
+from comity.dagster_bridge.projects.program import load_governed_project
 from comity.node.client import ReadRequest
 from comity.node.client.runner_pipe import ExtractTableSpec
-from comity.steps.agent_queries.sources import PartitionLookup, sources_at
+from comity.steps.agent_queries.sources import PartitionLookup, create_sources
 from dagster_runs import failure
 from studies import NORTH
 from warehouse_clinic import PATIENTS, running_clinic
@@ -126,11 +126,11 @@ def test_only_tables_within_their_permits_are_adopted(project):
 @pytest.mark.slow
 def test_steps_and_agents_read_what_was_recorded(project):
     node, file, _ = project
-    assert materialized(definitions_in(str(file), "", [])[0]).success
+    assert materialized(import_definitions(str(file), "", [])[0]).success
 
     def read(source, path, partition=""):
         def check(digest, size):
-            return node.bridge.read(ReadRequest("", path, digest, size, partition))
+            return node.bridge.verify_input(ReadRequest("", path, digest, size, partition))
 
         rows = source.read(
             PartitionLookup(
@@ -139,7 +139,7 @@ def test_steps_and_agents_read_what_was_recorded(project):
         )
         return rows and rows.num_rows
 
-    sources = ProjectSource(file, file.parent), *sources_at([os.environ["WAREHOUSE_FILE"]])
+    sources = ProjectSource(file, file.parent), *create_sources([os.environ["WAREHOUSE_FILE"]])
     assert [read(each, name) for each in sources for name in ("out/export", "own/events")] == [3, 1, 3, 1]
     assert (read(sources[0], "own/stays", "A"), read(sources[0], "large/rows")) == (2, None)
     sql("update s.export set days = 1", "update s.events__tags set tag = 'y'")
@@ -157,6 +157,6 @@ def test_a_trial_leaves_the_table_of_production_alone(project, tmp_path):
         "purpose": "study",
         "outside": "outside.invalid",
     }
-    result = materialized(governed_project(file=str(file), module="", search=[], **options))
+    result = materialized(load_governed_project(file=str(file), module="", search=[], **options))
     assert failure(result, "out__export")[1]["comity/causes"][0]["code"] == "preview_not_apart"
     assert ("export",) not in sql("show tables from s")

@@ -3,7 +3,7 @@
 import dagster as dg
 import pytest
 
-from comity.dagster_bridge.projects.selection import ProjectError, SelectedJob, part_of
+from comity.dagster_bridge.projects.selection import ProjectError, SelectedJob, build_selected_job
 
 
 class Wanted(dg.Config):
@@ -77,7 +77,7 @@ def project() -> dg.Definitions:
 
 def part(project: dg.Definitions, select: str, partition: str = "") -> SelectedJob:
     with dg.DagsterInstance.ephemeral() as instance:
-        return part_of(project, select, partition, instance)
+        return build_selected_job(project, select, partition, instance)
 
 
 def made(project: dg.Definitions, select: str, partition: str = "") -> set[str]:

@@ -14,10 +14,10 @@ from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.projects.program import (
     CAUSES_MAX,
     ProjectError,
-    described,
-    governed_project,
+    describe_project,
+    format_project_traceback,
+    load_governed_project,
     run_once,
-    shown_traceback,
 )
 from fake_node import FakeNode
 
@@ -57,11 +57,11 @@ def governed(
         "purpose": "dev",
         **more,
     }
-    return governed_project(file=str(file) if file else "", module=module, **wanted)
+    return load_governed_project(file=str(file) if file else "", module=module, **wanted)
 
 
 def names(definitions: dg.Definitions) -> list[str]:
-    return [each["asset"] for each in described(definitions)["assets"]]
+    return [each["asset"] for each in describe_project(definitions)["assets"]]
 
 
 def test_a_file_by_itself(node: FakeNode, tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(
     assert job.execute_in_process().success
     assert (tmp_path / "own" / "table").is_file()
     # A node of whose list nothing is known governs what is asked; here it says that no policy speaks of it.
-    assert described(definitions)["assets"] == [{"asset": "table", "unbound": "", "stored_by": ""}]
+    assert describe_project(definitions)["assets"] == [{"asset": "table", "unbound": "", "stored_by": ""}]
     assert not real.exists()
     # A folder with tables of the first release goes on with its IO manager.
     written(tmp_path / "own" / "table.parquet.comity", "")
@@ -175,7 +175,7 @@ defs = dg.Definitions(
 )
 """
     definitions = governed(node, tmp_path, file=written(tmp_path / "x.py", text), outside="outside.test")
-    assert described(definitions)["outside"] == ["observed", "only_named", "source", "spec"]
+    assert describe_project(definitions)["outside"] == ["observed", "only_named", "source", "spec"]
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
     named = {each.asset for form in node.steps for each in form.inputs}
     assert named == {f"outside.test/{name}" for name in ("observed", "only_named", "source", "spec")}
@@ -206,7 +206,7 @@ def elsewhere() -> pd.DataFrame: ...
 
 defs = dg.Definitions([table, written, elsewhere], resources={{"warehouse": dg.mem_io_manager}})
 """
-    said = described(governed(node, tmp_path, file=written(tmp_path / "s.py", text)))
+    said = describe_project(governed(node, tmp_path, file=written(tmp_path / "s.py", text)))
     assert {each["asset"]: bool(each["unbound"]) for each in said["assets"]} == {
         "table": False,
         "written": True,
@@ -236,7 +236,7 @@ def never(fails: pd.DataFrame) -> pd.DataFrame: ...
 defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables", selection="table")])
 """
     definitions = governed(node, tmp_path, file=written(tmp_path / "t.py", text))
-    assert described(definitions)["jobs"] == ["tables"]
+    assert describe_project(definitions)["jobs"] == ["tables"]
     once = run_once(definitions, job="tables")
     assert (once["success"], [each["assets"] for each in once["outcomes"]]) == (True, [["table"]])
     once = run_once(definitions, select="*")
@@ -294,7 +294,7 @@ def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> No
     file = written(tmp_path / "u.py", "def f():\n    return 1 / 0\n\nf()\n")
     with pytest.raises(ZeroDivisionError) as raised:
         governed(node, tmp_path, file=file)
-    lines = shown_traceback(raised.value)
+    lines = format_project_traceback(raised.value)
     assert lines[-1] == "ZeroDivisionError: division by zero"
     shown = [line for line in lines if line.strip().startswith("File") and "test_project_program" not in line]
     assert all(str(file) in line for line in shown)
@@ -308,7 +308,7 @@ def test_a_traceback_has_the_last_causes_of_an_error() -> None:
         error.__cause__ = cause
     with pytest.raises(ValueError, match="link 0") as raised:
         raise errors[0]
-    lines = shown_traceback(raised.value)
+    lines = format_project_traceback(raised.value)
     causes = [line for cause in errors[-CAUSES_MAX:] for line in ("Caused by:", f"ValueError: {cause}")]
     assert lines[lines.index("ValueError: link 0") + 1 :] == causes
 
@@ -329,6 +329,6 @@ except Exception as error:
 """
     with pytest.raises(Exception, match=r"defs\.yaml" if is_wrapped else "manifest") as raised:
         governed(node, tmp_path, file=written(tmp_path / "w.py", text))
-    *_, cause, advice = shown_traceback(raised.value)
+    *_, cause, advice = format_project_traceback(raised.value)
     assert f"{manifest} does not exist" in cause
     assert "Run `dbt parse`" in advice

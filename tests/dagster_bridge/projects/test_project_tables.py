@@ -10,7 +10,7 @@ from dagster_dbt.asset_utils import DAGSTER_DBT_MANIFEST_METADATA_KEY, DAGSTER_D
 from dagster_dbt.dagster_dbt_translator import DbtManifestWrapper
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.projects.table_discovery import ProjectAsset, tables_of
+from comity.dagster_bridge.projects.table_discovery import ProjectAsset, discover_tables
 
 SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 
@@ -18,7 +18,7 @@ SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 def by_name(
     *assets: Any, instance: dg.DagsterInstance | None = None, **resources: Any
 ) -> dict[str, ProjectAsset]:
-    found = tables_of(dg.Definitions(assets, resources=resources), instance)
+    found = discover_tables(dg.Definitions(assets, resources=resources), instance)
     return {each.asset: each for each in found}
 
 

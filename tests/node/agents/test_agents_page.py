@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.client import NodeClient, RoleForbiddenError, worker_access
+from comity.node.client import NodeClient, RoleForbiddenError, read_worker_access
 from comity.node.client.agent_schemas import TOOLS
 from example_project import definitions
 from houses import short_folder
@@ -132,6 +132,6 @@ def test_an_agent_does_what_the_page_says() -> None:
                 require_every_tool(place)
             step.require_shown(terminal.type(step.command))
         lines = (place / "agent.env").read_text().splitlines()[1:]
-        access = worker_access(dict(line.split("=", 1) for line in lines))
+        access = read_worker_access(dict(line.split("=", 1) for line in lines))
         with pytest.raises(RoleForbiddenError):
-            NodeClient.of_worker(access).governed_assets()
+            NodeClient.from_worker_access(access).get_governed_assets()

@@ -20,7 +20,7 @@ from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import BURST_S, SHARE, AgentCallQueue
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import CancellationToken
-from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
@@ -50,12 +50,14 @@ class Clinic:
 
     def withdraw(self, *ids: str) -> None:
         answer, data = self.member.step([OutputSpec("withdrawals", "", ["id"])]), " ".join(ids).encode()
-        start = self.member.bridge.start(StartRequest(answer.intent, "withdrawals")).start
-        index = send_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
+        start = self.member.bridge.start_output(StartRequest(answer.intent, "withdrawals")).start
+        index = upload_subject_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
         form = MaterializationRequest(
             answer.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet"
         )
-        self.member.bridge.actuate(replace(form, rows=len(ids), columns=["id"], subjects=index))
+        self.member.bridge.record_materialization(
+            replace(form, rows=len(ids), columns=["id"], subjects=index)
+        )
 
     def deferred(self, tool: str, **arguments: str) -> tuple[str, str]:
         """A request for a new version of a table that needs an approval, and its intent."""
@@ -180,7 +182,7 @@ def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str])
         pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
         clinic.until_called(tool)
         eventually(lambda: not more or len(clinic.member.records("own", "start")) > permits)
-        cancel.set()
+        cancel.cancel()
     began = time.monotonic()
     assert clinic.agent.rows("SELECT 1") == [(1,)]
     assert time.monotonic() - began < 15
@@ -230,7 +232,7 @@ async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object)
 
     async def loop(name: str) -> None:
         while True:
-            async with calls.turn(name, is_counted=name == "counted"):
+            async with calls.acquire_worker_thread(name, is_counted=name == "counted"):
                 with trio.move_on_after(1):
                     await trio.sleep_forever()
             used[name] += 1

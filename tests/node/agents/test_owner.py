@@ -12,7 +12,7 @@ import pytest
 from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
 from comity.node.client import NodeError
 from comity.protocol.decision_inputs.extracts import SqlStatement
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from studies import Member, Studies, eventually, policy, studies
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-owner")]
@@ -166,9 +166,9 @@ def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     assert "is in the past" in clinic.member.says(
         "agent", "suspend", one.name, "--until", "2020-01-01", status=2
     )
-    soon, later = (date_of(int(time.time()) + seconds) for seconds in (5, 3_600))
+    soon, later = (format_utc_timestamp(int(time.time()) + seconds) for seconds in (5, 3_600))
     (said,) = clinic.member.comity("agent", "suspend", one.name, "--until", soon, *clinic.key)["suspensions"]
-    assert date_of(said["until"]) == soon
+    assert format_utc_timestamp(said["until"]) == soon
     clinic.member.comity("agent", "suspend", two.name, "--until", later)
     assert later in two.call("assets")["message"]
     clinic.member.comity("agent", "resume", two.name, *clinic.key, "--read", "notes")
@@ -193,7 +193,7 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
     assert shown["statement"]["text"] == sql
     with monkeypatch.context() as lying:
         other = SqlStatement(bytes.fromhex(shown["statement"]["salt"]), "SELECT 1")
-        lying.setattr("comity.node.core.peer_requests.statement_for_peer", lambda *_: other)
+        lying.setattr("comity.node.core.peer_requests.get_agent_sql_for_peer", lambda *_: other)
         assert "statement" not in clinic.institute.comity("intent", "show", shown["intent"])
     approver.approve(shown["intent"])
     assert one.call("wait", request=said["request"])["rows"] == [[{"cell": "wanted"}, 12]]

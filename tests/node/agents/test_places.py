@@ -12,7 +12,7 @@ from playwright.sync_api import Page
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, agent, configure, officer, put, serving
 from browser import browsers
-from comity.node.node_dir.data_keys import derived_key
+from comity.node.node_dir.data_keys import derive_data_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
@@ -167,7 +167,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
             "patients",
             {"id": [4711, 4712], "born": ["1984-03-12", "1990-01-01"], "refused": [False, True]},
         )
-        key, asking = partial(derived_key, NodeDirectory(member.home), "pseudonym study"), agent(member)
+        key, asking = partial(derive_data_key, NodeDirectory(member.home), "pseudonym study"), agent(member)
         assert asking.rows("FROM patients") == [(pseudonym(key(), 4711), 1984, False)]
         said = str([asking.call(tool, sql="FROM patients") for tool in ("query", "explain")])
         assert key().hex() not in said

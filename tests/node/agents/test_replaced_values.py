@@ -13,12 +13,12 @@ import pytest
 
 from agents import Holder, agent, serving
 from comity.node.client import NodeError, OutputSpec
-from comity.node.data_subjects.subject_client import permit_values
-from comity.node.node_dir.data_keys import derived_key, shared_key, shared_place
+from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.node_dir.data_keys import derive_data_key, get_shared_key_path, load_shared_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.steps.lifecycle.errors import StepError
 from comity.steps.lifecycle.staged_output import StagedOutput
-from comity.steps.lifecycle.starts import begin_work
+from comity.steps.lifecycle.starts import start_outputs
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.declared_columns import DeclaredColumns
@@ -131,7 +131,7 @@ def asking(shared: tuple[Member, Holder]) -> Holder:
 @pytest.mark.slow
 def test_pseudonyms_are_not_replaced_again(clinic: Member, asking: Holder) -> None:
     first = made(clinic, "hidden/a", PATIENTS)
-    assert first["id"][0] == pseudonym(derived_key(NodeDirectory(clinic.home), "pseudonym study"), 11)
+    assert first["id"][0] == pseudonym(derive_data_key(NodeDirectory(clinic.home), "pseudonym study"), 11)
     made(clinic, "scores", {"pid": first["id"]}, "hidden/a")
     assert made(clinic, "hidden/b", {"id": [*first["id"][:2], "13"]}, "scores")["id"] == first["id"]
     joined = "SELECT count(*) FROM hidden.a a JOIN scores ON pid = a.id JOIN hidden.b b ON pid = b.id"
@@ -224,10 +224,10 @@ def test_a_preview_has_its_own_keys(clinic: Member) -> None:
         clinic, "secret/a", tried, "hidden/tried", **preview
     )
     answer = clinic.step("hidden/late", **preview)
-    assert permit_values(clinic.bridge, answer.intent).keys
+    assert fetch_permit_values(clinic.bridge, answer.intent).keys
     clinic.comity("preview", "end", "pr-1", "--yes")
     with pytest.raises(NodeError, match=r"invalidates the permit|[Nn]o permit"):
-        permit_values(clinic.bridge, answer.intent)
+        fetch_permit_values(clinic.bridge, answer.intent)
 
 
 @pytest.mark.slow
@@ -268,10 +268,10 @@ def test_a_shared_key_serves_one_coalition() -> None:
         north.comity("key", "take", handed, "--coalition", "a")
         ids = made(clinic, "a/t", PATIENTS)["id"]
         assert ids == made(north, "a/t", PATIENTS)["id"]
-        assert ids[0] == pseudonym(shared_key(home, "study"), 11)
+        assert ids[0] == pseudonym(load_shared_key(home, "study"), 11)
         assert "--out FILE --coalition b" in refusal(clinic, "b/t", PATIENTS)
         # The key of an earlier release names no coalition.
-        shared_place(home, "study").write_bytes(bytes(32))
+        get_shared_key_path(home, "study").write_bytes(bytes(32))
         assert made(clinic, "b/t", PATIENTS)["id"][0] == pseudonym(bytes(32), 11)
         assert made(clinic, "a/t", PATIENTS)["id"] == ids
         north.comity("key", "share", "study", "--new", "--out", here.place / "new.key", "--coalition", "a")
@@ -306,14 +306,14 @@ def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: py
         here.found("own", [clinic], POLICY, RULES)
         client, forms = RetryingClient(clinic.bridge, 0.0), [clinic.form(f"hidden/{name}") for name in "ab"]
         begun, late = map(client.submit_step, forms)
-        begin_work(client, forms[0], begun, begun.outputs, reads=False)
+        start_outputs(client, forms[0], begun, begun.outputs, reads=False)
         clock, ahead = time.time_ns, (late.expires + 1) * 10**9 - time.time_ns()
         monkeypatch.setattr(time, "time_ns", lambda: clock() + ahead)
         monkeypatch.setattr(time, "time", lambda: (clock() + ahead) / 10**9)
-        assert permit_values(client, begun.intent).keys
+        assert fetch_permit_values(client, begun.intent).keys
         with pytest.raises(NodeError, match="has expired"):
-            permit_values(client, late.intent)
-        assert begin_work(client, forms[1], late, late.outputs, reads=False)[0].outputs[0].values.keys
+            fetch_permit_values(client, late.intent)
+        assert start_outputs(client, forms[1], late, late.outputs, reads=False)[0].outputs[0].values.keys
 
 
 def test_pseudonyms_of_another_key_are_refused_beside_real_values() -> None:

@@ -140,8 +140,8 @@ def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
 def test_all_assets_are_searched_once_for_a_statement(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    searches, search = [], catalogue.asset_names
-    monkeypatch.setattr(catalogue, "asset_names", lambda one: searches.append(one) or search(one))
+    searches, search = [], catalogue.list_readable_assets
+    monkeypatch.setattr(catalogue, "list_readable_assets", lambda one: searches.append(one) or search(one))
     assert clinic.agent.call("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
     assert len(searches) == 1
 
@@ -352,10 +352,14 @@ def test_partitions_are_one_table(clinic: Clinic) -> None:
 
 def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
     client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
-    (credential,) = client.agent_credentials(caller.author.signer.public.value.hex())
+    (credential,) = client.list_agent_credentials(caller.author.signer.public_key.value.hex())
     form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
-    form = replace(form, tickets=base64.b64encode(caller._ticket(credential, form.run())).decode())
-    person = caller._ticket(credential | {"credential": clinic.officer.credential}, form.run())
+    form = replace(
+        form, tickets=base64.b64encode(caller._sign_launch_ticket(credential, form.compute_run_id())).decode()
+    )
+    person = caller._sign_launch_ticket(
+        credential | {"credential": clinic.officer.credential}, form.compute_run_id()
+    )
     assert client.call_tool(form)["rows"] == [[1]]
     for wrong, code in (
         (form, "ticket_used"),
@@ -365,5 +369,5 @@ def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None
     ):
         with pytest.raises(NodeError) as refused:
             client.call_tool(wrong)
-        assert refused.value.code == code
+        assert refused.to_json.code == code
     assert clinic.officer.call("assets")["code"] == "credential_missing"

@@ -86,7 +86,7 @@ def request(method: str, path: str, token: str = "", body: bytes = b"", *headers
 
 
 def token_of(home: NodeDirectory, role: str) -> str:
-    return home.token(role).read_text().strip()
+    return home.get_token_path(role).read_text().strip()
 
 
 # Tokens, roles, bounds
@@ -270,9 +270,9 @@ async def test_a_token_is_sent_as_a_bearer_token(house: RunningHouse) -> None:
 async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: RunningHouse) -> None:
     stranger = NodeClient(house.home.socket, "x" * 43)
     with pytest.raises(InvalidTokenError):
-        await trio.to_thread.run_sync(stranger.status)
+        await trio.to_thread.run_sync(stranger.get_status)
     with pytest.raises(RoleForbiddenError):
-        await house.ask(lambda client: client.status(), "bridge")
+        await house.ask(lambda client: client.get_status(), "bridge")
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from schemathesis.specs.openapi.checks import (
 
 from api_calls import equip, make, step, submit
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.keystore import create_key, load_public
+from comity.node.node_dir.keystore import create_key, load_public_key
 from comity.node.node_dir.node_directory import ROLES
 from houses import RunningHouse, found, inhabited
 from unix_session import unix_session
@@ -147,7 +147,7 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
     made = await submit(house, step("plain/a", run="run-1"))
     await make(house, made, b"the bytes")
     refused = await submit(house, step("forbidden/a", run="run-2"))
-    read = await house.ask(lambda client: client.status(), "reader")
+    read = await house.ask(lambda client: client.get_status(), "reader")
     key = house.home.path.parent / "agent.pem"
     create_key(key)
     await equip(
@@ -163,7 +163,7 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
         "record": [*ids, read["coalition"]],
         "beginning": [made.intent[:8]],
         "name": [asset, made.permit, "agent/a1"],
-        "key": [load_public(key.with_name("agent.pub.json")).value.hex()],
+        "key": [load_public_key(key.with_name("agent.pub.json")).value.hex()],
         "member": [NORTH],
     }
 
@@ -184,7 +184,7 @@ async def test_every_answer_is_one_that_the_document_describes(place: Path) -> N
 
         def tried() -> list[Asking]:
             session = unix_session(home.socket)
-            everybody = [Asking(session, home.token(role).read_text().strip()) for role in ROLES]
+            everybody = [Asking(session, home.get_token_path(role).read_text().strip()) for role in ROLES]
             documents = [asking.document() for asking in everybody]
             assert all(each == documents[0] for each in documents)
             for result in schemathesis.openapi.from_dict(documents[0]).get_all_operations():

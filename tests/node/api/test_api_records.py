@@ -14,13 +14,13 @@ from comity.node.client import (
     NodeError,
     NotFoundError,
 )
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.node_dir.keystore import companion, create_key
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.fault_tolerance import describe_fault_tolerance
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from comity.node.node_dir.keystore import create_key, get_public_key_path
 from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.owner_records import owner_policy_record
+from comity.node.signing.owner_records import sign_owner_policy
 from comity.protocol.bodies.execution import Observation
 from houses import RunningHouse, card_of, found, hand_of, inhabited, join, make_member, sign, street
 from world import NORTH, SOUTH, policy_body
@@ -31,16 +31,16 @@ pytestmark = pytest.mark.slow_file
 async def test_governance_records_reach_every_member(place: Path) -> None:
     async with inhabited(found(place)) as houses:
         north = houses[NORTH]
-        record = owner_policy_record(
-            hand_of(north.home).organization(None, coalition(north)), ["*=live"], None
+        record = sign_owner_policy(
+            hand_of(north.home).load_organization_identity(None, coalition(north)), ["*=live"], None
         )
         said = await submit_record(north, record)
         assert said["told"] == sorted(set(houses) - {NORTH})
         assert (await submit_record(north, record))["new"] is False
         for house in houses.values():
-            shown = await house.ask(lambda client: client.record(record.id.hex()), "reader")
+            shown = await house.ask(lambda client: client.get_record(record.id.hex()), "reader")
             assert shown["kind"] == "owner_policy"
-            assert base64.b64decode(shown["record"]) == record.encoded()
+            assert base64.b64decode(shown["record"]) == record.to_bytes()
 
 
 @pytest.mark.quick
@@ -57,35 +57,37 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
 
         assert await refused(b"garbage") == "record_unreadable"
         credential = await equip(house)
-        changed = bytearray(credential.encoded())
+        changed = bytearray(credential.to_bytes())
         changed[200] ^= 1
         assert await refused(bytes(changed)) in ("record_unreadable", "record_refused")
         foreign, _ = sign_credential(
             hand_of(other[SOUTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
         )
-        assert await refused(foreign.encoded()) == "record_refused"
+        assert await refused(foreign.to_bytes()) == "record_refused"
         answer = await submit(house, step("plain/a"))
-        permit = await house.ask(lambda client: client.record(answer.permit), "reader")
+        permit = await house.ask(lambda client: client.get_record(answer.permit), "reader")
         assert await refused(base64.b64decode(permit["record"])) == "kind_not_taken"
         path = house.home.path / "stranger.pem"
         create_key(path)
         unpublished, _ = sign_credential(
             hand_of(house.home),
-            CredentialOptions("operator/x", "person", ("agent",), public=companion(path), delegations=1),
+            CredentialOptions(
+                "operator/x", "person", ("agent",), public=get_public_key_path(path), delegations=1
+            ),
         )
-        holder = hand_of(house.home).holder(path, unpublished)
+        holder = hand_of(house.home).load_holder_identity(path, unpublished)
         body = Observation(salt=NO_SALT, claim="check")
-        early = holder.write("observation", body, now(), subject=(credential.id,), outcome="passed")
-        assert await refused(early.encoded()) == "authority_unknown"
+        early = holder.create_record("observation", body, now(), subject=(credential.id,), outcome="passed")
+        assert await refused(early.to_bytes()) == "authority_unknown"
 
 
 async def test_an_unknown_record_is_not_found(house: RunningHouse) -> None:
     with pytest.raises(NotFoundError):
-        await house.ask(lambda client: client.record("ab" * 32), "reader")
+        await house.ask(lambda client: client.get_record("ab" * 32), "reader")
     with pytest.raises(NotFoundError):
-        await house.ask(lambda client: client.decision("ab" * 32), "reader")
+        await house.ask(lambda client: client.get_decision("ab" * 32), "reader")
     with pytest.raises(NotFoundError) as excinfo:
-        await house.ask(lambda client: client.lineage("plain/never"), "reader")
+        await house.ask(lambda client: client.get_lineage("plain/never"), "reader")
     assert "plain/never" in str(excinfo.value)
 
 
@@ -98,16 +100,16 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
         for house in houses.values():
             await house.meets(4)
         hand = hand_of(homes[NORTH])
-        held = read_coalition(homes[NORTH].coalition)
-        file = draft_successor(
-            held, hand.organization(None, held.coalition), now(), cards=[card_of(newcomer)]
+        held = read_coalition_file(homes[NORTH].coalition)
+        file = draft_next_epoch(
+            held, hand.load_organization_identity(None, held.coalition), now(), cards=[card_of(newcomer)]
         )
         for home in (*homes.values(), newcomer):
             file = sign(file, home)
         join(file, newcomer)
         fifth = await here.start(newcomer)
         north = houses[NORTH]
-        for record in (*file.epochs, *file.of_kind("node_certificate")):
+        for record in (*file.epochs, *file.get_records_by_kind("node_certificate")):
             await submit_record(north, record)
         for house in (*houses.values(), fifth):
             await house.until(lambda status: status["epoch"] == 1)
@@ -123,14 +125,14 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
         north = await here.start(home)
         await equip(north)
         await released(north)
-        held = read_coalition(home.coalition)
-        author = hand_of(home).organization(None, held.coalition)
-        file = draft_successor(held, author, now(), cards=[card_of(newcomer)])
+        held = read_coalition_file(home.coalition)
+        author = hand_of(home).load_organization_identity(None, held.coalition)
+        file = draft_next_epoch(held, author, now(), cards=[card_of(newcomer)])
         for signer in (home, newcomer):
             file = sign(file, signer)
         join(file, newcomer)
         partner = await here.start(newcomer)
-        for record in (*file.epochs, *file.of_kind("node_certificate")):
+        for record in (*file.epochs, *file.get_records_by_kind("node_certificate")):
             await submit_record(north, record)
         for house in (north, partner):
             await house.until(lambda status: status["epoch"] == 1)
@@ -138,7 +140,7 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
         await equip(partner)
         answer = await submit(partner, step("plain/a", f"{NORTH}/released"))
         assert (answer.outcome, answer.governed_inputs) == ("execute", [f"{NORTH}/released"])
-    assert "create a second coalition" in tolerance(1)
+    assert "create a second coalition" in describe_fault_tolerance(1)
 
 
 async def test_what_is_governed_is_written_down_for_programs_beside(house: RunningHouse) -> None:

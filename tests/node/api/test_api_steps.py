@@ -20,7 +20,7 @@ from comity.node.client import (
     ReadRequest,
     StartRequest,
 )
-from comity.node.node_dir.keystore import companion, create_key
+from comity.node.node_dir.keystore import create_key, get_public_key_path
 from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential, sign_revocation
 from comity.protocol.bodies.execution import Observation
@@ -40,12 +40,12 @@ async def test_a_step_from_intent_to_lineage(house: RunningHouse) -> None:
     assert again.intent == answer.intent
     sidecar = await make(house, answer, b"content")
     with pytest.raises(NotPermittedError) as excinfo:
-        await house.ask(lambda client: client.start(StartRequest(answer.intent, "plain/a")))
+        await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "plain/a")))
     assert excinfo.value.code == "permit_used"
     true = ReadRequest("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
-    assert (await house.ask(lambda client: client.read(true))).admitted
+    assert (await house.ask(lambda client: client.verify_input(true))).admitted
     changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
-    said = await house.ask(lambda client: client.read(changed))
+    said = await house.ask(lambda client: client.verify_input(changed))
     assert not said.admitted
     assert said.causes[0].code == "content_changed"
     assert NORTH in said.causes[0].message
@@ -55,7 +55,7 @@ async def test_ungoverned_steps_are_answered_at_once(house: RunningHouse) -> Non
     answer = await submit(house, step("scratch", "scratch/read"))
     # Nothing is to be verified, either: nothing could vouch for it.
     assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
-    assert await house.ask(lambda client: client.intents(), "reader") == []
+    assert await house.ask(lambda client: client.list_intents(), "reader") == []
 
 
 async def test_another_members_asset_is_refused_though_no_policy_speaks_of_it(place: Path) -> None:
@@ -95,14 +95,14 @@ async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path
 async def test_the_newest_automation_credential_in_force_is_the_default(house: RunningHouse) -> None:
     newer = await equip(house, classes=("data-protection-officer",), purposes=("care",))
     intent = (await submit(house, step("plain/a"))).intent
-    shown = await house.ask(lambda client: client.intent(intent), "reader")
+    shown = await house.ask(lambda client: client.get_intent(intent), "reader")
     assert shown["body"]["credential"] == newer.id.hex()
     hand = hand_of(house.home)
     await submit_record(
         house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
     )
     intent = (await submit(house, step("plain/b"))).intent
-    shown = await house.ask(lambda client: client.intent(intent), "reader")
+    shown = await house.ask(lambda client: client.get_intent(intent), "reader")
     assert shown["body"]["credential"] != newer.id.hex()
 
 
@@ -112,7 +112,7 @@ async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: Running
     assert [need.code for need in answer.needs] == ["approval"]
     assert [[need.code for need in lift] for lift in answer.lifts] == [["approval"]]
     assert "data-protection-officer" in answer.needs[0].message
-    assert await house.ask(lambda client: client.intents(), "reader") == []
+    assert await house.ask(lambda client: client.list_intents(), "reader") == []
     refused = await house.ask(lambda client: client.explain(step("forbidden/x")))
     assert (refused.outcome, refused.lifts) == ("refuse", [])
     assert (await house.ask(lambda client: client.explain(step("scratch")))).outcome == "ungoverned"
@@ -140,23 +140,23 @@ async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) 
         assert answer.outcome == "defer"
         assert answer.governed_inputs == [f"{NORTH}/released", f"{SOUTH}/released"]
         await approve_by_officer(houses[SOUTH], institute, answer.intent)
-        decided = await institute.ask(lambda client: client.step(answer.intent, 10.0))
+        decided = await institute.ask(lambda client: client.get_step(answer.intent, 10.0))
         assert (decided.outcome, decided.intent) == ("execute", answer.intent)
         await make(institute, decided, b"pooled")
 
-        partners = await institute.ask(lambda client: client.partner_assets())
+        partners = await institute.ask(lambda client: client.list_partner_assets())
         assert {each.asset for each in partners} >= {f"{NORTH}/released", f"{SOUTH}/released"}
         assert next(each for each in partners if each.asset == f"{NORTH}/released").governance.owners == [
             NORTH
         ]
 
         # A bundle holds what partners hold: it is fetched, and a stranger verifies it.
-        lineage = await institute.ask(lambda client: client.lineage("pooled"), "reader")
+        lineage = await institute.ask(lambda client: client.get_lineage("pooled"), "reader")
         assert lineage["complete"]
         assert [each["asset"].split("/")[1] for each in lineage["actuations"]] == [
             "pooled", "released", "released", "patients", "patients",
         ]  # fmt: skip
-        bundle = await institute.ask(lambda client: client.bundle("pooled"), "reader")
+        bundle = await institute.ask(lambda client: client.export_bundle("pooled"), "reader")
         report = verify_bundle(bundle, parse_roots(houses[NORTH].home.roots.read_text()), ENGINES)
         assert report.level == "re-judged"
         assert report.kinds["actuation"] == 5
@@ -180,7 +180,7 @@ async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) 
 async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent: str) -> None:
     """What waits is listed with what to do, and a person's own key at another organization approves it."""
     await author.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
-    (row,) = await author.ask(lambda client: client.waiting(), "reader")
+    (row,) = await author.ask(lambda client: client.list_waiting_intents(), "reader")
     assert row["intent"] == intent
     assert row["needs"][0]["parameters"] == {"class": "data-protection-officer"}
     assert row["needs"][0]["deed"].startswith(f"comity approve {intent}")
@@ -190,19 +190,19 @@ async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent
         "operator/dpo1",
         "person",
         ("data-protection-officer",),
-        public=companion(path),
+        public=get_public_key_path(path),
         actions=("approve",),
         assets=("*/pooled",),
     )
     credential, _ = sign_credential(hand_of(officer.home), wish)
     await submit_record(officer, credential)
-    shown = await officer.ask(lambda client: client.intent(intent), "reader")
+    shown = await officer.ask(lambda client: client.get_intent(intent), "reader")
     assert shown["standing"] == "seen"
-    author_of_approval = hand_of(officer.home).holder(path, credential)
+    author_of_approval = hand_of(officer.home).load_holder_identity(path, credential)
     digest = bytes.fromhex(
-        (await officer.ask(lambda client: client.record(intent), "reader"))["header"]["body"]["digest"]
+        (await officer.ask(lambda client: client.get_record(intent), "reader"))["header"]["body"]["digest"]
     )
-    approval = author_of_approval.write(
+    approval = author_of_approval.create_record(
         "observation",
         Observation(salt=NO_SALT, claim="approval", shown=digest),
         now(),

@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from api_calls import approver, equip, make, solo, step, submit, submit_record
-from comity.attestation.state_machines.releases import agreement
+from comity.attestation.state_machines.releases import sign_asset_release_approval
 from comity.node.client import InvalidRequestError, NodeClient, NotFoundError, ReleaseRequest, ReleaseResponse
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.epoch_view import governance_of
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.epoch_view import summarize_epoch
 from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
@@ -34,7 +34,7 @@ async def version(house: RunningHouse, output: str, *inputs: str) -> str:
 
 
 async def asked(house: RunningHouse, made: str, member: str = NORTH, **how: Any) -> ReleaseResponse:
-    return await house.ask(partial(NodeClient.releasable, form=ReleaseRequest(made, member, **how)))
+    return await house.ask(partial(NodeClient.check_release, form=ReleaseRequest(made, member, **how)))
 
 
 @pytest.mark.slow
@@ -52,8 +52,8 @@ async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
             await asked(house, versions[0], "clinic-nort.example")
         with pytest.raises(NotFoundError):
             await asked(house, "0" * 64)
-    file = read_coalition(house.home.coalition)
-    (policy,) = governance_of(file, file.epochs[0])["policies"]
+    file = read_coalition_file(house.home.coalition)
+    (policy,) = summarize_epoch(file, file.epochs[0])["policies"]
     assert [each["approvals"] for each in policy["releases"]] == [["officer"], []]
 
 
@@ -124,7 +124,7 @@ async def copies_waiting(house: RunningHouse) -> dict[str, list[tuple[str, Any]]
         for row in rows
         if not row["intent"]
     }
-    looked = await house.ask(lambda client: client.waiting(), "reader")
+    looked = await house.ask(lambda client: client.list_waiting_intents(), "reader")
     assert [row["step"] for row in looked if not row["intent"]] == list(found)
     for words in (("waiting",), ("why", "plain/b")):
         assert "comity release approve institute.example/plain/b --to " in await command(house, *words)
@@ -169,8 +169,10 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         await see_transitions_chosen(houses[NORTH], asset)
         # An agreement that is over counts for nothing.
         hand = hand_of(homes[NORTH])
-        clinic = hand.organization(None, hand.coalition_id())
-        await submit_record(institute, agreement(clinic, asset, "*", now() - 1, now() - 100))
+        clinic = hand.load_organization_identity(None, hand.read_coalition_id())
+        await submit_record(
+            institute, sign_asset_release_approval(clinic, asset, "*", now() - 1, now() - 100)
+        )
         assert await lacks(SOUTH) == both
         key = place / "officer.pem"
         by_officer = ("--key", str(key), "--credential", await approver(institute, key, OFFICER))
@@ -193,7 +195,7 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         on_record = (await asked(institute, made, SOUTH, copying=True)).record
         assert on_record == (await asked(institute, made, SOUTH)).record
         for house in (institute, houses[NORTH]):
-            shown = await house.ask(lambda client: client.record(on_record), "reader")
+            shown = await house.ask(lambda client: client.get_record(on_record), "reader")
             assert shown["body"]["claim"] == "released_to"
             assert (shown["header"]["subject"], shown["body"]["parameters"]) == ([made], {"member": SOUTH})
         await see_uses(institute, asset)

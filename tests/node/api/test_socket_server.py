@@ -252,7 +252,7 @@ def sent(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
 
 
 async def test_an_upgrade_to_a_web_socket_is_refused_and_is_no_fault(house) -> None:
-    token = house.home.token("reader").read_text().strip()
+    token = house.home.get_token_path("reader").read_text().strip()
     for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
         answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))
         assert (answered[0], answered[1]["code"]) == (status, code)

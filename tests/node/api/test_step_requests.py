@@ -12,8 +12,8 @@ from comity.node.api.step_requests import (
     HEAD_KNOWN_S,
     HEAD_UNKNOWN_S,
     InputPartition,
-    fetch_heads,
-    prepare,
+    fetch_latest_versions,
+    prefetch_step_inputs,
 )
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
@@ -43,7 +43,7 @@ async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: 
         for day in range(400)
     ]
     began = trio.current_time()
-    await fetch_heads(partners, slots)
+    await fetch_latest_versions(partners, slots)
     assert trio.current_time() - began == HEAD_UNKNOWN_S > HEAD_KNOWN_S
     assert sum(each.startswith(SOUTH) for each in partners.asked) == 400
     assert sum(each.startswith(NORTH) for each in partners.asked) < 400
@@ -54,8 +54,8 @@ async def test_steps_that_read_the_same_ask_for_it_once(
 ) -> None:
     world, partners = World(), Partners("nobody")
     node = RunningNode(world[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
-    node.core.admit(world.common)
-    node.core.drain()
+    node.core.admit_records(world.common)
+    node.core.drain_outbox()
     monkeypatch.setattr(node.service, "fetch_head", partners.fetch_head)
 
     def form(number: int) -> StepRequest:
@@ -63,7 +63,7 @@ async def test_steps_that_read_the_same_ask_for_it_once(
         made = [OutputSpec(f"plain/{number}")]
         return StepRequest("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), made, read)
 
-    await prepare(node.service, *map(form, range(40)))
+    await prefetch_step_inputs(node.service, *map(form, range(40)))
     assert sorted(partners.asked) == [
         f"{NORTH}/released@",
         f"{SOUTH}/released@day-0",

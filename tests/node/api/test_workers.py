@@ -36,16 +36,19 @@ from comity.node.client import (
     RunStatusRequest,
     StartRequest,
     WorkerAccess,
-    worker_access,
+    read_worker_access,
 )
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
-from comity.node.data_subjects.subject_client import permit_values
+from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_certificates import server_files, trusted_by_workers
+from comity.node.node_dir.worker_certificates import (
+    encode_worker_ca_certificate,
+    ensure_server_certificate_files,
+)
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -59,7 +62,7 @@ T = TypeVar("T")
 
 
 async def ask(access: WorkerAccess, call: Callable[[NodeClient], T]) -> T:
-    client = NodeClient.of_worker(access)
+    client = NodeClient.from_worker_access(access)
     return await trio.to_thread.run_sync(lambda: call(client))
 
 
@@ -73,10 +76,10 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
         access = await served.issue("etl-1", "plain/a")
         answer = await ask(access, lambda client: client.submit_step(step("plain/a")))
         assert answer.outcome == "execute"
-        governed = await ask(access, lambda client: client.governed_assets())
+        governed = await ask(access, lambda client: client.get_governed_assets())
         assert (governed.member, governed.namespaces) == (NORTH, [NORTH])
         assert f"{NORTH}/plain/*" in governed.patterns or governed.patterns
-        for look in (NodeClient.status, NodeClient.intents, NodeClient.page_link):
+        for look in (NodeClient.get_status, NodeClient.list_intents, NodeClient.create_web_ui_link):
             with pytest.raises(NodeError) as raised:
                 await ask(access, look)
             assert raised.value.code == "not_found"
@@ -84,11 +87,11 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
         assert [row["name"] for row in comity("worker", "list", "--home", home, "--json").json] == ["etl-1"]
         comity("worker", "revoke", "etl-1", "--home", home)
         with pytest.raises(InvalidTokenError, match="revoked"):
-            await ask(access, lambda client: client.step(answer.intent))
+            await ask(access, lambda client: client.get_step(answer.intent))
         # The same name is free again, and the old token stays unknown.
         await served.issue("etl-1", "plain/a")
         with pytest.raises(InvalidTokenError):
-            await ask(access, lambda client: client.step(answer.intent))
+            await ask(access, lambda client: client.get_step(answer.intent))
 
 
 @pytest.mark.slow
@@ -99,7 +102,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
             earlier.setattr(time, "time", lambda: before)
             access = await served.issue("old", "**", days="1")
         with pytest.raises(InvalidTokenError, match="The token for the worker old expired on"):
-            await ask(access, NodeClient.partner_assets)
+            await ask(access, NodeClient.list_partner_assets)
 
 
 @pytest.mark.slow
@@ -113,16 +116,18 @@ async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node
         file = place / "ca.pem"
         file.write_text(pem)
         for ca in (access.ca, pem, pem.replace("\n", "\\n"), pem.replace("\n", " "), str(file)):
-            assert await ask(replace(access, ca=ca), NodeClient.partner_assets) == []
+            assert await ask(replace(access, ca=ca), NodeClient.list_partner_assets) == []
         elsewhere = NodeDirectory(place / "elsewhere")
         elsewhere.create()
-        other = trusted_by_workers(elsewhere, read_config(served.house.home.config), int(time.time()))
+        other = encode_worker_ca_certificate(
+            elsewhere, read_config(served.house.home.config), int(time.time())
+        )
         with pytest.raises(NodeCertificateError, match="Cannot verify the node's certificate"):
-            await ask(replace(access, ca=other), NodeClient.partner_assets)
+            await ask(replace(access, ca=other), NodeClient.list_partner_assets)
         port = access.node.rpartition(":")[2]
         with pytest.raises(NodeCertificateError, match="names"):
             # The same address in another spelling, for which the certificate does not hold.
-            await ask(replace(access, node=f"https://127.1:{port}"), NodeClient.partner_assets)
+            await ask(replace(access, node=f"https://127.1:{port}"), NodeClient.list_partner_assets)
 
 
 # Bounds
@@ -139,29 +144,31 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
     )
     return {
         "/v1/steps": lambda its: its.submit_step(step("plain/b")),
-        "/v1/steps/{intent}": lambda its: its.step(intent),
+        "/v1/steps/{intent}": lambda its: its.get_step(intent),
         "/v1/explanations": lambda its: its.explain(step("plain/b")),
-        "/v1/reads": lambda its: its.read(ReadRequest("", "plain/b", digest, 1)),
-        "/v1/starts": lambda its: its.start(StartRequest(intent, "plain/b")),
-        "/v1/actuations": lambda its: its.actuate(
+        "/v1/reads": lambda its: its.verify_input(ReadRequest("", "plain/b", digest, 1)),
+        "/v1/starts": lambda its: its.start_output(StartRequest(intent, "plain/b")),
+        "/v1/actuations": lambda its: its.record_materialization(
             MaterializationRequest(intent, start, "plain/b", digest, 1, "text/csv")
         ),
-        "/v1/discards": lambda its: its.discard(
+        "/v1/discards": lambda its: its.record_discard(
             DiscardRequest(intent, start, "plain/b", digest, 1, "text/csv", cause)
         ),
-        "/v1/checks": lambda its: its.check(CheckRequest("plain/b", actuation, "rows", passed=False)),
-        "/v1/refusals": lambda its: its.refused(
+        "/v1/checks": lambda its: its.record_check(CheckRequest("plain/b", actuation, "rows", passed=False)),
+        "/v1/refusals": lambda its: its.report_refusal(
             RefusalRequest("run-1", "plain/b", ["plain/b"], "said by nobody")
         ),
-        "/v1/steps/{intent}/columns": lambda its: its.compared_columns(intent),
-        "/v1/contact-columns": lambda its: its.contact_columns(ContactColumns("plain/b", {})),
-        "/v1/returned-columns": lambda its: its.returned_columns(ReturnedColumns("plain/b", [])),
-        "/v1/failures": lambda its: its.failed(FailureRequest(intent, "run-1")),
-        "/v1/publications": lambda its: its.published(PublicationRequest(actuation, "/copy", "/exchange")),
-        "/v1/releases": lambda its: its.releasable(ReleaseRequest(actuation, NORTH)),
-        "/v1/deletions": lambda its: its.deleted(DeletionRequest(actuation, "exchange", 1)),
-        "/v1/launches": lambda its: its.launch(launch),
-        "/v1/values": lambda its: permit_values(its, intent),
+        "/v1/steps/{intent}/columns": lambda its: its.get_compared_columns(intent),
+        "/v1/contact-columns": lambda its: its.report_contact_columns(ContactColumns("plain/b", {})),
+        "/v1/returned-columns": lambda its: its.report_returned_columns(ReturnedColumns("plain/b", [])),
+        "/v1/failures": lambda its: its.report_failure(FailureRequest(intent, "run-1")),
+        "/v1/publications": lambda its: its.record_publication(
+            PublicationRequest(actuation, "/copy", "/exchange")
+        ),
+        "/v1/releases": lambda its: its.check_release(ReleaseRequest(actuation, NORTH)),
+        "/v1/deletions": lambda its: its.record_deletion(DeletionRequest(actuation, "exchange", 1)),
+        "/v1/launches": lambda its: its.submit_launch(launch),
+        "/v1/values": lambda its: fetch_permit_values(its, intent),
     }
 
 
@@ -180,10 +187,10 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
     async with serving(place) as served:
         answer = await submit(served.house, step("plain/b"))
         access = await served.issue("etl", "plain/a")
-        started = await served.house.ask(lambda its: its.start(StartRequest(answer.intent, "plain/b")))
+        started = await served.house.ask(lambda its: its.start_output(StartRequest(answer.intent, "plain/b")))
         made = await submit(served.house, step("plain/b", run="run-2"))
         await make(served.house, made, b"b")
-        lineage: Any = await served.house.ask(lambda its: its.lineage("plain/b"), "reader")
+        lineage: Any = await served.house.ask(lambda its: its.get_lineage("plain/b"), "reader")
         calls = outside(answer.intent, started.start, lineage["target"])
         routes = {route.path for each in (bridge_routes, launch_routes) for route in each.routes.listed}
         assert routes == calls.keys() | UNBOUNDED | OF_RUNS
@@ -196,11 +203,11 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
             )
             assert "comity worker issue" in raised.value.hint
         with pytest.raises(NotPermittedError, match="Only the operator"):
-            await ask(access, lambda its: its.deleted(DeletionRequest(lineage["target"], "store", 1)))
+            await ask(access, lambda its: its.record_deletion(DeletionRequest(lineage["target"], "store", 1)))
         # Nor does it learn what was withheld from a version that it has not read.
         failed = RefusalRequest("run-1", "x", ["plain/a"], "failed", inputs=[InputRead(lineage["target"])])
         with pytest.raises(NotPermittedError, match=PLAIN_B):
-            await ask(access, lambda its: its.refused(failed))
+            await ask(access, lambda its: its.report_refusal(failed))
         # An intent of its own does not open those of others, and no policy covers the scratch.
         assert (await ask(access, lambda its: its.submit_step(step("plain/a")))).outcome == "execute"
         assert (await ask(access, lambda its: its.submit_step(step("scratch")))).outcome == "ungoverned"
@@ -214,18 +221,22 @@ async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path)
             return LaunchRequest("dagster", run, "study", CODE, steps, holds=True)
 
         # The approval of a person is missing.
-        assert (await served.house.ask(lambda its: its.launch(launch("run-1", "pooled")))).steps[
+        assert (await served.house.ask(lambda its: its.submit_launch(launch("run-1", "pooled")))).steps[
             0
         ].outcome == "defer"
         own, other = await served.issue("own", "pooled"), await served.issue("other", "plain/a")
-        assert await ask(own, lambda its: its.held_runs()) == ["run-1"]
-        assert await ask(other, lambda its: its.held_runs()) == []
+        assert await ask(own, lambda its: its.list_held_runs()) == ["run-1"]
+        assert await ask(other, lambda its: its.list_held_runs()) == []
         asked = RunStatusRequest(["run-1"])
-        assert [each.standing for each in await ask(own, lambda its: its.standings(asked))] == ["waits"]
-        assert [each.standing for each in await ask(other, lambda its: its.standings(asked))] == ["unknown"]
+        assert [each.standing for each in await ask(own, lambda its: its.get_run_statuses(asked))] == [
+            "waits"
+        ]
+        assert [each.standing for each in await ask(other, lambda its: its.get_run_statuses(asked))] == [
+            "unknown"
+        ]
         with pytest.raises(NotPermittedError, match="does not cover"):
-            await ask(other, lambda its: its.end_run(AbandonRunRequest("run-1")))
-        assert len((await ask(own, lambda its: its.end_run(AbandonRunRequest("run-1")))).withdrawn) == 1
+            await ask(other, lambda its: its.abandon_run(AbandonRunRequest("run-1")))
+        assert len((await ask(own, lambda its: its.abandon_run(AbandonRunRequest("run-1")))).withdrawn) == 1
 
 
 async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> None:
@@ -253,7 +264,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
     async with serving(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
         with proxy.running() as access:
-            client = RetryingClient(NodeClient.of_worker(access), 20.0)
+            client = RetryingClient(NodeClient.from_worker_access(access), 20.0)
 
             async def twice(call: Callable[[NodeClient], T]) -> T:
                 """The answer after a cut, which is that of a request that nobody cuts."""
@@ -264,24 +275,24 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
                 return answer
 
             answer = await twice(lambda its: its.submit_step(step("plain/a")))
-            started = await twice(lambda its: its.start(StartRequest(answer.intent, "plain/a")))
+            started = await twice(lambda its: its.start_output(StartRequest(answer.intent, "plain/a")))
             assert started.attempt == 1
             digest, cause = sha256(b"a").hex(), [CodedReason("row_count_wrong")]
             common: Any = (answer.intent, started.start, "plain/a", digest, 1, "text/csv")
-            await twice(lambda its: its.discard(DiscardRequest(*common, cause)))
-            second = await twice(lambda its: its.start(StartRequest(answer.intent, "plain/a")))
+            await twice(lambda its: its.record_discard(DiscardRequest(*common, cause)))
+            second = await twice(lambda its: its.start_output(StartRequest(answer.intent, "plain/a")))
             assert second.attempt == 2
             result = MaterializationRequest(answer.intent, second.start, *common[2:])
-            made = await twice(lambda its: its.actuate(result))
+            made = await twice(lambda its: its.record_materialization(result))
             for passed in (True, False):
                 check = CheckRequest("plain/a", made.actuation, "rows", passed=passed, severity="warn")
-                await twice(lambda its, check=check: its.check(check))
+                await twice(lambda its, check=check: its.record_check(check))
             refusal = RefusalRequest("run-1", "plain/a", ["plain/a"], "refused here")
-            await twice(lambda its: its.refused(refusal))
+            await twice(lambda its: its.report_refusal(refusal))
         kinds = ("intent", "start", "actuation", "verification", "observation")
         count = dict(sql(served.house.home.store, "SELECT kind, count(*) FROM records GROUP BY kind"))
         assert [count[kind] for kind in kinds] == [1, 2, 2, 1, 3], "one observation begins the log"
-        why: Any = await served.house.ask(lambda its: its.why("run-1"), "reader")
+        why: Any = await served.house.ask(lambda its: its.get_explanation("run-1"), "reader")
         assert len(why["refused"]) == 1
 
 
@@ -295,7 +306,7 @@ async def test_a_certificate_that_ends_is_renewed_without_a_restart(
         shown = {await trio.to_thread.run_sync(ssl.get_server_certificate, (host, int(port)))}
         # As after two months: the certificate in the home ends within one.
         home.worker_server.unlink()
-        old = server_files(home, config, int(time.time()) - 61 * 86_400)[0].read_text()
+        old = ensure_server_certificate_files(home, config, int(time.time()) - 61 * 86_400)[0].read_text()
         with trio.fail_after(20):
             while len(shown) < 2:
                 shown.add(await trio.to_thread.run_sync(ssl.get_server_certificate, (host, int(port))))
@@ -305,7 +316,7 @@ async def test_a_certificate_that_ends_is_renewed_without_a_restart(
 async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.api.worker_port.connection_limit", lambda: 4)
+    monkeypatch.setattr("comity.node.api.worker_port.configure_connection_limit", lambda: 4)
     async with serving(place) as served:
         access = await served.issue("etl", "**")
         with ExitStack() as crowd:
@@ -314,7 +325,7 @@ async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node
                 crowd.enter_context(socket.create_connection(("127.0.0.1", port)))
             assert (await submit(served.house, step("plain/a"))).outcome == "execute"
             # They have not even begun to encrypt, so a worker takes the place of one.
-            assert await ask(access, NodeClient.partner_assets) == []
+            assert await ask(access, NodeClient.list_partner_assets) == []
 
 
 # Variables
@@ -333,7 +344,7 @@ async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node
 )
 def test_variables_that_do_not_belong_together(variables: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        worker_access(variables)
+        read_worker_access(variables)
 
 
 @pytest.mark.parametrize(
@@ -348,4 +359,4 @@ def test_variables_that_do_not_belong_together(variables: dict[str, str], said: 
 )
 def test_a_variable_that_is_wrong_is_named(node: str, ca: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        NodeClient.of_worker(WorkerAccess(node, "token", ca))
+        NodeClient.from_worker_access(WorkerAccess(node, "token", ca))

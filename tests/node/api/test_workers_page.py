@@ -12,7 +12,7 @@ import trio
 
 from api_calls import step
 from audited import run
-from comity.node.client import InvalidTokenError, NodeClient, worker_access
+from comity.node.client import InvalidTokenError, NodeClient, read_worker_access
 from comity.node.node_dir.config import Config
 from command_line import comity
 from machine_tools import ROOT
@@ -44,19 +44,19 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
             await run(served.house, *shlex.split(command)[1:])
         file = place / "worker.env"
         assert file.stat().st_mode & 0o777 == 0o600
-        access = worker_access(variables_in(file.read_text()))
+        access = read_worker_access(variables_in(file.read_text()))
         assert access is not None
         for name, value in variables_in(file.read_text()).items():
             monkeypatch.setenv(name, value)
         said = await trio.to_thread.run_sync(lambda: comity("worker", "check", "--json"))
         assert said.json == {"node": access.node, "member": NORTH}
-        client = NodeClient.of_worker(access)
+        client = NodeClient.from_worker_access(access)
         answer = await trio.to_thread.run_sync(lambda: client.submit_step(step("released")))
         assert answer.intent
         assert typed[-1] == "comity worker revoke etl-1"
         await run(served.house, *shlex.split(typed[-1])[1:])
         with pytest.raises(InvalidTokenError):
-            await trio.to_thread.run_sync(client.partner_assets)
+            await trio.to_thread.run_sync(client.list_partner_assets)
         said = await trio.to_thread.run_sync(lambda: comity("worker", "check", status=2))
         assert "The worker token is missing, invalid, or revoked" in said.errors
 

@@ -36,14 +36,14 @@ def reword_code(loader: SourceFileLoader, name: str) -> CodeType | None:
 def describe_all_terms() -> list[str]:
     """Return the sentence of each cause, need, and obligation in every frozen format."""
     from comity.node.audit.past_governance import GovernanceHistory
-    from comity.node.messages.catalog import pages
+    from comity.node.messages.catalog import load_catalog
     from comity.protocol.bodies.outcome import Cause, Need, Obligation
     from report_vectors import OF_FORMS
 
     return [
-        GovernanceHistory(lambda _: None, "", 0, names=False, form=form).sentence(b"", term)
+        GovernanceHistory(lambda _: None, "", 0, names=False, form=form).describe_reason(b"", term)
         for form in OF_FORMS
-        for code, (page, *_) in pages().items()
+        for code, (page, *_) in load_catalog().items()
         for values in [dict(page.example)]
         for term in (Cause(code, "", values), Need(code, values), Obligation(code, values))
     ]
@@ -51,12 +51,12 @@ def describe_all_terms() -> list[str]:
 
 def verify_reworded() -> dict[str, Any]:
     SourceFileLoader.get_code = reword_code
-    from comity.node.messages.catalog import pages
-    from comity.node.messages.reason_text import cause_sentence
+    from comity.node.messages.catalog import load_catalog
+    from comity.node.messages.reason_text import format_cause
     from comity.protocol.bodies.engine_media_types import VIEW_SEEN
     from report_vectors import OF_FORMS, result_of
 
-    for page in (page for of_code in pages().values() for page in of_code if page.sentence):
+    for page in (page for of_code in load_catalog().values() for page in of_code if page.sentence):
         object.__setattr__(page, "sentence", f"{MARKER} {page.sentence}")
     failures = [
         f"{folder.name}: {vector['about']}"
@@ -64,7 +64,7 @@ def verify_reworded() -> dict[str, Any]:
         for vector in json.loads((folder / "expected.json").read_text())
         if vector["result"]["status"] == 0 and result_of(folder, vector) != vector["result"]
     ]
-    live = [cause_sentence("intent_expired", {}), VIEW_SEEN]
+    live = [format_cause("intent_expired", {}), VIEW_SEEN]
     return {
         "is_reworded": all(text.startswith(MARKER) for text in live),
         "failures": failures,

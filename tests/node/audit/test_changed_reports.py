@@ -105,7 +105,7 @@ def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, pla
     north, _ = reports
     if hidden == "declined":
         monkeypatch.setattr(
-            "comity.node.audit.row_sources.is_answer", lambda word: word.body.claim == "approval"
+            "comity.node.audit.row_sources.is_approval_or_decline", lambda word: word.body.claim == "approval"
         )
     else:
         monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE", ("revocation",))

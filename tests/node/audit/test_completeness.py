@@ -11,18 +11,18 @@ import pytest
 
 from audited import rows_of, signed_again
 from comity.attestation.logs.notes import parse_note, parse_verifier
-from comity.attestation.logs.origins import signed_checkpoint
-from comity.attestation.logs.tree import IncrementalMerkleTree, consistency_proof
-from comity.attestation.logs.witness import two_histories
+from comity.attestation.logs.origins import verify_checkpoint
+from comity.attestation.logs.tree import IncrementalMerkleTree, build_consistency_proof
+from comity.attestation.logs.witness import build_fork_proof
 from comity.node.audit import report_context, row_writing
-from comity.node.core.control_records import write_control
-from comity.node.core.cosigning import certificates
-from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.offline_signing import prune_stopped, stopped_node
-from comity.protocol.bodies.control_changes import control_subject
+from comity.node.core.control_records import write_control_record
+from comity.node.core.cosigning import list_node_certificates
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
+from comity.node.offline_signing import open_stopped_node, prune_stopped_node
+from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.limits import LATE_S
 from comity.protocol.serialization.body_decoding import decode_body
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import comity
 from older_stores import make_older, sql
 from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing
@@ -43,7 +43,10 @@ def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
     assert "log_begins" in [event["what"] for event in clinic.summary["timeline"]]
     note = parse_note((clinic.first / "log/1.checkpoint").read_bytes())
     assert note.is_signed_by(parse_verifier((clinic.first / "log/1.vkey").read_text().strip()))
-    assert note.cosignature(parse_verifier(log["witnesses"][0]["key"]))[0] == log["witnesses"][0]["until"]
+    assert (
+        note.find_valid_cosignature(parse_verifier(log["witnesses"][0]["key"]))[0]
+        == log["witnesses"][0]["until"]
+    )
     said = comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
     assert said.startswith("Rules were enforced")
     assert f"Witnessed by coalition member {SOUTH}" in said
@@ -93,7 +96,7 @@ def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
 )
 def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, script, words, has_row) -> None:
     copy = clinic.copy(place, script.replace("4e9", "4000000000"))
-    folder, said = copy.audit("--since", date_of(int(time.time()) - 3_600), status=1)
+    folder, said = copy.audit("--since", format_utc_timestamp(int(time.time()) - 3_600), status=1)
     assert is_missing(said, words, clinic.refusal), said["missing"]
     assert ("refuse" in [row["outcome"] for row in rows_of(folder)]) == has_row
 
@@ -142,12 +145,12 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
-    copy, matters = clinic.copy(place), row_writing.row_sources.matters
+    copy, matters = clinic.copy(place), row_writing.row_sources.iter_row_sources
     (refused,) = (row["record"] for row in rows_of(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
             row_writing.row_sources,
-            "matters",
+            "iter_row_sources",
             lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused),
         )
         assert is_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
@@ -190,13 +193,13 @@ def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(clinic: C
 def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, place: Path, monkeypatch) -> None:
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
-    folder, said = clinic.copy(place).audit("--since", date_of(later - 60))
+    folder, said = clinic.copy(place).audit("--since", format_utc_timestamp(later - 60))
     assert f"{SOUTH} has cosigned the log only up to" in "".join(said["log"]["exceptions"])
     assert (folder / "log/headers").read_bytes() == b""
     assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
     assert "Verify the newer report" in comity("verify", clinic.first, "--after", folder, status=2).errors
     copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL}")
-    assert is_missing(copy.audit("--since", date_of(later - 60), status=1)[1], clinic.refusal)
+    assert is_missing(copy.audit("--since", format_utc_timestamp(later - 60), status=1)[1], clinic.refusal)
 
 
 def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(clinic: Clinic, place: Path) -> None:
@@ -220,25 +223,31 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
 ) -> None:
     whole = clinic.copy(place)
     comity("observe", "start", "plain/a", "--home", whole.home.path)
-    mode = f"row IN (SELECT row FROM subjects WHERE subject = x'{control_subject('audit_mode').hex()}')"
+    mode = (
+        f"row IN (SELECT row FROM subjects WHERE subject = x'{compute_control_subject('audit_mode').hex()}')"
+    )
     assert "Rules were not enforced for" in "".join(whole.audit()[1]["log"]["exceptions"])
-    with stopped_node(whole.home) as cores:
+    with open_stopped_node(whole.home) as cores:
         store = cores[whole.home].store
         # The pruning will reach beyond the record of audit mode.
         (late,) = store.get([bytes.fromhex(clinic.refusal)])
         store.put(
-            [cores[whole.home].identity.author.write("refusal", decode_body(late), late.header.at - 1)],
+            [
+                cores[whole.home].identity.author.create_record(
+                    "refusal", decode_body(late), late.header.at - 1
+                )
+            ],
             own=True,
         )
-        write_control(store, cores[whole.home].identity.author, int(time.time()), "pruned", {})
+        write_control_record(store, cores[whole.home].identity.author, int(time.time()), "pruned", {})
     pruned = whole.copy(place)
     with open_store(pruned.home.store) as store:
-        prune_stopped(pruned.home, store, plan(store, int(time.time()) + 1))
+        prune_stopped_node(pruned.home, store, plan_pruning(store, int(time.time()) + 1))
     said = pruned.audit()[1]
     assert any("were pruned" in each for each in said["log"]["exceptions"])
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
-    since = ("--since", date_of(later - 60))
+    since = ("--since", format_utc_timestamp(later - 60))
     assert is_missing(
         pruned.copy(place, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
         "More records",
@@ -269,16 +278,16 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
     notes = [
         sql(each.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0] for each in (copy, fork)
     ]
-    with stopped_node(copy.home) as cores:
+    with open_stopped_node(copy.home) as cores:
         core = cores[copy.home]
-        one, other = (signed_checkpoint(each, certificates(core)) for each in notes)
-        ids, size = core.store.leaves(0, one.checkpoint.size), other.checkpoint.size
-        way = consistency_proof(
-            size, len(ids), lambda first, end: IncrementalMerkleTree(ids[first:end]).root()
+        one, other = (verify_checkpoint(each, list_node_certificates(core)) for each in notes)
+        ids, size = core.store.read_leaves(0, one.checkpoint.size), other.checkpoint.size
+        way = build_consistency_proof(
+            size, len(ids), lambda first, end: IncrementalMerkleTree(ids[first:end]).compute_root()
         )
-        proof = two_histories(other, one, way, IncrementalMerkleTree(ids[:size]).root())
+        proof = build_fork_proof(other, one, way, IncrementalMerkleTree(ids[:size]).compute_root())
         for body in (proof, msgspec.structs.replace(proof, records=(notes[0], notes[0]))):
-            core.store.put([core.identity.author.write("misbehaviour", body, int(time.time()))])
+            core.store.put([core.identity.author.create_record("misbehaviour", body, int(time.time()))])
     log = copy.audit()[1]["log"]
     assert log["two_histories"] == [one.checkpoint.origin]
     assert any("two conflicting histories" in each for each in log["exceptions"])
@@ -300,7 +309,7 @@ def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
     last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
     monkeypatch.setattr(report_context, "now", lambda: later)
     copy = clinic.copy(place)
-    assert copy.audit("--until", date_of(last - 1))[1]["enforced"]
+    assert copy.audit("--until", format_utc_timestamp(last - 1))[1]["enforced"]
     assert not copy.audit()[1]["enforced"]
 
 

@@ -16,18 +16,18 @@ from api_calls import make
 from audited import month
 from comity.attestation.logs.notes import (
     SignedNote,
-    checkpoint_of,
     from_base64,
+    parse_checkpoint,
     parse_note,
     parse_verifier,
 )
-from comity.attestation.logs.origins import cosigner
+from comity.attestation.logs.origins import build_cosigner_verifier
 from comity.attestation.logs.tree import (
-    consistency_proof,
-    inclusion_proof,
+    build_consistency_proof,
+    build_inclusion_proof,
+    hash_leaf,
     is_consistent,
     is_included,
-    leaf_hash,
 )
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
@@ -68,27 +68,27 @@ async def log(go, place):
     witnesses = json.loads((report / "statement.json").read_bytes())["log"]["witnesses"]
     assert [parse_verifier(each).key for each in witnesses] == [card_of(made.south.home).node_key]
     with closing(Store(made.north.home.store)) as store:
-        size, hash_of = len(ids) // 32, LogTree(store, 0).hash_of
+        size, hash_of = len(ids) // 32, LogTree(store, 0).compute_root
         return {
             "note": (report / "log/1.checkpoint").read_text("utf-8"),
             "key": (report / "log/1.vkey").read_text("utf-8").strip(),
-            "cosigners": [str(cosigner(card.node, card.node_key)), *witnesses],
+            "cosigners": [str(build_cosigner_verifier(card.node, card.node_key)), *witnesses],
             "leaves": [ids[at : at + 32] for at in range(0, len(ids), 32)],
-            "inclusion": {index: inclusion_proof(index, size, hash_of) for index in range(size)},
-            "consistency": {old: consistency_proof(old, size, hash_of) for old in range(1, size + 1)},
+            "inclusion": {index: build_inclusion_proof(index, size, hash_of) for index in range(size)},
+            "consistency": {old: build_consistency_proof(old, size, hash_of) for old in range(1, size + 1)},
         }
 
 
 def forgeries(log):
     """Changes of a case, each with the problem that the verifier has to name."""
     note, leaves = parse_note(log["note"].encode()), log["leaves"]
-    shorter = replace(checkpoint_of(note), size=len(leaves) - 1, root=rfc_root(leaves[:-1]))
+    shorter = replace(parse_checkpoint(note), size=len(leaves) - 1, root=rfc_root(leaves[:-1]))
     notes = [SignedNote(str(shorter), note.lines)]
     for at, line in enumerate(note.lines):
         # The eighth byte of a cosignature is the last one of its time.
         others = ((), (replace(line, signature=flipped(line.signature, 7)),))
         notes += (SignedNote(note.text, (*note.lines[:at], *each, *note.lines[at + 1 :])) for each in others)
-    yield from (("signature", {"note": each.encoded().decode()}) for each in notes)
+    yield from (("signature", {"note": each.to_bytes().decode()}) for each in notes)
     for other in (leaves[:-1], leaves[1:], leaves[::-1], [flipped(leaves[0]), *leaves[1:]]):
         yield "root", {"leaves": other}
     for kind in ("inclusion", "consistency"):
@@ -104,9 +104,9 @@ async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
     own = right["Own"]
     note = parse_note(own["Note"].encode())
     assert note.is_signed_by(parse_verifier(own["Key"]))
-    size, root = checkpoint_of(note).size, checkpoint_of(note).root
+    size, root = parse_checkpoint(note).size, parse_checkpoint(note).root
     assert size == len(leaves) > 6
     for index, leaf in enumerate(leaves):
         path, proof = own["Inclusion"][str(index)], own["Consistency"][str(index + 1)]
-        assert is_included(leaf_hash(leaf), index, size, [*map(from_base64, path)], root)
+        assert is_included(hash_leaf(leaf), index, size, [*map(from_base64, path)], root)
         assert is_consistent(index + 1, size, [*map(from_base64, proof)], rfc_root(leaves[: index + 1]), root)

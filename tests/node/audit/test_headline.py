@@ -9,14 +9,14 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import SignedNote, cosign, parse_note
 from comity.node.audit import report_context
 from comity.node.audit.log_writing import LogWriter
-from comity.node.core.control_records import controls
-from comity.node.maintenance.audit_mode_signing import follow_audit_mode
-from comity.node.maintenance.pruning_plan import open_store, plan
+from comity.node.core.control_records import list_control_records
+from comity.node.maintenance.audit_mode_signing import sync_audit_mode
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.node_dir.keystore import load_seed
 from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
-from comity.node.offline_signing import prune_stopped, stopped_node
+from comity.node.offline_signing import open_stopped_node, prune_stopped_node
 from comity.node.store.scan import StoreScan
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import comity
 from older_stores import sql
 from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
@@ -78,7 +78,7 @@ def test_a_pruning_leaves_the_rules_enforced():
             north.make("secret_patients_2")
         north.stop()
         with open_store(NodeDirectory(north.home).store) as store:
-            prune_stopped(NodeDirectory(north.home), store, plan(store, int(time.time()) + 1))
+            prune_stopped_node(NodeDirectory(north.home), store, plan_pruning(store, int(time.time()) + 1))
         north.comity("audit", "--out", here.place / "report")
         assert unmet(here.place / "report") == ["whole", "witnessed"]
 
@@ -92,7 +92,7 @@ def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, sc
     copy, origin = clinic.copy(place, script + UNSIGN), clinic.summary["log"]["logs"][0]["origin"]
     sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
     monkeypatch.setattr(
-        report_context, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
+        report_context, "request_checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
     )
     folder, report = copy.audit()
     assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
@@ -108,19 +108,19 @@ def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic,
 def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, monkeypatch):
     copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.summary["headline"]["witnessed_until"]
     period, log = (
-        ("--since", date_of(last - 3_600), "--until", date_of(last)),
+        ("--since", format_utc_timestamp(last - 3_600), "--until", format_utc_timestamp(last)),
         clinic.summary["log"]["logs"][0],
     )
     assert unmet(copy.audit(*period)[0]) == []
     note, key = (
         parse_note((clinic.first / "log/1.checkpoint").read_bytes()),
-        load_seed(copy.home.key(NODE_KEY)),
+        load_seed(copy.home.get_key_path(NODE_KEY)),
     )
     dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
-    forged = SignedNote(note.text, note.lines[:1]).with_lines(dated).encoded()
+    forged = SignedNote(note.text, note.lines[:1]).with_signatures(dated).to_bytes()
     sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged)
-    monkeypatch.setattr(LogWriter, "_range_of_headers", lambda *_: (log["size"], log["size"]))
-    monkeypatch.setattr(StoreScan, "matters", lambda _: ())
+    monkeypatch.setattr(LogWriter, "_compute_header_range", lambda *_: (log["size"], log["size"]))
+    monkeypatch.setattr(StoreScan, "iter_report_candidates", lambda _: ())
     folder, report = copy.audit(*period)
     assert (report["rows"], unmet(folder)) == (0, ["witnessed"])
 
@@ -141,13 +141,13 @@ def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, mo
     home, counts = clinic.copy(place).home, []
     for day, word in ((1, "start"), (2, "end")):
         comity("observe", word, "plain/a", "--home", home.path)
-        with stopped_node(home) as cores, monkeypatch.context() as patched:
+        with open_stopped_node(home) as cores, monkeypatch.context() as patched:
             core = cores[home]
-            follow_audit_mode(core)
+            sync_audit_mode(core)
             patched.setattr(type(core.clock), "now", lambda _, day=day: int(time.time()) + day * 86_400)
             for _ in range(2):
-                follow_audit_mode(core)
-            counts.append(len(controls(core.store, "audit_mode")))
+                sync_audit_mode(core)
+            counts.append(len(list_control_records(core.store, "audit_mode")))
     assert counts == [2, 3]
 
 
@@ -155,7 +155,7 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
     copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {UNSIGN}")
     copy.run()
-    monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add", lambda *_: None)
+    monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add_finding", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
     assert "are missing from this log" in comity("verify", folder, "--require", "whole", status=1).output

@@ -13,11 +13,11 @@ from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
 from comity.node.audit import report_context, row_writing, rows_v1, statement
 from comity.node.audit.log_writing import LogWriter
-from comity.node.audit.rows import ReportRow, in_words
+from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
 from comity.node.client import OutputSpec, VerificationRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import comity
 from houses import found, inhabited
 from studies import IN_STUDY, NOTHING_PERSONAL, PATIENTS, clinic_and_institute, eventually, studies
@@ -96,7 +96,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "the fields that format 1 requires" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:
-        patched.setattr(RowSource, "rows", rows_v1.rows_of)
+        patched.setattr(RowSource, "derive_rows", rows_v1.derive_v1_rows)
         patched.setattr(statement, "FORM", 1)
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run(house, "audit", "--out", place / "first")
@@ -123,7 +123,7 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
             return time.time() >= last + 1
 
         await until(is_later)
-        await run(north, "key", "stolen", "person/anna", "--since", date_of(last - 60))
+        await run(north, "key", "stolen", "person/anna", "--since", format_utc_timestamp(last - 60))
         await run(north, "verification", "publish", "patients", "--failed", "--check", "wrong", status=None)
         # A member that neither made nor owns a version has no say.
         await run(
@@ -137,13 +137,13 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
             return bool(marked["said"] and doubted["said"])
 
         await until(is_known)
-        listed = await audit(north, place / "report", "--until", date_of(last))
+        listed = await audit(north, place / "report", "--until", format_utc_timestamp(last))
     rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in listed}
     assert sorted(found_in(rows["patients", "execute"])) == ["failed actuation", "quarantined actuation"]
     assert {"revoked credential", "failed actuation", "marked actuation"} <= {
         *found_in(rows["pooled", "execute"])
     }
-    assert f"stolen_since={date_of(last - 60)}" in rows["pooled", "approved"]["found_since"][0]
+    assert f"stolen_since={format_utc_timestamp(last - 60)}" in rows["pooled", "approved"]["found_since"][0]
     assert rows["plain/b", "execute"]["found_since"] == rows["plain/c", "execute"]["found_since"] == []
     assert (rows["plain/own", "voted"]["rows_made"], rows["plain/c", "execute"]["rows_made"]) == (None, 1)
     text = (place / "report/report.html").read_text()
@@ -223,7 +223,7 @@ def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() ->
         )
         institute.comity("credential", "revoke", certificate.id.hex(), "--reason", "key_stolen", *study)
         eventually(lambda: north.records("study", "revocation"))
-        said = north.reader("study").verify_version(VerificationRequest("released", "failed"))
+        said = north.reader("study").publish_verification(VerificationRequest("released", "failed"))
         assert {"revoked node_certificate", "failed actuation"} <= {*found_in(report_of("study", "failed"))}
         north.comity("verification", "withdraw", said.verification, *study)
         assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
@@ -238,5 +238,5 @@ def test_a_request_without_votes_is_not_called_deferred():
         "member": "clinic.example",
         "record": "",
     }
-    assert "has no votes" in in_words(ReportRow(**facts))
-    assert "was deferred" in in_words(ReportRow(**facts, votes=("clinic.example: defer",)))
+    assert "has no votes" in describe_row(ReportRow(**facts))
+    assert "was deferred" in describe_row(ReportRow(**facts, votes=("clinic.example: defer",)))

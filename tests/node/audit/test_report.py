@@ -21,13 +21,13 @@ from agents import POLICY, RULES
 from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run, signed_again
 from comity.node.audit import bundling, report_context
-from comity.node.audit.csv_escaping import line_of
+from comity.node.audit.csv_escaping import format_csv_line
 from comity.node.audit.rows import OUTCOMES, ReportRow
-from comity.node.audit.templates import templates
+from comity.node.audit.templates import load_templates
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest, WithheldData
 from comity.node.core import peer_requests
-from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.offline_signing import prune_stopped
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
+from comity.node.offline_signing import prune_stopped_node
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity
 from houses import short_folder
@@ -150,7 +150,7 @@ async def test_conditions_names_and_templates(stopped_month, place: Path) -> Non
     assert "person/anna" in page
     assert "&lt;script&gt;no" in page
     assert "<script" not in page
-    assert templates()["hipaa"].demands[0].at in page
+    assert load_templates()["hipaa"].demands[0].at in page
     assert "The table does not cover 164.528(a)(3)" in page
     with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
         assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
@@ -252,7 +252,7 @@ async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path
             await make(m.north, await m.ask(f"run-{number}", "plain/a"), b"x")
         await m.north.end()
     with open_store(m.north.home.store) as store:
-        prune_stopped(m.north.home, store, plan(store, int(time.time()) + 1))
+        prune_stopped_node(m.north.home, store, plan_pruning(store, int(time.time()) + 1))
     folder, said = await m.audit()
     assert (said["missing"], said["rows"]) == ([], 2)
     assert "`comity node prune` removed records" in (folder / "report.html").read_text()
@@ -292,7 +292,7 @@ async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path,
 
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
 def test_no_cell_runs_as_a_formula(values) -> None:
-    line = line_of(values)
+    line = format_csv_line(values)
     (cells,) = csv.reader(io.StringIO(line, newline=""))
     assert [cell.replace("'", "") for cell in cells] == values
     for sign in ",;\t":
@@ -301,12 +301,12 @@ def test_no_cell_runs_as_a_formula(values) -> None:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("name", templates())
+@pytest.mark.parametrize("name", load_templates())
 def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> None:
-    demands = templates()[name].demands
+    demands = load_templates()[name].demands
     assert all(each.answer or each.cannot for each in demands)
     assert any(each.cannot for each in demands)
-    assert templates()[name].leaves_out
+    assert load_templates()[name].leaves_out
     assert {field for each in demands for field in each.by} <= {"day", "month", *ReportRow.__struct_fields__}
     assert {outcome for each in demands for outcome in each.outcomes} <= OUTCOMES.keys()
 
@@ -315,7 +315,9 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
 def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [
-        each for each in (*ReportRow.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
+        each
+        for each in (*ReportRow.__struct_fields__, *OUTCOMES, *load_templates())
+        if f"`{each}`" not in page
     ] == []
 
 
@@ -326,12 +328,16 @@ def test_partitions_with_other_columns_are_counted_once() -> None:
         outputs = [OutputSpec("patients", name, ["ward", name]) for name in "ab"]
         answer = member.step(outputs)
         for rows, output in enumerate(outputs, 1):
-            start = member.bridge.start(StartRequest(answer.intent, "patients", output.partition)).start
+            start = member.bridge.start_output(
+                StartRequest(answer.intent, "patients", output.partition)
+            ).start
             form = MaterializationRequest(
                 answer.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition
             )
             withheld = [WithheldData("min_group_rows", "ward", 10 * rows)]
-            member.bridge.actuate(replace(form, rows=rows, columns=["ward"], withheld=withheld))
+            member.bridge.record_materialization(
+                replace(form, rows=rows, columns=["ward"], withheld=withheld)
+            )
         folder = member.home.with_name("report")
         member.comity("audit", "--out", folder)
         counts = [(len(row["versions"]), row["rows_made"], row["rows_withheld"]) for row in rows_of(folder)]

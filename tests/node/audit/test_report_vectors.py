@@ -6,8 +6,8 @@ from unicodedata import category
 
 import pytest
 
-from comity.node.audit.unicode_escapes import visible_on_page, without_new_characters
-from comity.node.messages.escaping import is_visible, visible
+from comity.node.audit.unicode_escapes import escape_invisible_characters, escape_new_unicode_characters
+from comity.node.messages.escaping import escape_invisible, is_visible
 from report_vectors import OF_FORMS, result_of
 
 
@@ -27,12 +27,14 @@ def test_a_vector_has_its_result(folder, vector):
 def test_escapes_do_not_depend_on_the_version_of_unicode():
     newer = "\U0001fae8"
     assert (
-        without_new_characters(f"ä{newer}") == without_new_characters(visible(f"ä{newer}")) == "ä\\U0001fae8"
+        escape_new_unicode_characters(f"ä{newer}")
+        == escape_new_unicode_characters(escape_invisible(f"ä{newer}"))
+        == "ä\\U0001fae8"
     )
-    assert visible_on_page(f"ä{newer}") == f"ä{newer}"
+    assert escape_invisible_characters(f"ä{newer}") == f"ä{newer}"
     unseen = (
         sign
         for sign in map(chr, range(sys.maxunicode + 1))
         if category(sign) != "Cn" and not is_visible(sign)
     )
-    assert visible_on_page("".join(unseen)).isascii()
+    assert escape_invisible_characters("".join(unseen)).isascii()

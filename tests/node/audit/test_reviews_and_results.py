@@ -10,14 +10,18 @@ import pytest
 from api_calls import equip, make, step, submit, submit_record
 from audited import Month, rows_of, run, signed_again, until
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.releases import subject_of, version_agreement, version_decline
+from comity.attestation.state_machines.releases import (
+    compute_release_subject,
+    sign_version_release_approval,
+    sign_version_release_decline,
+)
 from comity.node.client import ReleaseRequest
 from comity.node.client.step_schemas import SourceManifest
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.credentials import CredentialOptions, revocation_of, sign_credential
+from comity.node.signing.credentials import CredentialOptions, sign_credential, sign_record_revocation
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Release
-from comity.protocol.decision_inputs.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES, build_review_parameters
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import found, hand_of, inhabited
@@ -26,7 +30,7 @@ from world import NORTH, SOUTH, policy_body
 OFFICER = "data-protection-officer"
 POLICY = policy_body(releases=(Release("plain", (SOUTH,), (OFFICER,), True, ("each_version",)),))
 SOURCES = SourceManifest([{"assets.py": sha256(b"code").hex()}], {"plain/a": [0]})
-DIGEST = SOURCES.digests(["plain/a"])["plain/a"]
+DIGEST = SOURCES.compute_digests(["plain/a"])["plain/a"]
 
 
 async def holder(house, place: Path, kind: str, name: str):
@@ -36,7 +40,7 @@ async def holder(house, place: Path, kind: str, name: str):
     wish = CredentialOptions(f"{kind}/{name}", kind, (OFFICER,), public, actions=("approve",), assets=("**",))
     record, _ = sign_credential(hand_of(house.home), wish)
     await submit_record(house, record)
-    return hand_of(house.home).holder(key, record)
+    return hand_of(house.home).load_holder_identity(key, record)
 
 
 @pytest.fixture(autouse=True)
@@ -55,9 +59,9 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
 
         async def say(who, claim: str, *authors: str):
             body = Observation(
-                NO_SALT, claim, not_after=now + 3_600, parameters=parameters_of("*/**", authors)
+                NO_SALT, claim, not_after=now + 3_600, parameters=build_review_parameters("*/**", authors)
             )
-            record = who.write("observation", body, now, subject=(DIGEST,), outcome=OUTCOMES[claim])
+            record = who.create_record("observation", body, now, subject=(DIGEST,), outcome=OUTCOMES[claim])
             await submit_record(north, record)
             return record
 
@@ -76,19 +80,21 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
             )
             versions.append((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
             await north.ask(
-                lambda client: client.releasable(ReleaseRequest(versions[-1], SOUTH, copying=True))
+                lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
             )
         declined, approved = map(bytes.fromhex, versions)
-        await submit_record(north, version_decline(anna, declined, SOUTH, "too small", now))
+        await submit_record(north, sign_version_release_decline(anna, declined, SOUTH, "too small", now))
         look = Observation(NO_SALT, "looked")
         await submit_record(
-            north, anna.write("observation", look, now, subject=(approved,), outcome="observed")
+            north, anna.create_record("observation", look, now, subject=(approved,), outcome="observed")
         )
         await submit_record(
-            north, version_agreement(anna, approved, sha256(b"approved"), SOUTH, now + 3_600, now)
+            north, sign_version_release_approval(anna, approved, sha256(b"approved"), SOUTH, now + 3_600, now)
         )
-        await north.ask(lambda client: client.releasable(ReleaseRequest(versions[-1], SOUTH, copying=True)))
-        await submit_record(north, revocation_of(anna, review, "withdrawn"))
+        await north.ask(
+            lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
+        )
+        await submit_record(north, sign_record_revocation(anna, review, "withdrawn"))
         named, _ = await month.audit("--names")
         unnamed, _ = await month.audit("--no-bundles")
         why = (await run(north, "why", "plain/a")).output
@@ -131,11 +137,11 @@ async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path
         for house, who, claim, subject in (
             (north, anna, "looked", version),
             (south, sam, "looked", version),
-            (north, anna, "looked", subject_of(f"{NORTH}/plain/a")),
+            (north, anna, "looked", compute_release_subject(f"{NORTH}/plain/a")),
             (north, anna, "copy_waits", version),
         ):
             body = Observation(NO_SALT, claim, parameters={"member": SOUTH})
-            said.append(who.write("observation", body, now, subject=(subject,), outcome="observed"))
+            said.append(who.create_record("observation", body, now, subject=(subject,), outcome="observed"))
             await submit_record(house, said[-1])
 
         async def has_arrived() -> bool:

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from audited import rows_of, sign_again
-from comity.attestation.logs.tree import IncrementalMerkleTree, subtrees_between
+from comity.attestation.logs.tree import IncrementalMerkleTree, iter_covering_subtrees
 from comity.node.audit.log_files import LogManifest
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import REFUSAL, UNSIGN, is_missing
@@ -36,10 +36,10 @@ def test_subtrees_give_the_root_of_their_leaves():
             IncrementalMerkleTree(),
             chance.randrange(size),
         )
-        subtrees = [*subtrees_between(0, cut), *subtrees_between(cut, size)]
+        subtrees = [*iter_covering_subtrees(0, cut), *iter_covering_subtrees(cut, size)]
         for first, count in subtrees:
-            tree.add_subtree(count, IncrementalMerkleTree(leaves[first : first + count]).root())
-        assert tree.root() == IncrementalMerkleTree(leaves).root()
+            tree.add_subtree(count, IncrementalMerkleTree(leaves[first : first + count]).compute_root())
+        assert tree.compute_root() == IncrementalMerkleTree(leaves).compute_root()
         assert len(subtrees) <= 3 * size.bit_length()
 
 
@@ -95,7 +95,7 @@ def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
     copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
     copy.run()
     assert is_missing(copy.audit(*words, status=1)[1], "does not continue")
-    monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._earlier_checkpoints", lambda *_: ())
+    monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._iter_earlier_checkpoints", lambda *_: ())
     folder, _ = copy.audit(*words)
     assert comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False
 
@@ -105,7 +105,7 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
     statement, ids = json.loads((folder / "statement.json").read_text()), (folder / "log/1.ids").read_bytes()
     ((origin, size),) = statement["log"]["logs"].items()
     statement["log"]["subtrees"][origin].append(
-        [size - 1, 1, IncrementalMerkleTree([ids[-32:]]).root().hex()]
+        [size - 1, 1, IncrementalMerkleTree([ids[-32:]]).compute_root().hex()]
     )
     (folder / "statement.json").write_text(json.dumps(statement))
     (folder / "log/1.ids").write_bytes(ids[:-32])
@@ -131,7 +131,7 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
         "after": {"statement": "0" * 64, "made": 1},
         "subtrees": {"log": [[4, 4, "0" * 64]]},
     }
-    assert list(msgspec.convert(log, LogManifest).runs("log")) == [range(4), range(8, 9)]
+    assert list(msgspec.convert(log, LogManifest).iter_listed_ranges("log")) == [range(4), range(8, 9)]
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(log | change, LogManifest)
 
@@ -152,7 +152,9 @@ def test_a_chain_keeps_its_fingerprint_lists_a_change_once_and_names_a_gap():
             reports.append(comity("verify", here.place / str(number), *after, *pin).json)
         assert [(report["gap"], report["rows"]) for report in reports] == [(None, 1)] * 2
         assert (reports[0]["before"], reports[1]["timeline"]) == (reports[1]["since"], [])
-        north.comity("audit", "--since", date_of(reports[1]["since"]), "--out", here.place / "late")
+        north.comity(
+            "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", here.place / "late"
+        )
         assert comity("verify", here.place / "late", "--after", here.place / "0").output.startswith(
             "Neither report"
         )

@@ -9,16 +9,19 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.timeline import NAMED_MAX, ArrivalWindow, Timeline, is_of_timeline, timeline_of
+from comity.node.audit.timeline import NAMED_MAX, ArrivalWindow, Timeline, belongs_in_timeline, build_timeline
 from comity.node.derived_state.audit_mode_records import AuditModeScope
-from comity.node.store.history import as_stored
-from comity.protocol.bodies.control_changes import control_subject
+from comity.node.store.history import decode_stored_record
+from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from world import NORTH, SOUTH, START, World
 
-ON, OFF = AuditModeScope((f"{NORTH}/export",)).parts()[0], AuditModeScope().parts()[0]
+ON, OFF = (
+    AuditModeScope((f"{NORTH}/export",)).to_record_parameters()[0],
+    AuditModeScope().to_record_parameters()[0],
+)
 
 
 @pytest.fixture(scope="module")
@@ -28,8 +31,8 @@ def world() -> World:
 
 def control(world: World, at: int, claim: str, parameters: Any, by: Any = None) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim=claim, parameters=parameters)
-    author, subject = by or world[NORTH].node, (control_subject(claim),)
-    return author.write("observation", body, START + at, subject=subject, outcome="observed")
+    author, subject = by or world[NORTH].node, (compute_control_subject(claim),)
+    return author.create_record("observation", body, START + at, subject=subject, outcome="observed")
 
 
 def timeline(
@@ -38,13 +41,13 @@ def timeline(
     def find(wanted: bytes) -> Any:
         held = world[NORTH].holdings.get(wanted)
         found = held.record if held else next((each for each in more if each.id == wanted), None)
-        return found and as_stored(found.encoded())
+        return found and decode_stored_record(found.to_bytes())
 
     past = GovernanceHistory(find, NORTH, START, names=False)
-    past.learn([as_stored(world.genesis.encoded())], [])
-    stored = [as_stored(each.encoded()) for each in records]
-    assert all(is_of_timeline(each.header.kind, each.header.subject) for each in stored)
-    return timeline_of(stored, past, START + since, START + before, {})
+    past.load_governance_records([decode_stored_record(world.genesis.to_bytes())], [])
+    stored = [decode_stored_record(each.to_bytes()) for each in records]
+    assert all(belongs_in_timeline(each.header.kind, each.header.subject) for each in stored)
+    return build_timeline(stored, past, START + since, START + before, {})
 
 
 @pytest.mark.parametrize(
@@ -54,7 +57,7 @@ def timeline(
         ([(10, "audit_mode", ON)], (9,), (10, 999)),
         ([(20, "audit_mode", ON), (10, "audit_mode", OFF)], (9, 21), (10, 20)),
         ([(10, "audit_mode", ON), (11, "audit_mode", {**OFF, "latest": START + 30})], (31,), (30,)),
-        ([(10, "audit_mode", AuditModeScope((), 1).parts()[0])], (9,), (10,)),
+        ([(10, "audit_mode", AuditModeScope((), 1).to_record_parameters()[0])], (9,), (10,)),
         ([(10, "audit_mode", {**OFF, "earlier": 1})], (11,), (0, 10)),
         ([(50, "pruned", {"before": START + 10, "records": 3})], (10, 50), (0, 9)),
         ([(10, "log_begins", {"cause": "start"}), (20, "log_begins", {"cause": "key"})], (0, 10, 20), ()),
@@ -80,7 +83,7 @@ def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, 
 
 def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> None:
     many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
-    parts = [ON, *many.parts(), OFF, *[ON, OFF] * NAMED_MAX]
+    parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * NAMED_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
     begins, changes, ends = found.events[:3]
     assert (begins.what, begins.text) == (
@@ -124,7 +127,7 @@ def test_only_records_that_count_are_events(world: World) -> None:
 
 
 def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> None:
-    chain = [as_stored(world.genesis.encoded())]
+    chain = [decode_stored_record(world.genesis.to_bytes())]
     first, second, *others = chain[0].body.members
     rekeyed = {"members": (replace(second, keys=first.keys), *others)}
     for number, changes in enumerate(
@@ -133,12 +136,12 @@ def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> No
         body = replace(chain[-1].body, previous=chain[-1].id, **changes)
         chain.append(replace(chain[-1], id=bytes([number]) * 32, body=body))
     past = GovernanceHistory(lambda _: None, NORTH, START, names=False)
-    past.learn(chain, [])
+    past.load_governance_records(chain, [])
     drafted = chain[0].header.at
     times = {0: (0, drafted), 2: (drafted + 100, drafted + 200), 3: (drafted, drafted + 200)}
     arrivals = {chain[number].id.hex(): ArrivalWindow(*each) for number, each in times.items()}
-    lacked, held = map(date_of, times[2])
-    events = timeline_of(chain, past, 0, 2 * START, arrivals).events[1:]
+    lacked, held = map(format_utc_timestamp, times[2])
+    events = build_timeline(chain, past, 0, 2 * START, arrivals).events[1:]
     assert [each.text.partition(" was drafted. ")[2] for each in events] == [
         f"It changes the rules. It reached this node between {lacked} and {held}.",
         f"It removes {first.id}. It reached this node by {held}.",
@@ -146,4 +149,4 @@ def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> No
     ]
     # A later period lists each version that may have reached the node in it.
     for since, shown in ((1, events[1:]), (150, events), (201, events[2:])):
-        assert timeline_of(chain, past, drafted + since, drafted + since + 9, arrivals).events == shown
+        assert build_timeline(chain, past, drafted + since, drafted + since + 9, arrivals).events == shown

@@ -9,8 +9,8 @@ import msgspec
 
 from api_calls import make, step, submit
 from audited import CONTEXT, month, run
-from comity.node.audit.report_context import sources
-from comity.node.audit.usage import UsageLine, UsageStatement, write_lines
+from comity.node.audit.report_context import open_report_context
+from comity.node.audit.usage import UsageLine, UsageStatement, write_usage_lines
 from command_line import comity
 from houses import hand_of
 from world import NORTH, SOUTH
@@ -25,9 +25,11 @@ def restated(folder: Path, house, change) -> Path:
     other = folder.with_name("restated")
     shutil.rmtree(other, ignore_errors=True)
     other.mkdir()
-    write_lines(other, lines)
-    with sources(hand_of(house.home), names=False) as given:
-        given.sign(other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=UsageStatement))
+    write_usage_lines(other, lines)
+    with open_report_context(hand_of(house.home), names=False) as given:
+        given.sign_report(
+            other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=UsageStatement)
+        )
     return other
 
 

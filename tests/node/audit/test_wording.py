@@ -13,10 +13,10 @@ from string import Formatter
 import pytest
 
 from comity.node.audit.log_verdict import LogVerdict
-from comity.node.audit.reason_messages import describe_term
+from comity.node.audit.reason_messages import describe_report_reason
 from comity.node.audit.statement import FORM
 from comity.node.audit.store_gaps import StoreCoverage
-from comity.node.audit.templates import templates
+from comity.node.audit.templates import load_templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from machine_tools import TOOL_S
@@ -118,7 +118,7 @@ def test_format_7_changes_only_the_text_of_format_6() -> None:
             assert unused <= ({"count"} if name.endswith("_one") else set()), (section, name)
     old_tables, new_tables = (
         {name: [(entry.at, entry.by, entry.outcomes) for entry in law.demands] for name, law in laws.items()}
-        for laws in (templates(6), templates(7))
+        for laws in (load_templates(6), load_templates(7))
     )
     assert old_tables == new_tables
 
@@ -163,7 +163,7 @@ def test_format_7_changes_only_the_text_of_format_6() -> None:
 def test_terms_use_the_wording_of_their_format(
     form: int, term: Cause | Need | Obligation, expected: str
 ) -> None:
-    assert describe_term(load_wording(form), term, {"r1": "The policy's sentence."}) == expected
+    assert describe_report_reason(load_wording(form), term, {"r1": "The policy's sentence."}) == expected
 
 
 @pytest.mark.parametrize(
@@ -177,4 +177,4 @@ def test_terms_use_the_wording_of_their_format(
 def test_restore_is_recognized_by_its_field_or_its_released_text(
     coverage: StoreCoverage, *, is_doubted: bool
 ) -> None:
-    assert bool(LogVerdict(words=load_wording(FORM), coverage=coverage).reasons()) == is_doubted
+    assert bool(LogVerdict(words=load_wording(FORM), coverage=coverage).list_all_doubts()) == is_doubted

@@ -17,7 +17,7 @@ from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile, ZipInfo
 import pytest
 
 from comity.node.audit import zip_extraction
-from comity.node.audit.zip_extraction import OUTSIDE, is_zip, unpacked
+from comity.node.audit.zip_extraction import OUTSIDE, extract_if_zipped, is_zip
 from comity.protocol.errors import ConfigError, DecodeError
 
 pytestmark = pytest.mark.filterwarnings("ignore:Duplicate name")
@@ -62,7 +62,7 @@ def unpack(tmp_path, monkeypatch):
 
     def contents(data: bytes) -> dict[str, bytes]:
         (tmp_path / "sent").write_bytes(data)
-        with unpacked(tmp_path / "sent") as folder:
+        with extract_if_zipped(tmp_path / "sent") as folder:
             files = filter(Path.is_file, folder.rglob("*"))
             return {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}
 
@@ -74,13 +74,13 @@ def test_other_paths_are_yielded_themselves(tmp_path):
     (tmp_path / "bundle.zip").write_bytes(b"\x85" + zip_of())
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path, tmp_path / "bundle.zip", tmp_path / "missing", tmp_path / "pipe"):
-        with unpacked(path) as same:
+        with extract_if_zipped(path) as same:
             assert (same, is_zip(path)) == (path, False)
 
 
 def test_an_error_of_the_caller_passes_unchanged(tmp_path):
     (tmp_path / "sent").write_bytes(zip_of())
-    with pytest.raises(EOFError), unpacked(tmp_path / "sent") as folder:
+    with pytest.raises(EOFError), extract_if_zipped(tmp_path / "sent") as folder:
         raise EOFError
     assert not folder.exists()
 

@@ -18,7 +18,7 @@ from comity.node.access_checks.condition_table import TABLE
 from comity.node.access_checks.request import AccessKind
 from comity.node.client.step_schemas import CheckRequest, VerificationRequest
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.protocol.exchange.sealing import recipient_statement
+from comity.protocol.exchange.sealing import encode_recipient_statement
 from older_stores import sql
 from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore, studies
 
@@ -111,7 +111,7 @@ def all_are_met(_):
 def is_not_invalidated(clinic):
     """Only the records at home are invalidated."""
     for version in (*map(clinic.at_home_id, clinic.versions.subjects[:3]), clinic.versions.earlier):
-        clinic.north.reader("home").verify_version(VerificationRequest(version, "failed"))
+        clinic.north.reader("home").publish_verification(VerificationRequest(version, "failed"))
     yield
 
 
@@ -119,13 +119,13 @@ def no_check_has_failed(clinic):
     for asset, version in zip(
         ("regional", "result", "result", "spare"), clinic.versions.subjects, strict=True
     ):
-        clinic.north.bridge.check(CheckRequest(asset, version, "has_rows", passed=False))
+        clinic.north.bridge.record_check(CheckRequest(asset, version, "has_rows", passed=False))
     yield
 
 
 def is_not_out_of_date(clinic):
     clinic.withdraw("p9")
-    eventually(lambda: "spare" in str(clinic.north.bridge.out_of_date("store")))
+    eventually(lambda: "spare" in str(clinic.north.bridge.list_out_of_date_versions("store")))
     yield
     clinic.withdraw()
 
@@ -171,7 +171,7 @@ def lineage_holds(clinic):
     """The stores have lost the starts of the versions."""
     north = clinic.north
     north.stop()
-    for home in NodeDirectory(north.home).coalitions():
+    for home in NodeDirectory(north.home).list_coalitions():
         newest = (
             "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
         )
@@ -236,7 +236,7 @@ def no_crossing_is_withdrawn(clinic):
 def receiver_is_member(clinic):
     clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
     yield
-    for home in NodeDirectory(clinic.north.home).coalitions():
+    for home in NodeDirectory(clinic.north.home).list_coalitions():
         home.left.unlink(missing_ok=True)
 
 
@@ -291,9 +291,9 @@ def permit_has_its_certificate(clinic):
         permit, author = core.holdings.get(frame.permit), core.identity.author
         own = tuple(vote for vote in permit.body.votes if core.holdings.get(vote).member == INSTITUTE)
         body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
-        record = author.write("permit", body, permit.header.at, subject=permit.header.subject)
-        signature = author.signer.sign(recipient_statement(frame.recipient, record.id))
-        records = (*frame.records, record.encoded())
+        record = author.create_record("permit", body, permit.header.at, subject=permit.header.subject)
+        signature = author.signer.sign(encode_recipient_statement(frame.recipient, record.id))
+        records = (*frame.records, record.to_bytes())
         return msgspec.structs.replace(frame, permit=record.id, signature=signature, records=records)
 
     for asset, frame in clinic.frames.items():
@@ -313,10 +313,10 @@ def quorum_stands(clinic):
         permit = core.holdings.get(clinic.frames["regional"].permit)
         (vote,) = (one for one in map(core.holdings.get, permit.body.votes) if one.member == INSTITUTE)
         body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
-        return core.identity.author.write("vote", body, vote.body.t, subject=vote.header.subject)
+        return core.identity.author.create_record("vote", body, vote.body.t, subject=vote.header.subject)
 
     vote = clinic.in_core(INSTITUTE, "alliance", second_vote)
-    clinic.in_core(NORTH, "alliance", lambda core: core.admit([vote]))
+    clinic.in_core(NORTH, "alliance", lambda core: core.admit_records([vote]))
     yield
     clinic.next_epoch()
 
@@ -329,7 +329,7 @@ def owners_have_the_same_rules(clinic):
 def nothing_is_adverse(clinic):
     members = (clinic.north, clinic.institute)
     for member in members:
-        credentials = member.reader("alliance").credentials()
+        credentials = member.reader("alliance").list_credentials()
         for row in credentials:
             if row["member"] == member.name and row["state"] == "in force":
                 revoked = member.comity("credential", "revoke", row["credential"], "--coalition", "alliance")

@@ -11,7 +11,7 @@ import pytest
 
 import comity
 from agents import Holder
-from comity.node.access_checks.authorization import AccessGrant, clear
+from comity.node.access_checks.authorization import AccessGrant, authorize_access
 from comity.node.access_checks.condition_table import TABLE
 from comity.node.access_checks.request import AccessKind, AccessRequest
 from comity.node.client import NodeError, StartRequest
@@ -72,10 +72,10 @@ def study():
 
 
 def change(study, text, rules):
-    before = study.north.reader().status()["epoch"]
+    before = study.north.reader().get_status()["epoch"]
     study.here.change("study", [study.north, study.institute], text, rules)
     for member in (study.north, study.institute):
-        eventually(lambda member=member: member.reader().status()["epoch"] != before)
+        eventually(lambda member=member: member.reader().get_status()["epoch"] != before)
 
 
 def written_during_an_outage(study, folder):
@@ -133,7 +133,7 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     shown = north.comity("intent", "show", permitted.intent)
     assert (shown["stopped"], shown["lapsed"]) == (False, True)
     with pytest.raises(NodeError, match=f"{INSTITUTE} has changed its owner policy"):
-        north.bridge.start(StartRequest(permitted.intent, "summary"))
+        north.bridge.start_output(StartRequest(permitted.intent, "summary"))
     count(options)
     assert not (tmp_path / "exchange").exists()
     assert "require the step to" in north.says("why", "released")
@@ -161,8 +161,8 @@ def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
         north = here.member(NORTH)
         here.found("home", [north], OPEN)
         north.make("released")
-        north.reader().verify_version(VerificationRequest("released", "failed"))
-        eventually(lambda: north.reader().said_of_version("released")["state"] == "quarantined")
+        north.reader().publish_verification(VerificationRequest("released", "failed"))
+        eventually(lambda: north.reader().list_version_reports("released")["state"] == "quarantined")
         north.step("released")
         first, second, *others = north.says("why", "released").splitlines()
         assert first.endswith(
@@ -276,8 +276,8 @@ async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
     with pytest.raises(LocalProtocolError, match="only by `clear`"):
         AccessGrant(request, object())
     try:
-        assert await worker.run(lambda: clear(request).request) is request
-        kept = await worker.run(lambda: clear(request))
+        assert await worker.run(lambda: authorize_access(request).request) is request
+        kept = await worker.run(lambda: authorize_access(request))
         with pytest.raises(LocalProtocolError, match="outside the call that created it"):
             await worker.run(lambda: kept.request)
     finally:
@@ -287,7 +287,7 @@ async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
 @pytest.mark.slow
 def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
     def copies(member):
-        return north.bridge.releasable(ReleaseRequest(version, member, copying=True)).allowed
+        return north.bridge.check_release(ReleaseRequest(version, member, copying=True)).allowed
 
     def reported():
         return sorted(
@@ -298,16 +298,16 @@ def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
         members = north, *_ = [here.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
         nobody = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
         here.found("study", members, policy(CLASSES, more=nobody))
-        version, epoch = north.make("released").actuation, north.reader().status()["epoch"]
+        version, epoch = north.make("released").actuation, north.reader().get_status()["epoch"]
         assert (copies(INSTITUTE), copies(SOUTH)) == (False, False)
         for asset, code in (
             ("released", "copy_undecided"),
             ("released", "file_unusable"),
             ("other", "copy_declined"),
         ):
-            north.bridge.refused(RefusalRequest("a-run", "a-step", [asset], "it has failed", [code]))
+            north.bridge.report_refusal(RefusalRequest("a-run", "a-step", [asset], "it has failed", [code]))
         here.change("study", members, OPEN)
-        eventually(lambda: north.reader().status()["epoch"] != epoch)
+        eventually(lambda: north.reader().get_status()["epoch"] != epoch)
         assert copies(INSTITUTE)
         assert reported() == ["copy_declined", "copy_undecided", "file_unusable"]
         assert copies(SOUTH)

@@ -9,8 +9,8 @@ import socket
 import pytest
 
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.process_lock import has_process, listening_process
-from comity.node.retention_rules import fate_of
+from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
+from comity.node.retention_rules import find_file_retention_rule
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import draft, environment, hand_of, join, make_member, short_folder, sign
@@ -39,17 +39,17 @@ def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
             assert str(port) in errors
             assert json.loads(output)["error"]["code"] == "config_wrong"
             assert " is ready: listening on " in detach(home)[0]
-            assert hand_of(home).reader().status()["member"] == "clinic.example"
-            pid = listening_process(home.socket)
+            assert hand_of(home).create_reader_client().get_status()["member"] == "clinic.example"
+            pid = find_listening_pid(home.socket)
             assert pid
             assert os.getsid(pid) == pid
         finally:
             stopped = comity(*stop).json["stopped"]
         assert stopped
-        assert not has_process(home.path)
+        assert not is_node_process_running(home.path)
         assert not home.socket.exists()
         assert "SIGTERM" in (home.logs / "node.log").read_text()
-        assert fate_of("logs/node.log")
+        assert find_file_retention_rule("logs/node.log")
         # This process is no node, although it listens there.
         with socket.create_server(str(home.socket), family=socket.AF_UNIX):
             assert not comity(*stop).json["stopped"]

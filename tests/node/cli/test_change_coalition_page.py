@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from admission import REGISTRY, Admission
-from comity.node.coalition.memberships import memberships
+from comity.node.coalition.memberships import list_memberships
 from comity.node.node_dir.node_directory import NodeDirectory
 from organizations import Organization, founded_organizations
 from ports import free_ports
@@ -92,7 +92,7 @@ class Desk:
 
     def epochs(self) -> int:
         """The number of epochs that the node has written into its coalition file."""
-        return max(len(membership.file.epochs) for membership in memberships(NodeDirectory(self.home)))
+        return max(len(membership.file.epochs) for membership in list_memberships(NodeDirectory(self.home)))
 
     def signing(self) -> list[dict]:
         rows = self.organization.comity("coalition", "proposals")

@@ -17,12 +17,12 @@ import typer
 from comity.attestation.bundles.roots import format_roots
 from comity.gossip.no_peers import NullTransport
 from comity.node.cli.app import app
-from comity.node.cli.operating.node import transport_for
-from comity.node.cli.operating.node_status import _why_no_vote
-from comity.node.cli.terminal.commands import new_app, skip_unnamed
-from comity.node.node_dir.keystore import companion
-from comity.node.run import libp2p_transport, read_home_contents
-from comity.node.signing.context import whole_subject
+from comity.node.cli.operating.node import select_transport_factory
+from comity.node.cli.operating.node_status import _explain_not_voting
+from comity.node.cli.terminal.commands import create_command_group, stub_unused_commands
+from comity.node.node_dir.keystore import get_public_key_path
+from comity.node.run import create_libp2p_transport, read_node_directory
+from comity.node.signing.context import qualify_subject
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -96,7 +96,7 @@ def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None
 
 
 def test_only_the_named_command_gets_its_options() -> None:
-    group, below = new_app(), new_app("node")
+    group, below = create_command_group(), create_command_group("node")
     group.add_typer(below)
     for name in ("start", "stop"):
 
@@ -104,7 +104,7 @@ def test_only_the_named_command_gets_its_options() -> None:
         def act(home: str = "") -> None:
             """Act on a node."""
 
-    skip_unnamed(group, ["node", "stop", "--json"])
+    stub_unused_commands(group, ["node", "stop", "--json"])
     built: Any = typer.main.get_command(group)
     commands = built.commands["node"].commands
     assert {name: len(listed.params) for name, listed in commands.items()} == {"start": 0, "stop": 1}
@@ -159,18 +159,18 @@ def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: P
 
 
 def test_a_node_alone_waits_for_no_other_member() -> None:
-    assert "other member" not in _why_no_vote(0)
-    assert "records from 1 other member." in _why_no_vote(1)
+    assert "other member" not in _explain_not_voting(0)
+    assert "records from 1 other member." in _explain_not_voting(1)
 
 
 def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It comes with the extra `dagster`, which needs no compiler."""
-    alone = read_home_contents(found(place / "1", (NORTH,))[NORTH])
-    with_partner = read_home_contents(found(place / "2", (NORTH, SOUTH))[NORTH])
-    assert transport_for(alone) is libp2p_transport
+    alone = read_node_directory(found(place / "1", (NORTH,))[NORTH])
+    with_partner = read_node_directory(found(place / "2", (NORTH, SOUTH))[NORTH])
+    assert select_transport_factory(alone) is create_libp2p_transport
     monkeypatch.setitem(sys.modules, "libp2p", None)
-    assert isinstance(transport_for(alone)(alone, None), NullTransport)
-    assert transport_for(with_partner) is libp2p_transport
+    assert isinstance(select_transport_factory(alone)(alone, None), NullTransport)
+    assert select_transport_factory(with_partner) is create_libp2p_transport
 
 
 # Founding by the commands
@@ -283,12 +283,12 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH].path
     operator, agent = place / "op.pem", place / "agent.pem"
     for key in (operator, agent):
-        assert comity("key", "new", key, "--json").json["public"] == str(companion(key))
+        assert comity("key", "new", key, "--json").json["public"] == str(get_public_key_path(key))
     assert "never overwrites" in comity("key", "new", agent, status=2).errors
     above, below = place / "op.bin", place / "agent.bin"
     said = comity(
         *("credential", "issue", "--subject", "operator/7f3a", "--kind", "person", "--home", home),
-        *("--public", companion(operator), "--class", "data-steward", "--class", "agent"),
+        *("--public", get_public_key_path(operator), "--class", "data-steward", "--class", "agent"),
         *("--asset", "drafts/**", "--asset", "released", "--purpose", "care"),
         *("--delegations", "1", "--out", above, "--json"),
     ).json
@@ -300,7 +300,16 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     def delegate(*words: str, status: int) -> Said:
         return comity(
             *("credential", "issue", "--subject", "agent/a1", "--kind", "agent", "--home", home),
-            *("--public", companion(agent), "--class", "agent", "--under", above, "--key", operator),
+            *(
+                "--public",
+                get_public_key_path(agent),
+                "--class",
+                "agent",
+                "--under",
+                above,
+                "--key",
+                operator,
+            ),
             *("--out", below, *words),
             status=status,
         )
@@ -362,11 +371,11 @@ def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], s
 
 
 def test_nobody_credentials_other_organizations_people() -> None:
-    assert whole_subject(NORTH, "operator/1") == f"spiffe://{NORTH}/operator/1"
+    assert qualify_subject(NORTH, "operator/1") == f"spiffe://{NORTH}/operator/1"
     with pytest.raises(ConfigError, match="doesn't belong to"):
-        whole_subject(NORTH, f"spiffe://{SOUTH}/operator/1")
+        qualify_subject(NORTH, f"spiffe://{SOUTH}/operator/1")
     with pytest.raises(ConfigError, match="doesn't contain a person's name"):
-        whole_subject(NORTH, "Jane Doe")
+        qualify_subject(NORTH, "Jane Doe")
 
 
 def test_what_an_organization_publishes_is_written_to_files(place: Path) -> None:
@@ -404,9 +413,9 @@ def test_an_encrypted_key_takes_its_passphrase_from_a_file(place: Path) -> None:
     comity("key", "new", key, "--encrypt", "--passphrase-file", secret)
     home = found(place, (NORTH,))[NORTH]
     credential, _ = sign_credential(
-        hand_of(home), CredentialOptions("operator/1", "person", ("agent",), public=companion(key))
+        hand_of(home), CredentialOptions("operator/1", "person", ("agent",), public=get_public_key_path(key))
     )
-    (place / "c.bin").write_bytes(credential.encoded())
+    (place / "c.bin").write_bytes(credential.to_bytes())
     holder = ("--key", key, "--credential", place / "c.bin")
     words = ("ticket", *holder, "--run", "r", "--job", "j", "--asset", "x", "--out", place / "t.bin")
     assert "--passphrase-file" in comity(*words, status=2).errors
@@ -429,13 +438,13 @@ def bundle(story: Pooled, tmp_path: Path) -> tuple[Path, Path]:
     roots = tmp_path / "roots.toml"
     roots.write_text(format_roots(story.roots()))
     path = tmp_path / "pool.bundle"
-    path.write_bytes(story.bundle().encoded())
+    path.write_bytes(story.bundle().to_bytes())
     return path, roots
 
 
 def test_a_stranger_reads_who_joined_and_left_since_the_roots(tmp_path: Path) -> None:
     bundle, newest = after_two_ballots()
-    (tmp_path / "b.bundle").write_bytes(bundle.encoded())
+    (tmp_path / "b.bundle").write_bytes(bundle.to_bytes())
     earlier = msgspec.structs.replace(newest, epoch_number=0, epoch=newest.coalition)
     (tmp_path / "roots.toml").write_text(format_roots(earlier))
     words = ("verify", tmp_path / "b.bundle", "--roots", tmp_path / "roots.toml")

@@ -16,7 +16,7 @@ import pytest
 
 from api_calls import equip, make, released, solo, step, submit
 from audited import CONTEXT, run
-from comity.node.cli.decisions.intent_output import because, columns_of
+from comity.node.cli.decisions.intent_output import format_permitted_columns, get_vote_cause_label
 from comity.node.client import (
     InputSpec,
     MaterializationRequest,
@@ -65,7 +65,7 @@ async def deferred(requester: RunningHouse, partner: RunningHouse, form: StepReq
     intent = answer.intent
     while answer.outcome != "defer":
         await wait.let_run(answer)
-        answer = await requester.ask(lambda client: client.step(intent))
+        answer = await requester.ask(lambda client: client.get_step(intent))
     await until_printed(partner, "seen, voted defer", "intent", "list")
     return answer
 
@@ -87,12 +87,12 @@ async def make_partition(house: RunningHouse, asset: str, partition: str, **chan
 async def fill(house: RunningHouse, answer: StepResponse, partition: str) -> None:
     (output,) = answer.outputs
     started = await house.ask(
-        lambda client: client.start(StartRequest(answer.intent, output.asset, partition))
+        lambda client: client.start_output(StartRequest(answer.intent, output.asset, partition))
     )
     made = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(partition.encode()).hex(), 3, "text/csv", partition
     )
-    await house.ask(lambda client: client.actuate(made))
+    await house.ask(lambda client: client.record_materialization(made))
 
 
 # Explaining
@@ -242,7 +242,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         words = ("approve", asked.intent[:12], "--key", key, "--credential", credential[:16])
         unsigned = await run(south, *words, status=2)
         assert "rerun this command with --yes" in unsigned.errors
-        shown = await north.ask(lambda client: client.record(asked.intent), "reader")
+        shown = await north.ask(lambda client: client.get_record(asked.intent), "reader")
         for part in (
             f"from {NORTH}/patients, generation 1",
             f"owners {NORTH}; classes health; tier 1",
@@ -259,7 +259,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         assert "cannot prompt for confirmation" in json.dumps(await told(south, *words, status=2))
         signed = await told(south, *words, "--yes")
         assert (signed["told"], signed["notes"]) == ([NORTH], [])
-        decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
+        decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
         assert decided.outcome == "execute"
         await until_printed(south, "Nothing is waiting.", "waiting")
         assert (await run(south, "waiting")).output == "Nothing is waiting.\n"
@@ -326,7 +326,7 @@ async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within
         assert "Declined: " in (await run(south, *words, "--decline", "not yet")).output
         await until_printed(north, "declined by", "waiting")
         assert "Approved: " in (await run(south, *words)).output
-        assert (await north.ask(lambda client: client.step(asked.intent, 10.0))).outcome == "execute"
+        assert (await north.ask(lambda client: client.get_step(asked.intent, 10.0))).outcome == "execute"
 
 
 # Ids, partitions
@@ -507,20 +507,20 @@ def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
 
     columns, rows = cause("identifier", "restrict", columns="name"), cause("small_group", "restrict")
     refused: Any = {"mode": "refuse", "causes": [cause("extent_empty", ""), columns, rows]}
-    assert [because(refused, each) for each in refused["causes"]] == [
+    assert [get_vote_cause_label(refused, each) for each in refused["causes"]] == [
         "because",
         "because",
         "also restricted:",
     ]
     refused["causes"][0] = cause("marketing", "refuse")
-    assert because(refused, columns) == "also restricted:"
+    assert get_vote_cause_label(refused, columns) == "also restricted:"
 
 
 @pytest.mark.quick
 def test_columns_that_a_policy_lists_are_named_even_if_all_of_them_are_permitted() -> None:
     output: Any = {"all_columns": True, "columns": ["n", "day"]}
-    assert columns_of(output) == "columns n, day"
-    assert columns_of(output | {"columns": []}) == "all columns"
+    assert format_permitted_columns(output) == "columns n, day"
+    assert format_permitted_columns(output | {"columns": []}) == "all columns"
 
 
 # Homes and tokens
@@ -531,9 +531,11 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
     homes = found(place, (NORTH,))
     home = homes[NORTH]
     # With the operator's token, nobody would notice.
-    home.token("operator").unlink()
+    home.get_token_path("operator").unlink()
     for data, part in ((b"", "is empty"), (None, "Cannot read the token file")):
-        home.token("reader").write_bytes(data) if data is not None else home.token("reader").unlink()
+        home.get_token_path("reader").write_bytes(data) if data is not None else home.get_token_path(
+            "reader"
+        ).unlink()
         said = comity("node", "status", "--home", home.path, status=2)
         assert "tokens/reader" in said.errors
         assert part in said.errors

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.node.cli.terminal.formatting import own_name
-from comity.node.cli.terminal.output import Console, table
-from comity.node.cli.terminal.table_layout import table_lines
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.node_dir.keystore import companion, load_key
+from comity.node.cli.terminal.formatting import shorten_asset_name
+from comity.node.cli.terminal.output import Console, print_table
+from comity.node.cli.terminal.table_layout import format_table
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.node_dir.keystore import get_public_key_path, load_key
 from comity.protocol.errors import ConfigError
 from command_line import Said, comity
 from houses import found, make_member
@@ -93,10 +93,10 @@ def test_settings_are_checked_without_a_start(place: Path) -> None:
     home.config.write_text(text.replace("security = ", "securty = "))
     assert "did you mean security?" in comity("config", "check", "--home", home.path, status=2).errors
     home.config.write_text(text)
-    public = companion(home.key("organization"))
+    public = get_public_key_path(home.get_key_path("organization"))
     with pytest.raises(ConfigError, match="is not a private key"):
         load_key(public)
-    home.key("transport").chmod(0o644)
+    home.get_key_path("transport").chmod(0o644)
     assert "chmod 600" in comity("config", "check", "--home", home.path, status=2).errors
 
 
@@ -174,11 +174,11 @@ def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
 def test_a_file_whose_signatures_do_not_check_is_named(place: Path) -> None:
     """Whatever command reads it."""
     home = found(place, (NORTH,))[NORTH]
-    file = read_coalition(home.coalition)
+    file = read_coalition_file(home.coalition)
     epoch = add_signature(file.epochs[0], SigningKey.from_seed(bytes(32)))
     others = [record for record in file.records if record.header.kind != "epoch"]
     forged = place / "forged.toml"
-    write_coalition(forged, replace(file, records=(*others, epoch)))
+    write_coalition_file(forged, replace(file, records=(*others, epoch)))
     for words in (("show",), ("sign",), ("join",)):
         said = comity("coalition", *words, forged, "--home", home.path, status=2)
         assert "forged.toml: The coalition file failed verification" in said.errors
@@ -203,7 +203,7 @@ def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> No
 def test_a_cell_of_a_table_is_whole_in_a_file() -> None:
     out = StringIO()
     with redirect_stdout(out):
-        table(Console(), ("A", "B"), [("x" * 150, "y" * 150)], "")
+        print_table(Console(), ("A", "B"), [("x" * 150, "y" * 150)], "")
     assert f"{'x' * 150}  {'y' * 150}" in out.getvalue()
 
 
@@ -212,7 +212,7 @@ def test_names_ids_and_times_stay_whole_at_a_terminal(capsys: pytest.CaptureFixt
     out.width = 100
     row = ("partner_export", "execute", "2026-12-22T10:20Z", "partner_export", "4f3a2b1c", "ab" * 6, "cd" * 6)
     headings = ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT")
-    table(out, headings, [row, ("raw/hospital/patients_by_ward, raw/hospital/visits", *row[1:])], "")
+    print_table(out, headings, [row, ("raw/hospital/patients_by_ward, raw/hospital/visits", *row[1:])], "")
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 100
     for line in lines[1:3]:
@@ -232,23 +232,23 @@ def test_no_table_breaks_a_word(width: int) -> None:
         ("ASSET", "BECAUSE", "NEWEST"),
         ("a_long_name/of_parts", "the purpose is not allowed", "0123456789abcdef"),
     ]
-    lines = list(table_lines(rows, width))
+    lines = list(format_table(rows, width))
     assert max(map(len, lines)) <= width
     for word in ("a_long_name/", "of_parts", "purpose", "allowed", "0123456789abcdef"):
         assert any(word in line for line in lines), (word, lines)
 
 
 def test_own_assets_are_named_as_commands_take_them() -> None:
-    assert own_name("a.example/raw/x", "a.example") == "raw/x"
-    assert own_name("b.example/raw/x", "a.example") == "b.example/raw/x"
+    assert shorten_asset_name("a.example/raw/x", "a.example") == "raw/x"
+    assert shorten_asset_name("b.example/raw/x", "a.example") == "b.example/raw/x"
     # Without the domain, this would be an asset of b.example.
-    assert own_name("a.example/b.example/x", "a.example") == "a.example/b.example/x"
+    assert shorten_asset_name("a.example/b.example/x", "a.example") == "a.example/b.example/x"
 
 
 def test_a_yes_that_was_typed_ahead_is_no_answer():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b"y\n")
-    program = "from comity.node.cli.terminal.errors import confirmed_afresh as ask; print(ask('Sign?'))"
+    program = "from comity.node.cli.terminal.errors import flush_and_confirm as ask; print(ask('Sign?'))"
     with subprocess.Popen(
         [sys.executable, "-P", "-c", program], stdin=terminal, stdout=subprocess.PIPE
     ) as asking:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from comity.attestation.bundles.roots import format_roots, parse_roots
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
@@ -152,9 +152,9 @@ def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
 def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, NodeDirectory]) -> None:
     draft(place, homes)
     file = place / "co.toml"
-    whole = read_coalition(file)
+    whole = read_coalition_file(file)
     less = replace(whole, records=tuple(r for r in whole.records if r.header.kind != "policy"))
-    write_coalition(file, less)
+    write_coalition_file(file, less)
     before = file.read_bytes()
     said = comity("coalition", "sign", file, "--home", homes[SOUTH].path, status=2)
     assert "co.toml: The draft cannot be reviewed, because the file is missing policy " in said.errors
@@ -302,10 +302,10 @@ def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, NodeDirecto
     north, south = homes.values()
     comity("coalition", "sign", following, "--home", south.path)
     before = (north.coalition.read_bytes(), north.roots.read_bytes())
-    north.token("operator").unlink()
+    north.get_token_path("operator").unlink()
     comity("coalition", "join", following, "--home", north.path, status=2)
     assert (north.coalition.read_bytes(), north.roots.read_bytes()) == before
-    assert not north.roots_of(1).exists()
+    assert not north.get_epoch_roots_path(1).exists()
     assert file.exists()
 
 
@@ -324,8 +324,8 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(
     edit(file, 'name = "study"', 'name = "our study"')
     for home in (north, south):
         comity("coalition", "join", file, "--home", home.path)
-        assert home.roots_of(0).read_text() == first
-        assert home.roots_of(1).read_text() == home.roots.read_text() != first
+        assert home.get_epoch_roots_path(0).read_text() == first
+        assert home.get_epoch_roots_path(1).read_text() == home.roots.read_text() != first
         assert comity("coalition", "roots", "--epoch", "0", "--home", home.path).output == first
         assert comity("coalition", "roots", "--home", home.path).output == home.roots.read_text()
     out = place / "roots-0.toml"
@@ -339,7 +339,7 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(
 
 def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, story: Pooled) -> None:
     bundle, newer = tmp_path / "pool.bundle", tmp_path / "roots.toml"
-    bundle.write_bytes(story.bundle().encoded())
+    bundle.write_bytes(story.bundle().to_bytes())
     newer.write_text(format_roots(msgspec.structs.replace(story.roots(), epoch_number=1, epoch=b"\x01" * 32)))
     said = comity("verify", bundle, "--roots", newer, "--json", status=1)
     assert said.json["error"]["code"] == "pin_not_reached"
@@ -352,7 +352,7 @@ def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, sto
 def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path, story: Pooled) -> None:
     roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
     roots.write_text(format_roots(story.roots()))
-    whole = story.bundle().encoded()
+    whole = story.bundle().to_bytes()
     middle = len(whole) // 2
     for data, words in (
         (b"", "The file is empty"),

@@ -14,7 +14,7 @@ import trio
 from rich.console import Console
 
 from comity.node.cli.terminal import progress as cli_progress
-from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.progress import show_progress
 from comity_process import DEVNULL, PIPE, ComityProcess
 from houses import environment, found, inhabited
 from world import NORTH, SOUTH
@@ -47,8 +47,8 @@ def on(screen: io.StringIO) -> Console:
 @pytest.mark.usefixtures("at_once")
 def test_what_is_done_is_shown_and_taken_away() -> None:
     screen = Screen()
-    with work("reading", as_json=False, console=on(screen)) as shown:
-        shown.told("judging\x1b[2J[red]votes", 3, 12)
+    with show_progress("reading", as_json=False, console=on(screen)) as shown:
+        shown.update("judging\x1b[2J[red]votes", 3, 12)
         assert screen.written.wait(20)
     text = screen.getvalue()
     assert r"judging\x1b[2J[red]votes: 3 of 12" in text
@@ -60,15 +60,15 @@ def test_what_is_done_is_shown_and_taken_away() -> None:
 @pytest.mark.usefixtures("at_once")
 def test_programs_see_nothing_of_it() -> None:
     screen = io.StringIO()
-    with work("judging", as_json=True, console=on(screen)) as shown:
-        shown.told("judging votes again", 1, 2)
+    with show_progress("judging", as_json=True, console=on(screen)) as shown:
+        shown.update("judging votes again", 1, 2)
     assert screen.getvalue() == ""
 
 
 def test_what_is_quick_shows_nothing() -> None:
     screen = io.StringIO()
-    with work("judging", as_json=False, console=on(screen)) as shown:
-        shown.told("judging votes again", 1, 2)
+    with show_progress("judging", as_json=False, console=on(screen)) as shown:
+        shown.update("judging votes again", 1, 2)
     assert screen.getvalue() == ""
 
 
@@ -77,7 +77,7 @@ def test_an_error_takes_it_away_too() -> None:
     screen = Screen()
 
     def fail() -> None:
-        with work("judging", as_json=False, console=on(screen)):
+        with show_progress("judging", as_json=False, console=on(screen)):
             assert screen.written.wait(20)
             raise ValueError("wrong")
 
@@ -91,7 +91,7 @@ def test_a_file_is_no_terminal_whatever_the_environment_says(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
-    with work("judging", as_json=False):
+    with show_progress("judging", as_json=False):
         pass
     assert capsys.readouterr() == ("", "")
 

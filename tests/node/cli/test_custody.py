@@ -258,7 +258,9 @@ def test_a_stolen_key_of_a_person_approves_nothing_more(shared: dict[str, Organi
     assert "officer/7f3a" in unknown["error"]["message"]
     assert "rekey" in south.comity("key", "stolen", "organization", status=2)["error"]["message"]
     done = south.comity("key", "stolen", "officer/7f3a", "--new", place / "successor.pub.json")
-    rows = {row["credential"]: row for row in NodeClient.of_home(south.home, "reader").credentials()}
+    rows = {
+        row["credential"]: row for row in NodeClient.from_directory(south.home, "reader").list_credentials()
+    }
     assert [rows[each["credential"]]["state"] for each in done["revoked"]] == ["revoked"]
     (issued,) = done["issued"]
     assert (rows[issued]["state"], rows[issued]["assets"]) == ("in force", ["*/pooled"])

@@ -10,15 +10,15 @@ import sys
 import pytest
 
 import made_evidence
-from comity.attestation.evidence.verdict import VerifierContext, platform_of
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verdict import VerifierContext, compute_platform_digest
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.serialization.encoding import encode
 from command_line import comity
 from made_tpm import ROOT, MadeTpm, sized
 from surface import fields_said
 
 NONCE, T, AT = bytes(range(32)), 1_767_225_600, "2026-01-01"
-QUOTED = MadeTpm().quote(NONCE)
+QUOTED = MadeTpm().generate_quote(NONCE)
 
 
 @pytest.fixture
@@ -88,7 +88,10 @@ def test_files_are_read_as_people_save_them(saved, form):
     chain = made.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
     *files, root = saved(form(made.quoted.report), form(made.quoted.certificates[0]), chain, made.root_pem)
     result = check(*files, "--root", root, "--nonce", NONCE.hex(), "--json").json
-    assert result["platform"] == platform_of("snp", verify("snp", made.quoted, made.given(T, NONCE))).hex()
+    assert (
+        result["platform"]
+        == compute_platform_digest("snp", verify_evidence("snp", made.quoted, made.given(T, NONCE))).hex()
+    )
 
 
 def test_only_the_root_of_a_chain_is_trusted(saved):
@@ -100,12 +103,14 @@ def test_only_the_root_of_a_chain_is_trusted(saved):
 def test_the_lines_and_the_next_step_are_printed(saved):
     quoted, root = saved(encode(QUOTED), ROOT.certificate)
     said = " ".join(check(quoted, "--root", root).output.split())
-    verdict = verify("tpm2", QUOTED, VerifierContext(T))
+    verdict = verify_evidence("tpm2", QUOTED, VerifierContext(T))
     assert said.count("lowest") == said.count("lowest tier 2 maker") == 1
     assert "at most tier 2." in said
     assert "challenges" in said
     assert f"pcr7 {verdict.boot['pcr7'].hex()}" in said
-    assert said.endswith(f"--platform {platform_of('tpm2', verdict).hex()} --firmware {verdict.firmware}")
+    assert said.endswith(
+        f"--platform {compute_platform_digest('tpm2', verdict).hex()} --firmware {verdict.firmware}"
+    )
     assert "lowest  tier 1  maker" in check(quoted).output
     assert (
         "lowest  tier 1  firmware" in check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output

@@ -141,7 +141,7 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     assert "quorum available" not in said
     with pytest.raises(NodeError) as refused:
         board.step("plain/late")
-    assert refused.value.code == "member_left"
+    assert refused.to_json.code == "member_left"
     # Nobody is asked to approve its open intent any more.
     assert waits not in {row["intent"] for row in south.comity("waiting")}
     (row,) = board.comity("waiting")

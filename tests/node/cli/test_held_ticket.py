@@ -27,7 +27,7 @@ async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(pla
         clicked = LaunchRequest(
             "dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=0.5
         )
-        await house.ask(lambda client: client.launch(clicked))
+        await house.ask(lambda client: client.submit_launch(clicked))
 
         def signed() -> None:
             key = place / "op.pem"
@@ -43,6 +43,6 @@ async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(pla
             assert "for run r7, which will now resume" in comity(*words, "--run", "r7").output
 
         await trio.to_thread.run_sync(signed)
-        (said,) = await house.ask(lambda client: client.standings(RunStatusRequest(["r7"])))
+        (said,) = await house.ask(lambda client: client.get_run_statuses(RunStatusRequest(["r7"])))
         assert said.standing == "ready"
         assert said.ticket

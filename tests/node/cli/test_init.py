@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.dev.project import NoProjectError, find_projects
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -81,7 +81,7 @@ def test_rules_for_several_code_locations(project: Path, tmp_path: Path) -> None
     assert said["written"] == ["comity/taxonomy.toml", "comity/policy.cedar", "comity/policy.toml"]
     assert '"*/register"' not in (project / "comity/policy.toml").read_text()
     assert comity("policy", "lint", "comity/policy.toml", "--strict", "--home", home).output
-    (credential,) = read_coalition(NodeDirectory(home).coalition).of_kind("credential")
+    (credential,) = read_coalition_file(NodeDirectory(home).coalition).get_records_by_kind("credential")
     assert credential.header.name == "spiffe://clinic.example/automation/dagster"
     assert f'COMITY_HOME={home}"' in Path(said["service"]).read_text()
 

@@ -24,26 +24,31 @@ import pytest
 import trio
 
 from comity import Files, WriteRefused, step
-from comity.attestation.bundles.engine_ids import NEWEST, engine_id
-from comity.gossip.invitees import guest_key
-from comity.gossip.libp2p_invitees import visit
+from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id
+from comity.gossip.invitees import derive_invitee_key
+from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.node.cli.membership import inviter as inviting
-from comity.node.cli.membership.joining_by_code import _checked, _shown_fingerprint
+from comity.node.cli.membership.joining_by_code import _validate_offered_draft, _verify_and_print_founders
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.coalition.coalition_file import parse_coalition
-from comity.node.coalition.epoch_signing import epoch_of
-from comity.node.coalition.epoch_view import policies_of
-from comity.node.coalition.invitation_code import InvitationCode, format_code, parse_code, seed_of
-from comity.node.coalition.invitation_fingerprint import founders_fingerprint
+from comity.node.coalition.coalition_file import parse_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.epoch_view import get_epoch_policies
+from comity.node.coalition.invitation_code import (
+    InvitationCode,
+    derive_transport_seed,
+    format_invitation_code,
+    parse_invitation_code,
+)
+from comity.node.coalition.invitation_fingerprint import compute_founders_fingerprint
 from comity.node.coalition.invitation_messages import (
     Founders,
     InviteeRequest,
     InviterResponse,
     SignedCard,
-    unpacked,
+    decode_invitation_message,
 )
-from comity.node.coalition.memberships import memberships
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.memberships import list_memberships
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -141,7 +146,7 @@ def key_of(home: NodeDirectory) -> str:
 
 
 def study_of(home: NodeDirectory) -> Any:
-    return next((each for each in memberships(home) if each.file.name == "study"), None)
+    return next((each for each in list_memberships(home) if each.file.name == "study"), None)
 
 
 def wait_for(condition: Callable[[], object]) -> None:
@@ -152,7 +157,12 @@ def wait_for(condition: Callable[[], object]) -> None:
 
 
 def sees(home: NodeDirectory, other: NodeDirectory) -> bool:
-    members = hand_of(home).within(study_of(home).file.coalition).reader().status()["members"]
+    members = (
+        hand_of(home)
+        .with_coalition(study_of(home).file.coalition)
+        .create_reader_client()
+        .get_status()["members"]
+    )
     return any(each["connected"] and each["member"] == card_of(other).member for each in members)
 
 
@@ -161,11 +171,17 @@ def ask(code: InvitationCode, request: InviteeRequest | bytes, stage: str = "") 
     data = request if isinstance(request, bytes) else msgspec.msgpack.encode(request)
 
     async def asked() -> InviterResponse:
-        async with visit(seed_of(code.secret), code.host_key, code.addresses, code.via_key) as send:
+        async with connect_to_inviter(
+            derive_transport_seed(code.secret), code.host_key, code.addresses, code.via_key
+        ) as send:
             with trio.fail_after(WAIT_S):
                 while stage not in (
                     "",
-                    (answer := unpacked(await send(data, timeout_s=WAIT_S), InviterResponse)).stage,
+                    (
+                        answer := decode_invitation_message(
+                            await send(data, timeout_s=WAIT_S), InviterResponse
+                        )
+                    ).stage,
                 ):
                     assert answer.stage == "waiting"
                 return answer
@@ -174,14 +190,14 @@ def ask(code: InvitationCode, request: InviteeRequest | bytes, stage: str = "") 
 
 
 def context_of(code: InvitationCode) -> bytes:
-    return guest_key(seed_of(code.secret)) + code.host_key
+    return derive_invitee_key(derive_transport_seed(code.secret)) + code.host_key
 
 
 def introduced(
     code: InvitationCode, home: NodeDirectory, signer: NodeDirectory | None = None
 ) -> InviteeRequest:
-    key = hand_of(signer or home).organization(None, None).signer
-    return InviteeRequest(SignedCard.of(card_of(home), key, context_of(code)))
+    key = hand_of(signer or home).load_organization_identity(None, None).signer
+    return InviteeRequest(SignedCard.from_card(card_of(home), key, context_of(code)))
 
 
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
@@ -206,7 +222,9 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     assert "Exports are closed" in inviter.output
     assert "only allowlisted columns are exported" in newcomer.output
     held = study_of(institute).file
-    assert [each.pattern for each in policies_of(held, held.epochs[0])["main"].assets] == ["*/partner_export"]
+    assert [each.pattern for each in get_epoch_policies(held, held.epochs[0])["main"].assets] == [
+        "*/partner_export"
+    ]
     assert town.script(registry, clinic, "join", code).last(1)["error"]["code"] == "invitation_used"
     assert "used" in comity("coalition", "join", code, "--home", institute.path, status=1).errors
     (node,) = town.start(institute)
@@ -224,7 +242,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     assert not institute.signed_successors.exists()
     inviter = town.script(institute, registry, "invite")
     code = inviter.code()
-    assert parse_code(code).via_key == card_of(clinic).transport_key
+    assert parse_invitation_code(code).via_key == card_of(clinic).transport_key
     newcomer = town.script(registry, institute, "join", code)
     proposed = inviter.last()
     assert proposed["missing"] == ["clinic.example"]
@@ -249,10 +267,10 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     wait_for(lambda: sees(registry, clinic))
     # The credential was issued before the node first ran.
     assert joined["credential"] in comity("credential", "list", "--json", "--home", registry.path).output
-    secret = parse_code(code).secret
+    secret = parse_invitation_code(code).secret
     kept = b"".join(path.read_bytes() for path in town.place.glob("*/invitations/*/*"))
     assert kept
-    assert not any(each in kept for each in (secret, seed_of(secret), code.encode()))
+    assert not any(each in kept for each in (secret, derive_transport_seed(secret), code.encode()))
 
 
 @pytest.mark.slow
@@ -266,7 +284,7 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     assert "single-member coalition" in town.script(clinic, institute, "invite").end(2)
     inviter = town.script(clinic, institute, *STUDY)
     text = inviter.code()
-    code = parse_code(text)
+    code = parse_invitation_code(text)
     assert (
         "Nothing was signed" in comity("coalition", "join", text, "--home", institute.path, status=2).errors
     )
@@ -276,10 +294,10 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     offer = ask(code, introduced(code, institute), "offered").offer
     assert ask(code, introduced(code, thief)) == InviterResponse("used")
     assert offer is not None
-    file, own = parse_coalition(offer.file), card_of(institute)
+    file, own = parse_coalition_file(offer.file), card_of(institute)
     assert file.draft is not None
     assert [each.value for each in file.draft.signatures] == [bytes(64)]
-    assert _checked(offer, code, context_of(code), own)[0] == card_of(clinic)
+    assert _validate_offered_draft(offer, code, context_of(code), own)[0] == card_of(clinic)
     forged = SignedCard(offer.inviter.card, introduced(code, clinic).newcomer.proof)
     for problem, changed in {
         "fingerprint": (offer, msgspec.structs.replace(code, fingerprint=bytes(16)), context_of(code), own),
@@ -292,7 +310,7 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
         "not signed with": (msgspec.structs.replace(offer, inviter=forged), code, context_of(code), own),
     }.items():
         with pytest.raises(ConfigError, match=problem):
-            _checked(*changed)
+            _validate_offered_draft(*changed)
     inviter.process.kill()
     inviter.process.wait()
     assert ask(code, introduced(code, institute)) == InviterResponse("withdrawn")
@@ -321,24 +339,24 @@ def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_i
 
     def offered(edition: int, *options: str, terminal: bool = False) -> tuple[Any, ...]:
         inviter = town.run(clinic, "coalition", *STUDY, *expecting, *options, terminal=terminal)
-        code = parse_code(inviter.code())
+        code = parse_invitation_code(inviter.code())
         request: dict[str, Any] = {"newcomer": introduced(code, institute).newcomer}
         # Release 0.4.0 states no edition.
         request |= {"edition": edition} if edition > Edition.FIFTH else {}
         offer = ask(code, msgspec.msgpack.encode(request), "offered").offer
         assert offer is not None
-        file = parse_coalition(offer.file)
+        file = parse_coalition_file(offer.file)
         assert file.draft is not None
-        assert epoch_of(file.draft).engines == (engine_id(Edition(min(edition, NEWEST))),)
+        assert decode_epoch(file.draft).engines == (compute_engine_id(Edition(min(edition, NEWEST))),)
         told = re.findall(r"Exports are (\w+)", inviter.until("Sending the member list"))
         inviter.process.kill()
-        return *policies_of(file, file.draft)["main"].closed, *told
+        return *get_epoch_policies(file, file.draft)["main"].closed, *told
 
     assert offered(NEWEST) == offered(NEWEST, "--open", terminal=True) == ("open",)
     assert offered(NEWEST + 1, "--closed") == ("outgoing", "closed")
     assert offered(Edition.FIFTH, terminal=True) == ("open",)
     inviter = town.run(clinic, "coalition", *STUDY, *expecting, "--closed")
-    code = parse_code(inviter.code())
+    code = parse_invitation_code(inviter.code())
     ask(code, introduced(code, institute))
     assert "institute.example does not support closed exports" in inviter.end(2)
     assert "--asset" in town.run(clinic, "coalition", "invite", "--closed").end(2)
@@ -474,7 +492,7 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     for newcomer in (person, *scripts, town.run(homes[5], "coalition", "join", codes[4], automation)):
         assert "The running node has loaded the coalition" in newcomer.end()
     assert len({study_of(home).file.coalition for home in homes}) == 1
-    assert len(study_of(homes[5]).file.in_force) == 6
+    assert len(study_of(homes[5]).file.current_members) == 6
     wait_for(lambda: all(sees(homes[0], home) for home in homes[1:]))
     assert (
         "has already used the code"
@@ -508,15 +526,18 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
         in comity("coalition", "join", for_south, "--home", north.path, status=1).errors
     )
     willing = town.run(north, "coalition", "join", for_north, right)
-    code, own = parse_code(for_south), card_of(south)
+    code, own = parse_invitation_code(for_south), card_of(south)
     offer = ask(code, introduced(code, south), "offered").offer
     for compared in (None, bytes(16)):
         with pytest.raises(ConfigError, match="founding members differ"):
-            _checked(offer, code, context_of(code), own, compared)
+            _validate_offered_draft(offer, code, context_of(code), own, compared)
     impostor = replace(own, organization_key=card_of(north).organization_key)
     with pytest.raises(ConfigError, match="with your key"):
-        _shown_fingerprint(SigningOptions(), Founders((impostor.entry().member(),)), own)
-    assert len({founders_fingerprint([card.entry().member()]) for card in (own, impostor)}) == 2
+        _verify_and_print_founders(SigningOptions(), Founders((impostor.to_member_entry().to_member(),)), own)
+    assert (
+        len({compute_founders_fingerprint([card.to_member_entry().to_member()]) for card in (own, impostor)})
+        == 2
+    )
     inviter.until("signed")
     assert "does not match --fingerprint" in town.run(south, "coalition", "join", for_south, wrong).end(1)
     assert "south.example declined the invitation" in inviter.end(1)
@@ -527,7 +548,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
         "used the code that was issued for north": (south,),
     }.items():
         inviter = town.run(clinic, *invite, wrong)
-        for code, home in zip(map(parse_code, codes_of(inviter)), users, strict=False):
+        for code, home in zip(map(parse_invitation_code, codes_of(inviter)), users, strict=False):
             ask(code, introduced(code, home))
         assert problem in inviter.end(1)
     monkeypatch.setattr(inviting, "now", count(int(time.time()), 40).__next__)
@@ -542,8 +563,8 @@ def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> N
         make_member(town.place, f"m{n}.example", listen=f"127.0.0.1:{p}") for n, p in enumerate(free_ports(4))
     ]
     file = reduce(sign, homes, draft(homes))
-    author = hand_of(homes[0]).organization(None, file.coalition)
-    file = reduce(sign, homes, draft_successor(file, author, int(time.time()), ballots=True))
+    author = hand_of(homes[0]).load_organization_identity(None, file.coalition)
+    file = reduce(sign, homes, draft_next_epoch(file, author, int(time.time()), ballots=True))
     for home in homes:
         join(file, home)
     town.start(*homes[:3])
@@ -565,15 +586,15 @@ def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> N
 @pytest.mark.parametrize(
     ("typed", "said"),
     [
-        (format_code(CODE), "expired at 1970"),
-        (format_code(CODE).upper(), "expired at 1970"),
-        (format_code(CODE)[:-1], "is truncated. It has"),
-        (format_code(CODE) + ".", "is mistyped"),
-        (format_code(CODE)[9:], "must start with comity1"),
-        (format_code(CODE).replace("a", "b", 1), "is mistyped"),
-        (format_code(CODE).replace("a", "-", 1), "is mistyped"),
+        (format_invitation_code(CODE), "expired at 1970"),
+        (format_invitation_code(CODE).upper(), "expired at 1970"),
+        (format_invitation_code(CODE)[:-1], "is truncated. It has"),
+        (format_invitation_code(CODE) + ".", "is mistyped"),
+        (format_invitation_code(CODE)[9:], "must start with comity1"),
+        (format_invitation_code(CODE).replace("a", "b", 1), "is mistyped"),
+        (format_invitation_code(CODE).replace("a", "-", 1), "is mistyped"),
         (
-            format_code(msgspec.structs.replace(CODE, addresses=("\x1b[2J",))),
+            format_invitation_code(msgspec.structs.replace(CODE, addresses=("\x1b[2J",))),
             "can't read the invitation code",
         ),
     ],

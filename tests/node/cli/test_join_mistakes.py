@@ -119,9 +119,9 @@ class Starting:
 
 def test_who_waits_for_a_node_waits_for_its_start_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_status, "POLL_S", 0.0)
-    assert node_status.awaited_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
+    assert node_status.wait_for_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
     with pytest.raises(NodeNotRunningError):
-        node_status.awaited_status(cast(NodeClient, Starting()), "quorum", 0.0)
+        node_status.wait_for_status(cast(NodeClient, Starting()), "quorum", 0.0)
 
 
 class NeverStarted:
@@ -135,5 +135,5 @@ class NeverStarted:
 
 def test_who_has_waited_in_vain_is_not_told_to_type_the_same_again() -> None:
     with pytest.raises(NodeStartingError, match="Timed out after 0 seconds: the node is starting") as raised:
-        node_status.awaited_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
+        node_status.wait_for_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
     assert "--until" not in raised.value.hint

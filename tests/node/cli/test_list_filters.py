@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.cli.terminal.listing import selection_of
+from comity.node.cli.terminal.listing import build_list_filter
 from comity.node.cli.terminal.options import ListOptions
 from command_line import commands
 
@@ -21,7 +21,7 @@ from command_line import commands
 )
 def test_outcome_accepts_the_displayed_status_and_the_json_value(displayed: str, json_value: str) -> None:
     for typed in (displayed, json_value):
-        assert selection_of(ListOptions(outcome=typed)).outcome == json_value
+        assert build_list_filter(ListOptions(outcome=typed)).outcome == json_value
 
 
 def test_outcome_help_is_specific_to_each_command() -> None:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.client.export_detection import ProjectAsset, sign_of_leaving
+from comity.node.client.export_detection import ProjectAsset, detect_export
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
+from comity.node.coalition.initial_policy import (
+    generate_policy_files,
+    propose_policy_additions,
+    write_missing_policy_files,
+)
 from comity.node.coalition.policy_project_comparison import ProjectComparison
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.sql_tracing.selected_columns import find_selected_columns
@@ -17,9 +21,9 @@ PEOPLE = ProjectAsset("people", columns=["email", "ward"])
 
 def propose(folder, tables, external=(), lines=""):
     """Write a closed proposal, with additional lines in the entry of `partner_export`."""
-    files, _ = proposed_files(tables, external, is_closed=True)
+    files, _ = generate_policy_files(tables, external, is_closed=True)
     files["policy.toml"] = files["policy.toml"].replace('/partner_export"\n', f'/partner_export"\n{lines}\n')
-    write_missing(folder, files)
+    write_missing_policy_files(folder, files)
     return read_policy(folder / "policy.toml")
 
 
@@ -41,8 +45,8 @@ def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallba
         **dict.fromkeys(("*/marts/**", "*/raw/**", fallback), "internal"),
     }
     assert not list(find_shadowed_exports(source))
-    assert additions(source.policy, tables) == ("", "")
-    assert not sign_of_leaving("marts/external/c"), "a new word must not stop a step"
+    assert propose_policy_additions(source.policy, tables) == ("", "")
+    assert not detect_export("marts/external/c"), "a new word must not stop a step"
 
 
 def test_large_proposal_is_summarized(tmp_path):
@@ -56,7 +60,7 @@ def test_large_proposal_is_summarized(tmp_path):
 def test_proposal_matches_no_external_asset(tmp_path):
     written, external = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e"), ("f", "x/y/g", "external/h")
     policy = propose(tmp_path, list(map(ProjectAsset, written)), external).policy
-    assert tuple(name for name in (*written, *external) if policy.entry_for(f"a.example/{name}")) == written
+    assert tuple(name for name in (*written, *external) if policy.find_entry(f"a.example/{name}")) == written
 
 
 def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path):

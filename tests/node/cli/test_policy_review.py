@@ -72,7 +72,7 @@ def test_a_person_changes_single_columns(project, monkeypatch):
     run(north, "out/wards")
     answers = iter(["keep email", "keep nothing", "mask email", "withhold DAYS", ""])
     for options in (CommonOptions, SigningOptions):
-        monkeypatch.setattr(options, "can_ask", True)
+        monkeypatch.setattr(options, "is_interactive", True)
     monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
     printed = north.says(*review)
@@ -116,7 +116,9 @@ born = "year"
 [sentences]
 """
     edited = PolicyEditor(parse_toml(text, 10_000, "policy.toml"))
-    edited.decide("a.example/out/x", {"keep": ['say "hi"'], "mask": ["phone"], "withhold": ["ssn"]})
+    edited.add_column_decisions(
+        "a.example/out/x", {"keep": ['say "hi"'], "mask": ["phone"], "withhold": ["ssn"]}
+    )
     own, wide = tomllib.loads(edited.document.text)["assets"]
     assert wide == tomllib.loads(text)["assets"][0]
     assert own == wide | {
@@ -127,6 +129,6 @@ born = "year"
     }
     assert text in edited.document.text
     assert '"notes",  # last' in edited.document.text
-    edited.decide("a.example/out/x", {"withhold": ["Notes"]})
-    assert edited.entry_for("a.example/out/x")["keep"] == ["ward", 'say "hi"']
+    edited.add_column_decisions("a.example/out/x", {"withhold": ["Notes"]})
+    assert edited.find_entry("a.example/out/x")["keep"] == ["ward", 'say "hi"']
     assert edited.document.text.count("# for the map") == 2

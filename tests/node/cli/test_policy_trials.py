@@ -113,7 +113,9 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
         answer = await submit(house, step("released", "patients", purpose="survival_study"))
         (output,) = answer.outputs
-        started = await house.ask(lambda client: client.start(StartRequest(answer.intent, output.asset)))
+        started = await house.ask(
+            lambda client: client.start_output(StartRequest(answer.intent, output.asset))
+        )
         values = [str(value) for value in range(12)]
         form = MaterializationRequest(
             answer.intent,
@@ -125,7 +127,7 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
             columns=output.columns,
             withheld=[WithheldData("min_group_rows", "inst", 20, values)],
         )
-        await house.ask(lambda client: client.actuate(form))
+        await house.ask(lambda client: client.record_materialization(form))
         listed = (await run(house, "withheld", "released", "--json")).json
         assert listed["days"] == 30
         assert [(row["rows"], row["values"]) for row in listed["withheld"]] == [(20, values)]

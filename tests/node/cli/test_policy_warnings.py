@@ -10,12 +10,12 @@ import pytest
 import houses
 from api_calls import solo, step, submit
 from audited import run
-from comity.node.cli.membership.coalition_output import say_changes
+from comity.node.cli.membership.coalition_output import print_draft_changes
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import DecisionTrialResponse, OutdatedAsset
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.name_warnings import misspelt_assets
+from comity.node.coalition.name_warnings import find_misspelled_patterns
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 from command_line import comity
@@ -106,7 +106,7 @@ def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(
     known = [f"{NORTH}/{path}" for path in ("visits", "patients", "reports/daily", "orders_2025", "marts/a")]
 
     def meant(*patterns: str) -> list[str]:
-        return [each["hint"] for each in misspelt_assets([write(place, *patterns)], known)]
+        return [each["hint"] for each in find_misspelled_patterns([write(place, *patterns)], known)]
 
     assert meant("*/vists", "*/patients", "*/**") == ["did you mean */visits?"]
     assert meant("*/report/daily", f"{NORTH}/reprots/**", "*/reports/dayly") == [
@@ -128,7 +128,7 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
     (place / "site").mkdir()
     policy = write(place, "*/plain/vists")
     found = DecisionTrialResponse(0, outdated=[OutdatedAsset(f"{NORTH}/plain/a", ["name"], [SOUTH])])
-    monkeypatch.setattr(NodeClient, "try_decisions", lambda *_: found)
+    monkeypatch.setattr(NodeClient, "reevaluate_decisions", lambda *_: found)
     async with solo(place) as house:
         await submit(house, step("plain/visits"))
 
@@ -227,7 +227,7 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
             return (await run(house, *words)).errors
 
         await errors("transition", "publish", "--asset", f"{NORTH}/released")
-        (row,) = await house.ask(NodeClient.transitions, "reader")
+        (row,) = await house.ask(NodeClient.list_transitions, "reader")
         assert "already been withdrawn" not in await errors("transition", "withdraw", row["transition"])
         assert "has already been withdrawn" in await errors("transition", "withdraw", row["transition"])
         assert f"did you mean {NORTH}?" in await errors(
@@ -279,7 +279,9 @@ def test_our_own_policies_are_clean(place: Path) -> None:
 
 
 def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.cli.membership.draft_consequences.newly_shared", lambda *_: ["Shared."])
+    monkeypatch.setattr(
+        "comity.node.cli.membership.draft_consequences.describe_newly_shared_assets", lambda *_: ["Shared."]
+    )
     home = houses.found(place, (NORTH,))[NORTH]
     comity("policy", "template", place / "new")
     words = ("policy", "publish", place / "new/policy.toml", "--home", home.path)
@@ -289,7 +291,7 @@ def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.M
 def test_a_signer_sees_the_changed_ways_of_a_purpose(capsys) -> None:
     before, after = ({"columns": [], "ways": [way]} for way in ("dry_run", "staged"))
     change = {"what": "purpose", "name": "study", "change": "changed", "before": before, "after": after}
-    say_changes(Console(), [change], 0)
+    print_draft_changes(Console(), [change], 0)
     assert (
         "- columns -; execution modes dry_run\n      + columns -; execution modes staged"
         in capsys.readouterr().out

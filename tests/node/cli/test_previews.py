@@ -10,7 +10,7 @@ from typing import Any
 from api_calls import make, solo, step, submit
 from audited import run
 from comity.node.client import VerificationRequest
-from comity.node.node_dir.worker_tokens import issue, list_tokens
+from comity.node.node_dir.worker_tokens import issue_worker_token, list_tokens
 from command_line import Said
 from houses import RunningHouse
 from world import NORTH
@@ -48,7 +48,7 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
     async with solo(place) as house:
         for name in ("pr-1", "pr-2"):
             await typed(house, "start", name, "--class", "data-steward")
-            issue(house.home, f"worker-{name}", (f"{NORTH}/**",), f"preview/{name}", 0, 2**40)
+            issue_worker_token(house.home, f"worker-{name}", (f"{NORTH}/**",), f"preview/{name}", 0, 2**40)
         waits = await submit(house, step("pooled", credential="preview/pr-1", wait_s=0))
         stays = await submit(house, step("pooled", run="run-2", credential="preview/pr-2", wait_s=0))
         own = place / "own"
@@ -60,12 +60,12 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
         assert [token.name for token in list_tokens(house.home)] == ["worker-pr-2"]
         left = sorted(str(file.relative_to(own)) for file in own.rglob("*") if file.is_file())
         assert left == [".apart/isolated/a", ".apart/preview/pr-2/a", "a"]
-        found = await house.ask(lambda client: client.intents(), "reader")
+        found = await house.ask(lambda client: client.list_intents(), "reader")
         assert {each["intent"]: each["standing"] for each in found} == {
             waits.intent: "withdrawn",
             stays.intent: "deferred",
         }
-        held = await house.ask(lambda client: client.credentials(), "reader")
+        held = await house.ask(lambda client: client.list_credentials(), "reader")
         assert {each["realms"][0]: each["state"] for each in held} == {
             "production": "in force",
             "preview/pr-1": "revoked",
@@ -88,7 +88,9 @@ async def test_a_preview_in_which_a_check_failed_has_not_passed(place: Path) -> 
         await typed(house, "start", "pr-1", "--class", "data-steward")
         answer = await submit(house, step("plain/a", credential="preview/pr-1"))
         await make(house, answer, b"a")
-        made = (await house.ask(lambda client: client.why(answer.intent), "reader"))["intents"][0]["work"][-1]
+        made = (await house.ask(lambda client: client.get_explanation(answer.intent), "reader"))["intents"][
+            0
+        ]["work"][-1]
         failed = VerificationRequest(made["record"], "failed")
-        await house.ask(lambda client: client.verify_version(failed), "operator")
+        await house.ask(lambda client: client.publish_verification(failed), "operator")
         assert "preview/pr-1 has not passed: " in (await typed(house, "accept", "pr-1", status=2)).errors

@@ -14,12 +14,12 @@ from rich.console import Console
 
 from api_calls import equip, make, step, submit
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.cli.membership.coalition_proposals import say_proposals
-from comity.node.cli.membership.draft_consequences import _of_departure
-from comity.node.cli.terminal.formatting import when
+from comity.node.cli.membership.coalition_proposals import print_proposals
+from comity.node.cli.membership.draft_consequences import _describe_departure_effects
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.client import NodeClient
 from comity.node.clock import DAY_S
-from comity.node.coalition.epoch_proposals import _awaited, _changes
+from comity.node.coalition.epoch_proposals import _list_awaited_members, _summarize_epoch_changes
 from comity.protocol.bodies.governance import Prepare
 from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
@@ -48,14 +48,14 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
         assert first["until"] >= first["drafted"] + 7 * DAY_S
         again = (await run(north, "propose", file)).output
         assert "(study_ended)" in again
-        assert f"Open until {when(first['until'])}" in again
+        assert f"Open until {format_time(first['until'])}" in again
         assert "Its deadline is unchanged" in again
         shorter = (await run(north, "propose", file, "--days", 3)).output
         assert (
             f"To close the proposal early, run:\n  comity coalition withdraw {first['draft'][:16]}" in shorter
         )
         longer = (await run(north, "propose", file, "--days", 20)).output
-        assert f"previous deadline was {when(first['until'])}" in longer
+        assert f"previous deadline was {format_time(first['until'])}" in longer
         assert "(study_ended)" in longer
         foreign = await run(south, "propose", file, "--days", 3)
         assert f"Ignoring --days and --reason, because this draft was created by {NORTH}" in foreign.errors
@@ -72,7 +72,7 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
         await make(north, await submit(north, step("plain/a")), b"a")
         await make(south, await submit(south, step("plain/b", f"{NORTH}/plain/a")), b"b")
         wait = Wait(DEADLINE_S)
-        while not (await north.ask(lambda client: client.departure(NORTH), "reader"))["shared"]:
+        while not (await north.ask(lambda client: client.get_departure_impact(NORTH), "reader"))["shared"]:
             await wait.let_run()
         file = place / "leave.toml"
         left = (await run(north, "leave", "--out", file)).output
@@ -89,7 +89,7 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
         draft = (await run(north, "propose", file, "--json")).json["draft"]
         await run(north, "withdraw", draft)
         wait = Wait(DEADLINE_S)
-        while [row["state"] for row in await south.ask(NodeClient.proposals, "reader")] != ["withdrawn"]:
+        while [row["state"] for row in await south.ask(NodeClient.list_proposals, "reader")] != ["withdrawn"]:
             await wait.let_run()
         for house in (north, south):
             said = await run(house, "propose", file, status=2)
@@ -107,7 +107,7 @@ async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member
 ) -> None:
     """Each of both would have signed its own draft, and nobody signs two."""
     # A refresh would delete the copied file, because the node knows no such proposal.
-    monkeypatch.setattr("comity.node.periodic_tasks.keep_proposals", lambda *_: [])
+    monkeypatch.setattr("comity.node.periodic_tasks.sync_proposal_files", lambda *_: [])
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         first, second = place / "first.toml", place / "second.toml"
@@ -142,7 +142,7 @@ class Departing:
 
 
 def test_open_intents_are_named_with_the_member_whose_consent_they_lose() -> None:
-    said = _of_departure(cast(Any, Departing()), SOUTH)
+    said = _describe_departure_effects(cast(Any, Departing()), SOUTH)
     assert said[-1].startswith(f"Consent from {SOUTH} is required for the inputs of 1 of your open intents.")
 
 
@@ -161,14 +161,14 @@ def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
     }
     out = Console(width=200)
     with out.capture() as captured:
-        say_proposals(out, cast(Any, None), [said])
+        print_proposals(out, cast(Any, None), [said])
     assert (
         "3 members.\nSignatures from new members do not count toward that number: new.example."
         in captured.get()
     )
     said |= {"signed": [BOARD, NORTH], "missing": ["new.example", SOUTH]}
     with out.capture() as captured:
-        say_proposals(out, cast(Any, None), [said])
+        print_proposals(out, cast(Any, None), [said])
     assert "New members must also sign. Waiting for: new.example." in captured.get()
 
 
@@ -197,32 +197,37 @@ def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
     world = World()
     core = still(world, NORTH)
     before = core.holdings.epoch.body
-    (old,) = (core.holdings.with_body("policy", digest) for digest in before.policies)
+    (old,) = (core.holdings.find_by_body_digest("policy", digest) for digest in before.policies)
     assert old is not None
     rules = old.body.rules + '@id("more") permit(principal, action, resource);'
-    policy = world[NORTH].owner.write(
+    policy = world[NORTH].owner.create_record(
         "policy",
         replace_fields(old.body, rules=rules, assets=old.body.assets[1:]),
         START,
         name=old.header.name,
     )
     again = [
-        world[NORTH].owner.write(
+        world[NORTH].owner.create_record(
             kind, replace_fields(record.body, salt=NO_SALT), START, name=record.header.name
         )
         for kind, record in (
             ("policy", old),
-            ("taxonomy", core.holdings.with_body("taxonomy", before.taxonomy)),
+            ("taxonomy", core.holdings.find_by_body_digest("taxonomy", before.taxonomy)),
         )
         if record is not None
     ]
-    core.admit(again)
+    core.admit_records(again)
     same = [each.header.body.digest for each in again]
-    assert _changes(core, before, replace_fields(before, policies=(same[0],), taxonomy=same[1])) == []
+    assert (
+        _summarize_epoch_changes(core, before, replace_fields(before, policies=(same[0],), taxonomy=same[1]))
+        == []
+    )
     after = replace_fields(before, policies=(policy.header.body.digest,))
-    assert [each["message"] for each in _changes(core, before, after)] == ["the policies change"]
-    core.admit([policy])
-    (change,) = _changes(core, before, after)
+    assert [each["message"] for each in _summarize_epoch_changes(core, before, after)] == [
+        "the policies change"
+    ]
+    core.admit_records([policy])
+    (change,) = _summarize_epoch_changes(core, before, after)
     name = old.header.name
     assert change["message"] == f'the policies change: asset "{name}/*/patients", rule {name}/more'
 
@@ -232,8 +237,8 @@ def test_members_whose_nodes_a_ballot_waits_for_are_named() -> None:
     holdings, body = world[NORTH].holdings, Prepare(NO_SALT, world.genesis.id, 0, sha256(b"X"))
     awaited = []
     for name in (NORTH, SOUTH, BOARD):
-        awaited.append(_awaited(holdings.newest, holdings.ballots))
+        awaited.append(_list_awaited_members(holdings.newest_epoch, holdings.ballots))
         node = replace(world[name].node, authority=None)
-        world.tell(node.write("prepare", body, START, subject=(body.epoch,)), only=(NORTH,))
-    awaited.append(_awaited(holdings.newest, holdings.ballots))
+        world.tell(node.create_record("prepare", body, START, subject=(body.epoch,)), only=(NORTH,))
+    awaited.append(_list_awaited_members(holdings.newest_epoch, holdings.ballots))
     assert [set(each) for each in awaited] == [set(), {SOUTH, INSTITUTE, BOARD}, {INSTITUTE, BOARD}, set()]

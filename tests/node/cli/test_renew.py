@@ -15,7 +15,7 @@ from agents import configure
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_tokens import issue, token_of
+from comity.node.node_dir.worker_tokens import authenticate_worker_token, issue_worker_token
 from comity.node.notify.health_changes import LASTING_S, HealthChangeDetector
 from comity.node.signing.context import now
 from command_line import comity
@@ -66,7 +66,9 @@ def person(member, name, *more, kind="person"):
 
 def problems(member, coalition="home"):
     return {
-        row["about"]: row for row in member.reader(coalition).status()["problems"] if row["check"] != "disk"
+        row["about"]: row
+        for row in member.reader(coalition).get_status()["problems"]
+        if row["check"] != "disk"
     }
 
 
@@ -83,7 +85,7 @@ def renewed(member, *words, status=0):
 
 def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewal(north, clock):
     def ends():
-        return {ending.kind: ending.ends for ending in north.reader().endings()}
+        return {ending.kind: ending.ends for ending in north.reader().list_expiring_items()}
 
     assert (first := ends())["credential"] == first["certificate"]
     assert renewed(north) == {}
@@ -129,23 +131,25 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     first, _ = person(north, "officer/1", "--action", "approve", "--asset", "a/**", "--days", "60")
     person(north, "officer/2", "--days", "3")
     north.comity("waive", "--asset", "result")
-    token = issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
+    token = issue_worker_token(
+        NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S
+    )
     clock.day = 100
     assert set(problems(north)) == {"officer/1", f"{NORTH}/result", "etl-1"}
     doctor = north.comity("node", "doctor")["checks"]
     assert all(as_finding(problem) in doctor for problem in problems(north).values())
     assert renewed(north) == {}
     done = renewed(north, "officer/1", "etl-1")
-    rows = {row["credential"]: row for row in north.reader().credentials()}
+    rows = {row["credential"]: row for row in north.reader().list_credentials()}
     old, new = rows[first], rows[done["officer/1"]["successor"]]
     changed = {"credential", "state", "replaced_at", "not_before", "not_after", "previous", "salt"}
     assert {name for name in old if old[name] != new[name]} <= changed
     assert round((new["not_after"] - new["not_before"]) / DAY_S) == 60
-    assert token_of(NodeDirectory(north.home), token.encode()).ends == done["etl-1"]["until"]
+    assert authenticate_worker_token(NodeDirectory(north.home), token.encode()).ends == done["etl-1"]["until"]
     assert set(problems(north)) == {f"{NORTH}/result"}
     assert list(renewed(north, "--let-end", "result")) == [f"{NORTH}/result"]
     assert problems(north) == {}
-    assert [row["state"] for row in north.reader().transitions()] == ["expired"]
+    assert [row["state"] for row in north.reader().list_transitions()] == ["expired"]
 
 
 def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_coalition(here, north, clock):
@@ -158,9 +162,9 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     clock.day = 80
     north.comity("credential", "revoke", elsewhere)
     north.says("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"], *home)
-    assert {row["state"] for row in north.reader("home").credentials() if "officer/2" in row["subject"]} == {
-        "revoked"
-    }
+    assert {
+        row["state"] for row in north.reader("home").list_credentials() if "officer/2" in row["subject"]
+    } == {"revoked"}
     north.comity("waive", "--asset", "result", "--days", "10", *home)
     clock.day = 87
     (waiver,) = renewed(north, "result").values()
@@ -177,7 +181,7 @@ def test_the_file_of_a_renewed_credential_still_revokes_its_holder(north, clock,
     for clock.day in (100, 180):
         renewed(north, "officer/1")
     north.comity("credential", "revoke", tmp_path / "credential")
-    assert [row["state"] for row in north.reader().credentials() if "officer" in row["subject"]] == [
+    assert [row["state"] for row in north.reader().list_credentials() if "officer" in row["subject"]] == [
         "revoked"
     ] * 3
 
@@ -189,7 +193,7 @@ def test_a_credential_that_is_issued_again_is_revoked_separately(north, clock, r
     ids["renewed"] = renewed(north, "officer/1")["officer/1"]["successor"]
     ids["issued"], _ = person(north, "officer/1", "--previous", ids["renewed"])
     left = north.comity("credential", "revoke", ids[revoked])["left"]
-    gone = {row["credential"] for row in north.reader().credentials() if row["state"] == "revoked"}
+    gone = {row["credential"] for row in north.reader().list_credentials() if row["state"] == "revoked"}
     assert gone == ({ids["first"], ids["renewed"]} if revoked == "renewed" else {ids["issued"]})
     assert set(left) == set(ids.values()) - gone
 
@@ -304,7 +308,7 @@ def test_a_second_run_finishes_a_renewal_that_was_killed(here, north, clock, is_
         assert renewed(north) == {}
         if not is_running:
             here.start(north)
-        ends = {ending.kind: ending.ends for ending in north.reader().endings()}
+        ends = {ending.kind: ending.ends for ending in north.reader().list_expiring_items()}
         assert ends["certificate"] == ends["credential"]
         assert min(ends["certificate"], ends["consent"]) > now() + 360 * DAY_S
         assert eventually(lambda: not problems(north))
@@ -326,7 +330,9 @@ def test_a_named_credential_stands_for_its_renewal(north, clock):
 
 
 def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
-    issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S)
+    issue_worker_token(
+        NodeDirectory(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S
+    )
     with receiver() as hook:
         configure(north, notify_webhook=hook.url)
         here.restart(north)
@@ -339,4 +345,4 @@ def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():
     ended, away = ({"check": check, "about": ""} for check in ("credentials", "peer"))
     changes = HealthChangeDetector()
     looks = [([], 0), ([away], 5), ([ended, away], 10), ([ended, away], 5 + LASTING_S), ([], 300), ([], 400)]
-    assert [changes.news(*look) for look in looks] == [None, None, [ended], [ended, away], [], None]
+    assert [changes.detect_change(*look) for look in looks] == [None, None, [ended], [ended, away], [], None]

@@ -11,12 +11,12 @@ import houses
 from api_calls import equip, make, step, submit, submit_record
 from comity.node.client import ReadRequest
 from comity.node.coalition.cards import Card
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.limits import LEASE_S, SIGNING_S_MAX
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import comity
 from houses import card_of, found, hand_of, inhabited, make_member, sign
 from world import NORTH, SOUTH
@@ -24,9 +24,9 @@ from world import NORTH, SOUTH
 
 def drafted(home: NodeDirectory, at: int, *newcomers: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
-    held = read_coalition(home.coalition)
-    author = hand_of(home).organization(None, held.coalition)
-    return sign(draft_successor(held, author, at, cards=newcomers), home)
+    held = read_coalition_file(home.coalition)
+    author = hand_of(home).load_organization_identity(None, held.coalition)
+    return sign(draft_next_epoch(held, author, at, cards=newcomers), home)
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
@@ -39,7 +39,7 @@ def test_data_made_since_a_slow_draft_is_named(
     homes = found(place, (NORTH, SOUTH))
     lab = make_member(place, "lab.example")
     file = place / "next.toml"
-    write_coalition(file, drafted(homes[NORTH], now - age, card_of(lab)))
+    write_coalition_file(file, drafted(homes[NORTH], now - age, card_of(lab)))
 
     said = [
         comity("coalition", "show", file).output,
@@ -47,7 +47,7 @@ def test_data_made_since_a_slow_draft_is_named(
         comity("coalition", "sign", file, "--home", lab.path).output,
         comity("coalition", "join", file, "--home", homes[SOUTH].path).output,
     ]
-    named = f"outputs created under epoch 0 between {date_of(now - age + SIGNING_S_MAX)} and now"
+    named = f"outputs created under epoch 0 between {format_utc_timestamp(now - age + SIGNING_S_MAX)} and now"
     assert [named in text for text in said] == [age > SIGNING_S_MAX] * 4
     # The epoch is in force here, and nothing is left to do.
     assert named not in comity("coalition", "show", "--home", homes[SOUTH].path).output
@@ -68,5 +68,5 @@ async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
         await house.until(lambda status: status["epoch"] == 1)
 
         form = ReadRequest("", "plain/a", sha256(b"a").hex(), 1)
-        assert (await house.ask(lambda client: client.read(form))).admitted
+        assert (await house.ask(lambda client: client.verify_input(form))).admitted
         assert (await submit(house, step("plain/b", "plain/a", run="run-2"))).outcome == "execute"

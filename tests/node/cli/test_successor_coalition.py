@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from comity.node.client import NodeClient
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch
 from comity.protocol.bodies.governance import Purpose
 from command_line import comity
 from houses import found
@@ -31,7 +31,7 @@ def make(home: Path, key: Path) -> str:
             *("--class", "data-steward", "--organization-key", key),
         )
         north.make(north.step(PLAIN))
-        said = NodeClient.of_home(home, "reader").lineage(PLAIN)
+        said = NodeClient.from_directory(home, "reader").get_lineage(PLAIN)
         assert "target" in said
         return said["target"]
     finally:
@@ -51,8 +51,8 @@ def test_lineage_is_carried_as_foreign(place: Path) -> None:
         *("--home", new, "--organization-key", key, "--out", file),
     )
     comity("coalition", "join", file, "--home", new)
-    epochs = [read_coalition(home / "coalition.toml").epochs[0] for home in (old, new)]
-    assert epoch_of(epochs[1]).founded_from == epochs[0].id
+    epochs = [read_coalition_file(home / "coalition.toml").epochs[0] for home in (old, new)]
+    assert decode_epoch(epochs[1]).founded_from == epochs[0].id
     made = make(new, key)
     north = Organization(NORTH, new)
     north.start()

@@ -6,8 +6,8 @@ from typing import Any
 
 from rich.console import Console
 
-from comity.node.cli.decisions.intent_output import say_waiting, slots_of
-from comity.node.cli.terminal.formatting import counted
+from comity.node.cli.decisions.intent_output import format_asset_partitions, print_waiting_intents
+from comity.node.cli.terminal.formatting import format_count
 from world import BOARD, INSTITUTE, NORTH, SOUTH
 
 ROW: dict[str, Any] = {
@@ -34,7 +34,7 @@ ROW: dict[str, Any] = {
 def printed(member: str) -> str:
     out = Console(width=200, record=True, color_system=None)
     with out.capture() as captured:
-        say_waiting(out, [ROW], member)
+        print_waiting_intents(out, [ROW], member)
     return captured.get()
 
 
@@ -68,10 +68,10 @@ def test_assets_are_told_apart_although_their_names_have_spaces() -> None:
         {"asset": f"{NORTH}/{name}", "partitions": parts, "generations": [1], "items": len(parts)}
         for name, parts in (("daily trips", [""]), ("b", ["x", "y"]))
     ]
-    assert slots_of(rows) == f"{NORTH}/daily trips, {NORTH}/b@x,y"
+    assert format_asset_partitions(rows) == f"{NORTH}/daily trips, {NORTH}/b@x,y"
     many: list[Any] = [rows[0] | {"asset": f"{NORTH}/{number:02}"} for number in range(18)]
-    assert slots_of(many) == f"{NORTH}/00, {NORTH}/01 and 16 more"
+    assert format_asset_partitions(many) == f"{NORTH}/00, {NORTH}/01 and 16 more"
     # The asset that somebody looks for is not among those that are left out.
-    assert slots_of(many, "*/17") == f"{NORTH}/17, {NORTH}/00 and 16 more"
-    assert slots_of(many[:3]) == f"{NORTH}/00, {NORTH}/01, {NORTH}/02"
-    assert [counted(number, "row") for number in (0, 1, 2)] == ["0 rows", "1 row", "2 rows"]
+    assert format_asset_partitions(many, "*/17") == f"{NORTH}/17, {NORTH}/00 and 16 more"
+    assert format_asset_partitions(many[:3]) == f"{NORTH}/00, {NORTH}/01, {NORTH}/02"
+    assert [format_count(number, "row") for number in (0, 1, 2)] == ["0 rows", "1 row", "2 rows"]

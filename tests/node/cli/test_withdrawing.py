@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from audited import run
-from comity.node.cli.terminal.formatting import when
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.client import NotPermittedError, StartRequest
 from comity.protocol.serialization.envelope import decode_record
 from command_line import comity
@@ -43,7 +43,7 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         early = await run(south, *words, "--withdraw", status=2)
         assert "Nothing to withdraw" in early.errors
         approved = (await run(south, *words, "--yes", "--json")).json
-        answer = await north.ask(lambda client: client.step(asked.intent, 10.0))
+        answer = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
         assert answer.outcome == "execute"
         other, theirs = await approver(south, place, "two")
         stranger = ("approve", asked.intent, "--key", other, "--credential", theirs, "--withdraw")
@@ -54,12 +54,14 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         said = (await run(south, *words, "--withdraw", "--json")).json
         assert [each["approval"] for each in said["withdrawn"]] == [approved["approval"]]
         assert said["withdrawn"][0]["told"] == [NORTH]
-        shown = await south.ask(lambda client: client.intent(asked.intent), "reader")
+        shown = await south.ask(lambda client: client.get_intent(asked.intent), "reader")
         assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
         # What was permitted with it, and has not begun, does not begin where that is known.
-        await north.ask(lambda client: client.record(said["withdrawn"][0]["record"]), "reader")
+        await north.ask(lambda client: client.get_record(said["withdrawn"][0]["record"]), "reader")
         with pytest.raises(NotPermittedError, match="invalidates the permit"):
-            await north.ask(lambda client: client.start(StartRequest(answer.intent, answer.outputs[0].asset)))
+            await north.ask(
+                lambda client: client.start_output(StartRequest(answer.intent, answer.outputs[0].asset))
+            )
         assert "Nothing to withdraw" in (await run(south, *words, "--withdraw", status=2)).errors
 
 
@@ -71,9 +73,9 @@ async def test_why_names_who_approved_until_when_and_what_does_not_count(place: 
             key, credential = await approver(south, place, name, "--purpose", purpose)
             signing = ("--key", key, "--credential", credential, "--yes")
             await run(south, "approve", asked.intent, *signing, status=status)
-        assert (await north.ask(lambda client: client.step(asked.intent, 10.0))).outcome == "execute"
+        assert (await north.ask(lambda client: client.get_step(asked.intent, 10.0))).outcome == "execute"
         for house in (north, south):
-            shown = await house.ask(lambda client: client.intent(asked.intent), "reader")
+            shown = await house.ask(lambda client: client.get_intent(asked.intent), "reader")
             ends = {row["by"][-3:]: row["not_after"] for row in shown["approvals"]}
             text = (await run(house, "why", asked.intent)).output
             by = [
@@ -84,7 +86,7 @@ async def test_why_names_who_approved_until_when_and_what_does_not_count(place: 
             for name in ("one", "two"):
                 who = f"approved by spiffe://{SOUTH}/operator/{name} ({OFFICER}) from {SOUTH}, "
                 (line,) = [number for number, each in enumerate(by) if each.startswith(who)]
-                assert by[line].endswith(f", valid until {when(ends[name])}")
+                assert by[line].endswith(f", valid until {format_time(ends[name])}")
                 because = [
                     each
                     for each in by[line + 1 : line + 2]

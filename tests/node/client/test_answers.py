@@ -36,7 +36,7 @@ async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path)
             return {method: getattr(client, method)(*words) for method, words in asked.items()}
 
         answers = await house.ask(ask, "reader")
-        answers["withheld"] = await house.ask(lambda client: client.withheld(), "operator")
+        answers["withheld"] = await house.ask(lambda client: client.list_withheld_rows(), "operator")
     assert {method: found for method, said in answers.items() if (found := differences(method, said))} == {}
     empty = {method for method, said in answers.items() if not said}
     assert empty == {

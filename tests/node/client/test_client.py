@@ -34,7 +34,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.launch_schemas import continuation_of, continues
+from comity.node.client.launch_schemas import compute_continuation_id, is_continuation
 from comity.node.client.step_schemas import OutputSpec
 from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError, TransportError
@@ -57,7 +57,7 @@ def node(home: Path) -> Iterator[FakeNode]:
 
 @pytest.fixture
 def client(home: Path) -> NodeClient:
-    return NodeClient.of_home(home, timeout_s=5.0)
+    return NodeClient.from_directory(home, timeout_s=5.0)
 
 
 def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClient) -> None:
@@ -65,11 +65,11 @@ def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClie
     assert node.steps == [FORM]
     assert answer.outcome == "execute"
     assert answer.outputs[0].asset == "clinic-north.example/released"
-    assert client.step(answer.intent, wait_s=1.5) == answer
+    assert client.get_step(answer.intent, wait_s=1.5) == answer
     assert node.calls[-1][0] == "/v1/steps/:wait_s=1.5"
     assert client.explain(FORM).outcome == "execute"
-    assert client.start(StartRequest(answer.intent, "released")).attempt == 1
-    assert client.partner_assets() == []
+    assert client.start_output(StartRequest(answer.intent, "released")).attempt == 1
+    assert client.list_partner_assets() == []
 
 
 @pytest.mark.slow
@@ -101,7 +101,7 @@ def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeC
 
 def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: NodeClient) -> None:
     script = (
-        "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import hold_process_lock;"
+        "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import acquire_process_lock;"
         "hold_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
     )
     words = [sys.executable, "-c", script, str(home / LOCK_FILE)]
@@ -199,10 +199,10 @@ def test_what_is_unknown_in_an_answer_is_ignored(node: FakeNode, client: NodeCli
 
 def test_an_answer_has_a_bound(node: FakeNode, client: NodeClient, monkeypatch: pytest.MonkeyPatch) -> None:
     node.raw = msgspec.json.encode(["x" * 1_000])
-    assert client.status() == ["x" * 1_000]
-    monkeypatch.setattr(NodeClient._exchange, "__defaults__", (0.0, 1_003, None))
+    assert client.get_status() == ["x" * 1_000]
+    monkeypatch.setattr(NodeClient._request_bytes, "__defaults__", (0.0, 1_003, None))
     with pytest.raises(InvalidResponseError, match="larger than 1003 bytes"):
-        client.status()
+        client.get_status()
 
 
 def serve(path: Path, behave: Callable[[socket.socket], None]) -> threading.Thread:
@@ -228,7 +228,7 @@ def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
     thread = serve(home / "node.sock", lambda _: released.wait(30.0))
     try:
         with pytest.raises(NodeTimeoutError, match=r"did not respond within 0\.2 s"):
-            NodeClient.of_home(home, timeout_s=0.2).status()
+            NodeClient.from_directory(home, timeout_s=0.2).get_status()
     finally:
         released.set()
         thread.join()
@@ -251,7 +251,7 @@ def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind
     thread = serve(home / "node.sock", behave)
     try:
         with pytest.raises((kind, NodeUnreachableError)):
-            NodeClient.of_home(home, timeout_s=5.0).status()
+            NodeClient.from_directory(home, timeout_s=5.0).get_status()
     finally:
         thread.join()
 
@@ -259,7 +259,7 @@ def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind
 def test_a_wait_has_a_bound(client: NodeClient) -> None:
     for wait_s in (-1.0, 601.0, float("nan")):
         with pytest.raises(InvalidRequestError, match="must be between 0 and 600 s"):
-            client.step("aa", wait_s=wait_s)
+            client.get_step("aa", wait_s=wait_s)
 
 
 def test_a_home_without_a_token_is_named(home: Path) -> None:
@@ -267,35 +267,35 @@ def test_a_home_without_a_token_is_named(home: Path) -> None:
     with pytest.raises(
         ConfigError, match=r"tokens/bridge: No such file or directory\. To create the token, start the node"
     ):
-        NodeClient.of_home(home)
+        NodeClient.from_directory(home)
     with FakeNode(home).running():
         (home / "tokens" / "bridge").unlink(missing_ok=True)
         with pytest.raises(
             ConfigError, match=rf"stop the node \(`kill {os.getpid()}`.*\), then start the node with"
         ):
-            NodeClient.of_home(home)
+            NodeClient.from_directory(home)
     (home / "tokens" / "bridge").write_bytes(b"\xff")
     with pytest.raises(ConfigError, match="does not contain a valid token"):
-        NodeClient.of_home(home)
+        NodeClient.from_directory(home)
 
 
 def test_the_operators_token_reads_if_the_readers_is_lost(home: Path) -> None:
     (home / "tokens" / "operator").write_text("token-of-the-operator", encoding="ascii")
     (home / "tokens" / "reader").unlink()
-    assert NodeClient.of_home(home, "reader")._token == "token-of-the-operator"
+    assert NodeClient.from_directory(home, "reader")._token == "token-of-the-operator"
 
 
 def test_a_run_can_be_continued_by_hundreds_of_parts() -> None:
-    assert continues(continuation_of("run", 999), "run")
-    assert not continues(continuation_of("run", 999), "another")
+    assert is_continuation(compute_continuation_id("run", 999), "run")
+    assert not is_continuation(compute_continuation_id("run", 999), "another")
 
 
 def test_ids_and_assets_stay_inside_of_their_path(node: FakeNode, client: NodeClient) -> None:
     with pytest.raises(NotFoundError):
-        client.intent("../records/a?b")
+        client.get_intent("../records/a?b")
     node.otherwise = execute
     client.submit_step(FORM)
-    assert client.step(intent_of(FORM)).intent == intent_of(FORM)
+    assert client.get_step(intent_of(FORM)).intent == intent_of(FORM)
 
 
 def test_more_callers_than_the_socket_queues_are_all_answered(node: FakeNode, client: NodeClient) -> None:
@@ -315,7 +315,7 @@ def test_errors_of_road_and_decision_have_one_root_and_no_other_parent() -> None
 
 def test_a_worker_is_not_told_to_make_a_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="Create one with `comity node init`"):
-        NodeClient.of_home(tmp_path / "none")
+        NodeClient.from_directory(tmp_path / "none")
     monkeypatch.setenv("COMITY_NODE", "https://node.example:8411")
     with pytest.raises(ConfigError, match="This environment is configured as a worker"):
-        NodeClient.of_home(tmp_path / "none")
+        NodeClient.from_directory(tmp_path / "none")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.sql_tracing.dbt_forecast import forecast, transitive_sources
-from comity.node.sql_tracing.dbt_manifest import dbt_columns, dbt_keeps_rows
+from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
+from comity.node.sql_tracing.dbt_manifest import may_retain_older_rows, read_dbt_columns
 
 STAGED = """
 with source as (select * from {{ source('shop', 'people') }}), orders as (select * from {{ ref('orders') }}),
@@ -65,10 +65,10 @@ select * from final
 )
 @pytest.mark.parametrize("dialect", ["duckdb", "postgres"])
 def test_sources_are_foreseen(code: str, sources: dict[str, str], dialect: str, *, complete: bool) -> None:
-    read = forecast(code, dialect)
+    read = predict_column_sources(code, dialect)
     found = {
         name: "*" if "*" in each else " ".join(each)
-        for name, each in transitive_sources([dict(read.columns)]).items()
+        for name, each in compute_transitive_sources([dict(read.columns)]).items()
     }
     assert (found, read.complete) == (sources, complete)
 
@@ -85,5 +85,8 @@ def test_a_snapshot_has_the_sources_of_its_key_through_an_ephemeral_model() -> N
         "outer": outer | {"resource_type": "snapshot", "name": "outer"},
     }
     manifest = {"nodes": nodes, "sources": {}}
-    assert dbt_columns(manifest, "outer").sources == {"login": ["email"], "dbt_scd_id": ["email", "login"]}
-    assert dbt_keeps_rows(manifest, "outer")
+    assert read_dbt_columns(manifest, "outer").sources == {
+        "login": ["email"],
+        "dbt_scd_id": ["email", "login"],
+    }
+    assert may_retain_older_rows(manifest, "outer")

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from dagster_dbt.asset_utils import default_asset_key_fn, get_upstream_unique_ids
 
-from comity.node.sql_tracing.dbt_manifest import dbt_ancestors, dbt_tables
+from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors, list_dbt_tables
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 
 def node(kind: str, name: str, *parents: str, **more: Any) -> dict[str, Any]:
@@ -43,12 +43,12 @@ SOURCES = {"source.shop.web.orders": node("source", "orders", source_name="web")
 
 def test_tables_are_named_as_in_dagster() -> None:
     manifest = {"nodes": NODES, "sources": SOURCES}
-    tables = {each.id: each for each in dbt_tables(manifest)}
+    tables = {each.id: each for each in list_dbt_tables(manifest)}
     every = NODES | SOURCES
     assert every.keys() - tables.keys() == {"model.shop.between", "model.shop.further", "test.shop.unique"}
     for unique_id, table in tables.items():
         props = every[unique_id]
-        assert assets_as_written(table.asset).split("/") == default_asset_key_fn(props).path
+        assert unescape_asset_names(table.asset).split("/") == default_asset_key_fn(props).path
         assert set(table.parents) == get_upstream_unique_ids(manifest, props)
     assert len(tables["model.shop.orders"].parents) == 2
 
@@ -60,18 +60,18 @@ def test_a_model_reads_the_tables_of_its_functions() -> None:
     }
     caller = node("model", "caller", "function.shop.outer")
     manifest = {"nodes": NODES | {"model.shop.caller": caller}, "sources": SOURCES, "functions": functions}
-    tables = {table.id: table for table in dbt_tables(manifest)}
+    tables = {table.id: table for table in list_dbt_tables(manifest)}
     assert not tables.keys() & functions.keys()
     others = {name: {} for name in ("exposures", "metrics", "semantic_models", "saved_queries", "unit_tests")}
     assert set(tables["model.shop.caller"].parents) == get_upstream_unique_ids(manifest | others, caller)
     assert "model.shop.orders" in tables["model.shop.caller"].parents
-    assert {"model.shop.orders", *SOURCES} <= dbt_ancestors(manifest, ["function.shop.inner"])
+    assert {"model.shop.orders", *SOURCES} <= find_dbt_ancestors(manifest, ["function.shop.inner"])
 
 
 def test_metadata_and_contracts_are_read_from_either_place() -> None:
     columns = {"id": {"meta": {"a": 1}}, "name": {"meta": {}, "config": {"meta": {"a": 2}}}, "plain": {}}
     orders = node("model", "orders", columns=columns, config={"contract": {"enforced": True}}, meta={"b": 3})
-    (table,) = dbt_tables({"nodes": {"model.shop.orders": orders}, "sources": {}})
+    (table,) = list_dbt_tables({"nodes": {"model.shop.orders": orders}, "sources": {}})
     assert (table.contract, table.meta) == (True, {"b": 3})
     assert table.columns == {"id": {"a": 1}, "name": {"a": 2}, "plain": {}}
 
@@ -79,4 +79,4 @@ def test_metadata_and_contracts_are_read_from_either_place() -> None:
 def test_other_files_of_dbt_are_refused() -> None:
     for other in ({"results": []}, {"nodes": {"model.shop.orders": {"stats": {}}}, "sources": {}}, None):
         with pytest.raises(ConfigError, match="Invalid dbt manifest"):
-            dbt_tables(other)
+            list_dbt_tables(other)

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from comity.node.launching import dagster_webserver as module
 from comity.node.launching.dagster_webserver import JobLocation, Launch, OrchestratorError, Webserver
-from comity.node.node_dir.keystore import companion, create_key
+from comity.node.node_dir.keystore import create_key, get_public_key_path
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
@@ -80,7 +80,7 @@ def test_what_is_no_address_of_a_webserver(url: str) -> None:
 def test_nobody_listens() -> None:
     (port,) = free_ports(1)
     with pytest.raises(OrchestratorError, match="Cannot reach the Dagster webserver"):
-        Webserver(f"http://127.0.0.1:{port}").state("run")
+        Webserver(f"http://127.0.0.1:{port}").get_run_state("run")
 
 
 def test_a_job_is_found_where_it_is() -> None:
@@ -183,8 +183,8 @@ def issue(place: Path, subject: str, kind: str, held_class: str, asset: str) -> 
     """Write a key and its credential, under the names that the page uses."""
     key, credential = place / "op.pem", place / "me.credential"
     create_key(key)
-    wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=companion(key))
-    credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
+    wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=get_public_key_path(key))
+    credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].to_bytes())
     return key, credential
 
 
@@ -272,13 +272,13 @@ def test_a_run_that_is_not_launched(said: Any, told: str) -> None:
 )
 def test_what_is_no_answer(status: int, body: bytes, told: str) -> None:
     with webserver(lambda _: (status, body)) as (web, _), pytest.raises(OrchestratorError, match=told):
-        web.state("run")
+        web.get_run_state("run")
 
 
 def test_a_redirect_to_a_login_is_shown_and_not_followed() -> None:
     told = r"status 302: redirected to https://login.example/ \(if it requires a login or token"
     with webserver(lambda _: (302, b"")) as (web, asked), pytest.raises(OrchestratorError, match=told):
-        web.state("run")
+        web.get_run_state("run")
     assert len(asked) == 1
 
 
@@ -316,7 +316,7 @@ def test_an_answer_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
         webserver(data("x" * 200)) as (web, _),
         pytest.raises(OrchestratorError, match="larger than 100 bytes"),
     ):
-        web.state("run")
+        web.get_run_state("run")
 
 
 @pytest.fixture(scope="module")
@@ -346,7 +346,7 @@ def test_whatever_a_webserver_says_is_an_error_in_words(
 ) -> None:
     web, script = scripted
     script.append(value)
-    for ask in (lambda: web.state("r"), lambda: web.find("study"), lambda: web.launch(Launch(PLACE))):
+    for ask in (lambda: web.get_run_state("r"), lambda: web.find("study"), lambda: web.launch(Launch(PLACE))):
         try:
             ask()
         except (OrchestratorError, ConfigError):

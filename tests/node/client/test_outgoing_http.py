@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from comity.node.os_utils.outgoing_http import proxy_for, route_to
+from comity.node.os_utils.outgoing_http import build_http_route, find_environment_proxy
 from comity.protocol.errors import ConfigError
 from proxies import proxy, secure, serving, through
 
@@ -40,15 +40,15 @@ from proxies import proxy, secure, serving, through
 )
 def test_a_proxy_serves_all_but_the_exceptions(exceptions: str, host: str, *, is_proxied: bool) -> None:
     with through("http://proxy.example:3128", NO_PROXY=exceptions):
-        found = proxy_for("https", host, 443)
+        found = find_environment_proxy("https", host, 443)
         assert (found is not None) == is_proxied
 
 
 def test_a_proxy_is_named_as_for_other_programs() -> None:
     with through("", ALL_PROXY="proxy.example"):
-        assert str(proxy_for("https", "dagster.example", 443)) == "proxy.example:80"
+        assert str(find_environment_proxy("https", "dagster.example", 443)) == "proxy.example:80"
     with through("http://proxy.example:1", https_proxy="http://[2001:db8::1]:2"):
-        assert str(proxy_for("https", "dagster.example", 443)) == "[2001:db8::1]:2"
+        assert str(find_environment_proxy("https", "dagster.example", 443)) == "[2001:db8::1]:2"
     for wrong in ("socks5://me:secret@proxy.example", "http://:1", "http://me:secret@proxy.example:x"):
         with (
             through(wrong),
@@ -56,7 +56,7 @@ def test_a_proxy_is_named_as_for_other_programs() -> None:
                 ConfigError, match=r"^HTTPS_PROXY must be a proxy URL in the format http://"
             ) as told,
         ):
-            proxy_for("https", "dagster.example", 443)
+            find_environment_proxy("https", "dagster.example", 443)
         assert "secret" not in str(told.value)
 
 
@@ -78,7 +78,7 @@ def server() -> http.server.ThreadingHTTPServer:
 
 
 def greeted(url: str) -> str:
-    route = route_to(urlsplit(url), 10)
+    route = build_http_route(urlsplit(url), 10)
     try:
         route.connection.request("POST", route.target, b"", dict(route.headers))
         return route.connection.getresponse().read().decode()
@@ -125,7 +125,7 @@ def test_certificates_are_checked_alike_under_every_python(monkeypatch: pytest.M
     usual = context.verify_flags
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda: context)
-    route_to(urlsplit("https://127.0.0.1"), 1)
+    build_http_route(urlsplit("https://127.0.0.1"), 1)
     assert (context.verify_flags, context.verify_mode, context.check_hostname) == (
         usual,
         ssl.CERT_REQUIRED,

@@ -9,7 +9,7 @@ import duckdb
 import pytest
 
 from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.sources import sql_sources
+from comity.node.sql_tracing.sources import trace_column_sources
 
 # Each value is a marker: the name of its column between two signs.
 TABLES = """
@@ -219,7 +219,7 @@ def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[
 
     result = database.execute("from query(?)", [sql])
     names, rows = [each[0] for each in result.description], result.fetchall()
-    found = [read for _, read in sql_sources(sql, "duckdb", columns_of, names).columns]
+    found = [read for _, read in trace_column_sources(sql, "duckdb", columns_of, names).columns]
     markers = [name for table in "pwn" for name in columns_of((), table)]
     for place, read in enumerate(found):
         held = {name for name in markers if f"<{name}>".lower() in str([row[place] for row in rows]).lower()}
@@ -238,7 +238,7 @@ def test_a_column_has_its_sources_and_no_others(database: duckdb.DuckDBPyConnect
 def test_traces_each_field_of_a_whole_row_struct(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     expected = [{name} for name in ROW_STRUCTS[sql].split(", ")]
     assert sources_in(database, sql) == expected
-    forecast = dict(sql_sources(sql, "duckdb").columns)
+    forecast = dict(trace_column_sources(sql, "duckdb").columns)
     assert [forecast.get(name, {name}) for name in database.sql(sql).columns] == expected
 
 
@@ -262,7 +262,7 @@ def test_a_column_that_holds_a_marker_names_its_source(database: duckdb.DuckDBPy
 def test_a_forecast_without_tables_has_the_sources_of_renamed_columns(
     database: duckdb.DuckDBPyConnection, sql: str
 ) -> None:
-    forecast = sql_sources(sql, "duckdb")
+    forecast = trace_column_sources(sql, "duckdb")
     foreseen = dict(forecast.columns)
     names = database.execute("from query(?)", [sql]).description
     for (name, *_), read in zip(names, sources_in(database, sql), strict=True):
@@ -274,7 +274,7 @@ def test_a_forecast_without_tables_has_the_sources_of_renamed_columns(
     "sql", ["select 'never closed", "select 1; select 2", "(" * 2_000, "show tables", ""]
 )
 def test_a_text_that_cannot_be_read_has_all_columns(sql: str) -> None:
-    assert sql_sources(sql, "duckdb", lambda *_: ["a"], ["x"]).columns == [("x", {ALL_COLUMNS})]
+    assert trace_column_sources(sql, "duckdb", lambda *_: ["a"], ["x"]).columns == [("x", {ALL_COLUMNS})]
 
 
 @pytest.mark.parametrize("dialect", ["spark", "snowflake"])
@@ -284,4 +284,4 @@ def test_a_text_that_cannot_be_read_has_all_columns(sql: str) -> None:
 )
 def test_warehouses_have_the_same_sources(dialect: str, column: str, sources: str) -> None:
     sql = f"select * from (select {column} as x from s.patients) p"
-    assert sql_sources(sql, dialect, lambda *_: ["ID", "EMAIL"], ["X"]).columns == [("X", {sources})]
+    assert trace_column_sources(sql, dialect, lambda *_: ["ID", "EMAIL"], ["X"]).columns == [("X", {sources})]

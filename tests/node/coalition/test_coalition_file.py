@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.authority.epochs import chain, signatures_missing
+from comity.attestation.authority.epochs import list_non_signers, verify_epoch_chain
 from comity.attestation.authority.signing import SigningKey, add_signature, sign_record
 from comity.attestation.bundles.roots import format_roots, parse_roots
 from comity.node.coalition.coalition_file import (
@@ -19,30 +19,32 @@ from comity.node.coalition.coalition_file import (
     CoalitionFile,
     MemberEntry,
     NodeEntry,
-    format_coalition,
-    parse_coalition,
-    read_coalition,
-    write_coalition,
+    format_coalition_file,
+    parse_coalition_file,
+    read_coalition_file,
+    write_coalition_file,
 )
 from comity.protocol.bodies.governance import Epoch, NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from said import KEY, say, say_epoch
 
 NORTH, SOUTH, BOARD = "clinic-north.example", "clinic-south.example", "board.example"
 KEYS = {name: SigningKey.from_seed(name.encode().ljust(32)) for name in (NORTH, SOUTH, BOARD)}
 NODE_KEY = SigningKey.from_seed(b"\x07" * 32)
-TRANSPORT = SigningKey.from_seed(b"\x08" * 32).public.value
+TRANSPORT = SigningKey.from_seed(b"\x08" * 32).public_key.value
 
 
 def node_of(member: str) -> NodeEntry:
-    return NodeEntry(f"spiffe://{member}/node/n1", NODE_KEY.public, TRANSPORT, (f"/dns/{member}/tcp/4001",))
+    return NodeEntry(
+        f"spiffe://{member}/node/n1", NODE_KEY.public_key, TRANSPORT, (f"/dns/{member}/tcp/4001",)
+    )
 
 
 def entry(member: str, *nodes: NodeEntry) -> MemberEntry:
-    return MemberEntry(member, (KEYS[member].public,), (member,), nodes)
+    return MemberEntry(member, (KEYS[member].public_key,), (member,), nodes)
 
 
 def signed_by_all(record: SignedRecord, *members: str) -> SignedRecord:
@@ -56,7 +58,7 @@ def certificate(member: str, coalition: bytes) -> SignedRecord:
         NodeCertificate(
             salt=b"\x05" * 32,
             node=f"spiffe://{member}/node/n1",
-            key=NODE_KEY.public,
+            key=NODE_KEY.public_key,
             transport_key=TRANSPORT,
             not_before=0,
             not_after=9_999,
@@ -70,7 +72,7 @@ def certificate(member: str, coalition: bytes) -> SignedRecord:
         key=key.key_id,
         at=1_000,
         realm="production",
-        body=body_reference(body),
+        body=build_body_reference(body),
         coalition=coalition,
     )
     return sign_record(header, body, key)
@@ -102,49 +104,49 @@ STATES = {"gathering": GATHERING, "drafted": DRAFTED, "founded": FOUNDED, "succe
 @pytest.mark.parametrize("state", STATES)
 def test_what_is_written_is_read(tmp_path: Path, state: str) -> None:
     path = tmp_path / "coalition.toml"
-    write_coalition(path, STATES["gathering"])
-    write_coalition(path, STATES[state])
-    file = read_coalition(path)
+    write_coalition_file(path, STATES["gathering"])
+    write_coalition_file(path, STATES[state])
+    file = read_coalition_file(path)
     assert file == STATES[state]
-    assert format_coalition(file) == path.read_text()
-    assert [r.encoded() for r in file.records] == [r.encoded() for r in STATES[state].records]
+    assert format_coalition_file(file) == path.read_text()
+    assert [r.to_bytes() for r in file.records] == [r.to_bytes() for r in STATES[state].records]
     assert stat.S_IMODE(path.stat().st_mode) == 0o644
 
 
 def test_an_empty_file_gathers_candidates() -> None:
     empty = CoalitionFile("lung", 0)
-    assert parse_coalition(format_coalition(empty)) == empty
+    assert parse_coalition_file(format_coalition_file(empty)) == empty
     assert (empty.coalition, empty.epochs, empty.members) == (None, (), ())
 
 
 def test_the_states_of_a_coalition() -> None:
     assert GATHERING.coalition is None
-    assert (GATHERING.newest, GATHERING.in_force) == (None, {})
-    assert (DRAFTED.coalition, DRAFTED.in_force, DRAFTED.epochs) == (GENESIS.id, {}, ())
+    assert (GATHERING.latest_epoch_or_draft, GATHERING.current_members) == (None, {})
+    assert (DRAFTED.coalition, DRAFTED.current_members, DRAFTED.epochs) == (GENESIS.id, {}, ())
     assert (FOUNDED.coalition, FOUNDED.epochs) == (GENESIS.id, (GENESIS,))
     joining = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, entry(BOARD)))
-    assert list(joining.in_force) == [NORTH, SOUTH]
-    assert joining.keys_of(BOARD) == ()
-    assert (FOUNDED.newest, SUCCEEDING.newest) == (GENESIS, SUCCEEDING.draft)
-    assert [record.header.member for record in FOUNDED.of_kind("policy")] == [NORTH]
+    assert list(joining.current_members) == [NORTH, SOUTH]
+    assert joining.get_member_keys(BOARD) == ()
+    assert (FOUNDED.latest_epoch_or_draft, SUCCEEDING.latest_epoch_or_draft) == (GENESIS, SUCCEEDING.draft)
+    assert [record.header.member for record in FOUNDED.get_records_by_kind("policy")] == [NORTH]
 
 
 def test_members_sign_a_draft_on_its_way_from_hand_to_hand() -> None:
-    draft = parse_coalition(format_coalition(DRAFTED)).draft
+    draft = parse_coalition_file(format_coalition_file(DRAFTED)).draft
     assert draft is not None
     body: Any = decode_body(draft)
     assert isinstance(body, Epoch)
-    assert signatures_missing(draft, body.members) == (SOUTH,)
+    assert list_non_signers(draft, body.members) == (SOUTH,)
     signed = dataclasses.replace(DRAFTED, draft=add_signature(draft, KEYS[SOUTH]))
-    again = parse_coalition(format_coalition(signed)).draft
+    again = parse_coalition_file(format_coalition_file(signed)).draft
     assert again is not None
     assert again == GENESIS
     founded = CoalitionFile(GATHERING.name, GATHERING.made, GATHERING.members, (again,))
-    assert chain(founded.epochs)[-1].id == GENESIS.id
+    assert verify_epoch_chain(founded.epochs)[-1].id == GENESIS.id
 
 
 def test_roots_pin_the_newest_epoch_that_is_signed() -> None:
-    roots = SUCCEEDING.roots()
+    roots = SUCCEEDING.build_roots()
     assert (roots.coalition, roots.epoch_number, roots.epoch, roots.name) == (
         GENESIS.id,
         0,
@@ -154,12 +156,12 @@ def test_roots_pin_the_newest_epoch_that_is_signed() -> None:
     assert parse_roots(format_roots(roots)) == roots
     for state in (GATHERING, DRAFTED):
         with pytest.raises(ConfigError, match="no roots yet"):
-            state.roots()
+            state.build_roots()
 
 
 def test_an_operator_may_write_addresses_as_people_do() -> None:
-    text = format_coalition(GATHERING).replace(f"/dns/{NORTH}/tcp/4001", "192.0.2.7:4001")
-    assert parse_coalition(text).members[0].nodes[0].addresses == ("/ip4/192.0.2.7/tcp/4001",)
+    text = format_coalition_file(GATHERING).replace(f"/dns/{NORTH}/tcp/4001", "192.0.2.7:4001")
+    assert parse_coalition_file(text).members[0].nodes[0].addresses == ("/ip4/192.0.2.7/tcp/4001",)
 
 
 # Mistakes, with file, line and key
@@ -201,12 +203,12 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
             f"the keys or namespaces of {NORTH} don't match the epoch record",
         ),
         (
-            KEYS[NORTH].public.value.hex(),
-            KEY.public.value.hex(),
+            KEYS[NORTH].public_key.value.hex(),
+            KEY.public_key.value.hex(),
             "members[0]",
             f"the keys or namespaces of {NORTH} don't match",
         ),
-        (KEYS[NORTH].public.value.hex(), "zz", "members[0].keys", "expected a list of keys"),
+        (KEYS[NORTH].public_key.value.hex(), "zz", "members[0].keys", "expected a list of keys"),
         (f'node = "spiffe://{NORTH}', f'node = "spiffe://{BOARD}', "members[0]", "not a valid node ID"),
         (
             f'node = "spiffe://{NORTH}',
@@ -224,37 +226,37 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
     ],
 )
 def test_a_mistake_is_named_with_file_line_and_key(old: str, new: str, key: str, problem: str) -> None:
-    text = format_coalition(FOUNDED)
+    text = format_coalition_file(FOUNDED)
     assert old in text
     text, name = text.replace(old, new, 1), key.rpartition(".")[2].removesuffix("[0]")
     at = {"members": "[[members]]", "recorded": "[recorded]"}.get(name, f"{name} =")
     with pytest.raises(ConfigError) as caught:
-        parse_coalition(text, "c.toml")
+        parse_coalition_file(text, "c.toml")
     assert str(caught.value).startswith(f"c.toml:{line_of(text, at)}: {key}: ")
     assert problem in str(caught.value)
 
 
 def test_the_place_of_a_mistake_does_not_depend_on_the_order_of_members() -> None:
-    text = format_coalition(FOUNDED)
+    text = format_coalition_file(FOUNDED)
     head, north, rest = text.split("\n[[members]]\n", 2)
     south, records = rest.split("\n[records]\n")
     turned = f"{head}\n[[members]]\n{south}\n[[members]]\n{north}\n[records]\n{records}"
-    assert parse_coalition(turned) == FOUNDED
+    assert parse_coalition_file(turned) == FOUNDED
     broken = turned.replace(f'namespaces = ["{NORTH}"]', f'namespaces = ["{BOARD}"]')
     with pytest.raises(
         ConfigError, match=rf"c.toml:{line_of(broken, '[[members]]', 1)}: members\[1\]: the keys"
     ):
-        parse_coalition(broken, "c.toml")
+        parse_coalition_file(broken, "c.toml")
 
 
 def test_a_record_that_was_changed_is_no_record() -> None:
-    text = format_coalition(FOUNDED)
+    text = format_coalition_file(FOUNDED)
     start = text.index("policy = [") + 40
     for end in ((text[start] == "A" and "B") or "A", "!"):
         with pytest.raises(
             ConfigError, match=r"records.policy: expected a list .* base64-encoded signed record"
         ):
-            parse_coalition(text[:start] + end + text[start + 1 :])
+            parse_coalition_file(text[:start] + end + text[start + 1 :])
 
 
 @pytest.mark.parametrize(
@@ -264,7 +266,7 @@ def test_a_record_that_was_changed_is_no_record() -> None:
         ({"made": -1}, "made"),
         ({"members": (entry(NORTH), entry(NORTH))}, f"members.{NORTH}"),
         (
-            {"members": tuple(MemberEntry(f"a{i}.example", (KEY.public,), ("a",)) for i in range(27))},
+            {"members": tuple(MemberEntry(f"a{i}.example", (KEY.public_key,), ("a",)) for i in range(27))},
             "members",
         ),
         ({"members": (entry(NORTH), MemberEntry(SOUTH, (), (SOUTH,)))}, f"members.{SOUTH}"),
@@ -306,17 +308,17 @@ def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
     path = tmp_path / "coalition.toml"
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="size limit of 8388608 bytes"):
-        read_coalition(path)
+        read_coalition_file(path)
     big = tuple(say("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11))
     with pytest.raises(ConfigError, match="maximum is 8388608"):
-        write_coalition(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
+        write_coalition_file(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
 
 
 @pytest.mark.slow
 @given(st.text(max_size=200))
 def test_any_text_is_a_coalition_file_or_a_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
-        parse_coalition(text)
+        parse_coalition_file(text)
 
 
 @pytest.mark.mostly_slow(8)
@@ -326,7 +328,7 @@ def test_a_value_of_the_wrong_kind_is_a_config_error(key: str, value: str) -> No
     rest = {"name": '"lung"', "made": "2026-01-01T00:00:00Z"} | {key: value}
     text = "\n".join(f"{name} = {given}" for name, given in rest.items())
     if (key, value) in {("name", '"x"'), ("records", "{}")}:
-        parse_coalition(text)
+        parse_coalition_file(text)
         return
     with pytest.raises(ConfigError, match=f"coalition.toml:.* {key}"):
-        parse_coalition(text)
+        parse_coalition_file(text)

@@ -14,15 +14,16 @@ from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.node.coalition.coalition_file import (
     CoalitionFile,
     NodeEntry,
-    format_coalition,
-    read_coalition,
-    write_coalition,
+    format_coalition_file,
+    read_coalition_file,
+    write_coalition_file,
 )
-from comity.node.coalition.epoch_signing import certify, sign_draft
-from comity.node.coalition.file_verification import require_joinable, verified
-from comity.node.coalition.merging import CoalitionFileCopy, _governing, merge_copies
-from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.maintenance.joining import merged_records
+from comity.node.coalition.epoch_signing import sign_draft, sign_node_certificate
+from comity.node.coalition.file_verification import require_joinable, verify_coalition_file
+from comity.node.coalition.merging import CoalitionFileCopy, _merge_non_epoch_records
+from comity.node.coalition.merging import merge_coalition_files as merge_copies
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from comity.node.maintenance.joining import merge_coalition_files
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.governance import Commit
 from comity.protocol.errors import ConfigError
@@ -52,21 +53,23 @@ def signed_apart(homes: dict[str, NodeDirectory]) -> list[CoalitionFile]:
 def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str, NodeDirectory]) -> None:
     apart = signed_apart(homes)
     merged = merge_copies(copies(*apart))
-    _, standing = verified(merged)
-    assert standing.complete
+    _, standing = verify_coalition_file(merged)
+    assert standing.is_complete
     for home in homes.values():
         require_joinable(merged, card_of(home), NOW)
     # No order makes another file, and it is the one that goes from hand to hand.
     for order in permutations(apart):
-        assert format_coalition(merge_copies(copies(*order))) == format_coalition(merged)
+        assert format_coalition_file(merge_copies(copies(*order))) == format_coalition_file(merged)
     handed = apart[0]
     for home in homes.values():
         handed = sign(handed, home, NOW)
     assert handed == merged
     # In steps, and again with what is merged already.
     half = merge_copies(copies(*apart[:2]))
-    assert verified(half)[1].unsigned == tuple(sorted(FOUR[2:]))
-    assert format_coalition(merge_copies(copies(half, *apart[1:], merged))) == format_coalition(merged)
+    assert verify_coalition_file(half)[1].unsigned == tuple(sorted(FOUR[2:]))
+    assert format_coalition_file(merge_copies(copies(half, *apart[1:], merged))) == format_coalition_file(
+        merged
+    )
 
 
 def test_one_copy_may_be_complete_already(homes: dict[str, NodeDirectory]) -> None:
@@ -83,9 +86,11 @@ def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, Nod
     file = draft(list(homes.values()))
     north, *others = homes.values()
     twice = [sign(file, north, NOW), sign(file, north, NOW + 60)]
-    assert twice[0].of_kind("node_certificate") != twice[1].of_kind("node_certificate")
+    assert twice[0].get_records_by_kind("node_certificate") != twice[1].get_records_by_kind(
+        "node_certificate"
+    )
     forth, back = merge_copies(copies(*twice)), merge_copies(copies(*reversed(twice)))
-    assert len(forth.of_kind("node_certificate")) == 1
+    assert len(forth.get_records_by_kind("node_certificate")) == 1
     assert forth.records == back.records
     whole = merge_copies(copies(forth, *(sign(file, home, NOW) for home in others)))
     require_joinable(whole, card_of(north), NOW + 120)
@@ -105,8 +110,8 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirect
 
     def grown(by: str, newcomer: str) -> CoalitionFile:
         card = card_of(make_member(place, newcomer))
-        return draft_successor(
-            founded, hand_of(homes[by]).organization(None, founded.coalition), NOW, cards=[card]
+        return draft_next_epoch(
+            founded, hand_of(homes[by]).load_organization_identity(None, founded.coalition), NOW, cards=[card]
         )
 
     one, other = grown(NORTH, "uni.example"), grown(SOUTH, "lab.example")
@@ -122,15 +127,15 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirect
 def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[INSTITUTE]).organization(None, founded.coalition)
-    drafted = draft_successor(founded, author, NOW, cards=[card_of(newcomer)])
+    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
+    drafted = draft_next_epoch(founded, author, NOW, cards=[card_of(newcomer)])
     apart = [sign(drafted, home, NOW) for home in (*homes.values(), newcomer)]
     # The newcomer's certificate stands under a key that no epoch gives it yet.
-    assert verified(apart[-1])[1].unsigned == tuple(sorted({*FOUR} - {INSTITUTE}))
+    assert verify_coalition_file(apart[-1])[1].unsigned == tuple(sorted({*FOUR} - {INSTITUTE}))
     # Whoever takes the founded part of such a file takes nothing that it could not verify.
-    assert verified(merged_records(founded, apart[-1]))[1].complete
+    assert verify_coalition_file(merge_coalition_files(founded, apart[-1]))[1].is_complete
     merged = merge_copies(copies(*apart))
-    assert verified(merged)[1].complete
+    assert verify_coalition_file(merged)[1].is_complete
     assert len(merged.epochs) == 2
     join(merged, newcomer)
 
@@ -139,17 +144,17 @@ def test_the_next_epoch_is_merged_too(homes: dict[str, NodeDirectory], place: Pa
 def test_a_newcomers_forged_certificate_is_found(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer, forger = make_member(place, "uni.example"), make_member(place / "forger", "uni.example")
-    author = hand_of(homes[INSTITUTE]).organization(None, founded.coalition)
-    drafted = draft_successor(founded, author, NOW, cards=[card_of(newcomer)])
-    stranger = hand_of(forger).organization(None, founded.coalition)
-    forged = certify(stranger, card_of(newcomer), NOW, days=30, number=1)
+    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
+    drafted = draft_next_epoch(founded, author, NOW, cards=[card_of(newcomer)])
+    stranger = hand_of(forger).load_organization_identity(None, founded.coalition)
+    forged = sign_node_certificate(stranger, card_of(newcomer), NOW, days=30, number=1)
     with pytest.raises(ConfigError, match="failed verification"):
-        verified(replace(drafted, records=(*drafted.records, forged)))
+        verify_coalition_file(replace(drafted, records=(*drafted.records, forged)))
 
 
 @pytest.mark.slow
 def test_a_foreign_coalition_is_not_merged(homes: dict[str, NodeDirectory], place: Path) -> None:
-    foreign = read_coalition(found(place / "foreign", (NORTH,))[NORTH].coalition)
+    foreign = read_coalition_file(found(place / "foreign", (NORTH,))[NORTH].coalition)
     with pytest.raises(ConfigError, match=r"copy-1.toml and copy-0.toml belong to different coalitions"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
@@ -175,7 +180,7 @@ def test_one_name_with_two_keys_is_refused(homes: dict[str, NodeDirectory], plac
     """A node whose keys were made anew between two signatures: its organization says which hold."""
     file = draft(list(homes.values()))
     again = make_member(place / "again", NORTH)
-    author = hand_of(homes[NORTH]).organization(None, file.coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
     other = sign_draft(file, author, card_of(again), NOW)
     with pytest.raises(ConfigError, match=f"spiffe://{NORTH}/node/n1"):
         merge_copies(copies(sign(file, homes[NORTH], NOW), other))
@@ -203,7 +208,7 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory]
     paths = []
     for member, home in homes.items():
         path = place / f"from-{member}.toml"
-        write_coalition(path, file)
+        write_coalition_file(path, file)
         comity("coalition", "sign", path, "--home", home.path)
         paths.append(path)
     out = place / "coalition.toml"
@@ -218,8 +223,8 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, NodeDirectory]
 @pytest.mark.slow
 def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
     one, other = place / "one.toml", place / "other.toml"
-    write_coalition(one, draft(list(homes.values())))
-    write_coalition(other, draft(list(homes.values()), quorum=4))
+    write_coalition_file(one, draft(list(homes.values())))
+    write_coalition_file(other, draft(list(homes.values()), quorum=4))
     before = one.read_bytes()
     for words, part in (
         ((one,), "specify the copies that the other members signed"),
@@ -235,9 +240,11 @@ def test_what_cannot_be_merged_is_status_2(homes: dict[str, NodeDirectory], plac
 
 def test_the_commits_of_one_member_are_no_rivals(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
-    file = read_coalition(home.coalition)
-    author = hand_of(home).organization(None, file.coalition)
+    file = read_coalition_file(home.coalition)
+    author = hand_of(home).load_organization_identity(None, file.coalition)
     bodies = [Commit(salt=NO_SALT, previous=file.coalition, ballot=n, epoch=bytes(32)) for n in (1, 2)]
-    commits = [author.write("commit", body, NOW) for body in bodies]
-    kept = _governing(copies(*(replace(file, records=(*file.records, each)) for each in commits)))
+    commits = [author.create_record("commit", body, NOW) for body in bodies]
+    kept = _merge_non_epoch_records(
+        copies(*(replace(file, records=(*file.records, each)) for each in commits))
+    )
     assert {each.id for each in commits} <= {each.id for each in kept}

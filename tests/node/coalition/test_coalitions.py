@@ -11,31 +11,31 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.bundles.engine_ids import engine_id
+from comity.attestation.bundles.engine_ids import compute_engine_id
 from comity.node.clock import DAY_S
 from comity.node.coalition import epoch_signing
-from comity.node.coalition.cards import format_card, read_card, require_distinct, write_card
-from comity.node.coalition.coalition_file import CoalitionFile, format_coalition, parse_coalition
+from comity.node.coalition.cards import format_card, read_card, require_distinct_members, write_card
+from comity.node.coalition.coalition_file import CoalitionFile, format_coalition_file, parse_coalition_file
 from comity.node.coalition.epoch_signing import (
-    certificate_for,
+    decode_epoch,
     draft_genesis,
-    draft_unsigned,
-    epoch_of,
+    find_node_certificate,
+    list_missing_signers,
     sign_draft,
 )
-from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.file_verification import require_joinable, require_successor, verified
+from comity.node.coalition.fault_tolerance import describe_fault_tolerance
+from comity.node.coalition.file_verification import require_joinable, require_successor, verify_coalition_file
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, make_home
-from comity.node.node_dir.keystore import author_from_key, companion, create_key
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
+from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
+from comity.node.node_dir.keystore import create_key, get_public_key_path, load_signing_identity
 from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, NodeDirectory
 from comity.node.node_dir.tokens import read_token, read_tokens
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from houses import card_of, draft, found, hand_of, join, make_member, no_passphrase, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 
@@ -131,29 +131,31 @@ def test_the_organizations_key_may_lie_elsewhere(place: Path) -> None:
     stick = place / "stick" / "organization.pem"
     stick.parent.mkdir()
     home = make_member(place, NORTH, organization_key=stick)
-    assert not home.key(ORGANIZATION_KEY).exists()
+    assert not home.get_key_path(ORGANIZATION_KEY).exists()
     assert stick.exists()
-    author = author_from_key(stick, NORTH)
-    assert author.signer.public == card_of(home).organization_key
+    author = load_signing_identity(stick, NORTH)
+    assert author.signer.public_key == card_of(home).organization_key
     with pytest.raises(ConfigError, match="--organization-key"):
-        hand_of(home).organization(None, None)
+        hand_of(home).load_organization_identity(None, None)
     # A second node of the same organization, with only the public half at hand.
     stick.unlink()
     second = NodeDirectory(place / "second")
-    card, _ = make_home(
+    card, _ = create_node_directory(
         second, NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=stick), no_passphrase
     )
-    assert card.organization_key == author.signer.public
+    assert card.organization_key == author.signer.public_key
 
 
 def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None:
     home = NodeDirectory(place / "north")
-    make_home(home, NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret")
-    path = home.key(ORGANIZATION_KEY)
+    create_node_directory(
+        home, NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret"
+    )
+    path = home.get_key_path(ORGANIZATION_KEY)
     assert b"ENCRYPTED" in path.read_bytes()
-    assert author_from_key(path, NORTH, passphrase=lambda _: b"secret").member == NORTH
+    assert load_signing_identity(path, NORTH, passphrase=lambda _: b"secret").member == NORTH
     with pytest.raises(ConfigError, match="passphrase is incorrect"):
-        author_from_key(path, NORTH, passphrase=lambda _: b"guess")
+        load_signing_identity(path, NORTH, passphrase=lambda _: b"guess")
 
 
 def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
@@ -166,18 +168,18 @@ def test_nothing_is_made_where_a_value_is_wrong(place: Path) -> None:
         NodeDirectoryOptions(NORTH, f"spiffe://{SOUTH}/node/n1", "127.0.0.1:4001"),
     ):
         with pytest.raises(ConfigError):
-            make_home(home, wrong, no_passphrase)
+            create_node_directory(home, wrong, no_passphrase)
         assert not home.path.exists()
 
 
 def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
     home = make_member(place, NORTH)
-    home.token("reader").chmod(0o644)
+    home.get_token_path("reader").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         read_tokens(home)
-    home.token("bridge").write_bytes(b"short\n")
+    home.get_token_path("bridge").write_bytes(b"short\n")
     with pytest.raises(ConfigError, match="contain a valid token"):
-        read_token(home.token("bridge"))
+        read_token(home.get_token_path("bridge"))
 
 
 # Founding
@@ -196,16 +198,16 @@ def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
     ],
 )
 def test_faults_are_said_in_words(members: int, said: str) -> None:
-    assert said in tolerance(members)
+    assert said in describe_fault_tolerance(members)
 
 
 def test_a_raised_quorum_is_said_too() -> None:
-    said = tolerance(7, 6)
+    said = describe_fault_tolerance(7, 6)
     assert "requires 6 votes instead of the default 5" in said
     assert (
         "tolerates 2 members that are dishonest and can make decisions with at most 1 member offline" in said
     )
-    assert tolerance(7, 5) == tolerance(7)
+    assert describe_fault_tolerance(7, 5) == describe_fault_tolerance(7)
 
 
 @pytest.mark.slow
@@ -213,18 +215,18 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirect
     drafter, *others = homes.values()
     file = sign(draft(list(homes.values())), drafter)
     for index, home in enumerate(others):
-        _, standing = verified(file)
+        _, standing = verify_coalition_file(file)
         assert standing.epoch is None
         assert len(standing.unsigned) == len(standing.uncertified) == len(others) - index
-        assert not standing.complete
+        assert not standing.is_complete
         with pytest.raises(ConfigError, match="still missing signatures"):
             require_joinable(file, card_of(home), NOW)
-        file = sign(parse_coalition(format_coalition(file)), home)
-    holdings, standing = verified(file)
-    assert standing.complete
+        file = sign(parse_coalition_file(format_coalition_file(file)), home)
+    holdings, standing = verify_coalition_file(file)
+    assert standing.is_complete
     assert standing.epoch is not None
     assert standing.epoch.members.keys() == set(FOUR)
-    assert holdings.governance() is not None
+    assert holdings.get_governance() is not None
     for home in homes.values():
         join(file, home)
 
@@ -233,7 +235,7 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, NodeDirect
 def test_signing_twice_is_signing_once(homes: dict[str, NodeDirectory]) -> None:
     first = homes[NORTH]
     once = sign(draft(list(homes.values())), first, NOW)
-    assert format_coalition(sign(once, first, NOW + 60)) == format_coalition(once)
+    assert format_coalition_file(sign(once, first, NOW + 60)) == format_coalition_file(once)
 
 
 @pytest.mark.slow
@@ -244,7 +246,7 @@ def test_signatures_come_in_any_order(homes: dict[str, NodeDirectory]) -> None:
         forth = sign(forth, homes[member], NOW)
     for member in reversed(FOUR):
         back = sign(back, homes[member], NOW)
-    assert format_coalition(forth) == format_coalition(back)
+    assert format_coalition_file(forth) == format_coalition_file(back)
 
 
 def test_a_stranger_signs_nothing(homes: dict[str, NodeDirectory], place: Path) -> None:
@@ -269,7 +271,7 @@ def test_a_changed_draft_is_another_coalition(homes: dict[str, NodeDirectory]) -
 
 def test_a_drafter_is_a_member(homes: dict[str, NodeDirectory], place: Path) -> None:
     outsider = make_member(place, "stranger.example")
-    author = hand_of(outsider).organization(None, None)
+    author = hand_of(outsider).load_organization_identity(None, None)
     cards = [card_of(home) for home in homes.values()]
     with pytest.raises(ConfigError, match="own card"):
         draft_genesis("x", cards, taxonomy_body(), [NamedPolicy("main", policy_body())], author, NOW)
@@ -293,7 +295,7 @@ def test_an_impossible_epoch_is_not_drafted(
 def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, NodeDirectory]) -> None:
     card = card_of(homes[NORTH])
     with pytest.raises(ConfigError, match="More than one card"):
-        require_distinct([card, card])
+        require_distinct_members([card, card])
 
 
 def test_a_namespace_has_one_writer(place: Path) -> None:
@@ -304,7 +306,7 @@ def test_a_namespace_has_one_writer(place: Path) -> None:
 
 
 def test_policies_have_names_of_their_own(homes: dict[str, NodeDirectory]) -> None:
-    author = hand_of(homes[NORTH]).organization(None, None)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, None)
     cards = [card_of(home) for home in homes.values()]
     twice = [NamedPolicy("main", policy_body()), NamedPolicy("main", policy_body("// other\n"))]
     with pytest.raises(ConfigError, match="the same name"):
@@ -348,10 +350,10 @@ def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
 @pytest.mark.slow
 def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
-    author = hand_of(homes[SOUTH]).organization(None, file.coalition)
-    own = author.write_exact("policy", policy_body("// mine\n"), NOW, name="main", number=0)
+    author = hand_of(homes[SOUTH]).load_organization_identity(None, file.coalition)
+    own = author.create_presalted_record("policy", policy_body("// mine\n"), NOW, name="main", number=0)
     holdings = require_joinable(replace(file, records=(*file.records, own)), card_of(homes[NORTH]), NOW)
-    governance = holdings.governance()
+    governance = holdings.get_governance()
     assert governance is not None
     assert [bundle.policy.rules for bundle in governance.bundles] == [policy_body().rules]
 
@@ -370,15 +372,15 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 @pytest.mark.slow
 def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> None:
     newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[INSTITUTE]).organization(None, file.coalition)
-    drafted = draft_successor(file, author, NOW, cards=[card_of(newcomer)])
-    assert draft_unsigned(drafted) == tuple(sorted({*FOUR, "uni.example"} - {INSTITUTE}))
+    author = hand_of(homes[INSTITUTE]).load_organization_identity(None, file.coalition)
+    drafted = draft_next_epoch(file, author, NOW, cards=[card_of(newcomer)])
+    assert list_missing_signers(drafted) == tuple(sorted({*FOUR, "uni.example"} - {INSTITUTE}))
     grown = drafted
     for home in (*homes.values(), newcomer):
         assert grown.draft is not None
         grown = sign(grown, home)
-    holdings, standing = verified(grown)
-    assert standing.complete
+    holdings, standing = verify_coalition_file(grown)
+    assert standing.is_complete
     assert holdings.epoch.number == 1
     assert set(holdings.epoch.members) == {*FOUR, "uni.example"}
     assert grown.coalition == file.coalition
@@ -390,87 +392,87 @@ def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> No
 
 def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) -> None:
     newcomer = make_member(place, "uni.example")
-    author = hand_of(homes[NORTH]).organization(None, file.coalition)
-    grown = draft_successor(file, author, NOW, cards=[card_of(newcomer)])
+    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
+    grown = draft_next_epoch(file, author, NOW, cards=[card_of(newcomer)])
     for member in (NORTH, SOUTH, INSTITUTE):
         grown = sign(grown, homes[member])
     grown = sign(grown, newcomer)
-    assert draft_unsigned(grown) == (BOARD,)
+    assert list_missing_signers(grown) == (BOARD,)
     assert grown.draft is not None
     forced = replace(grown, records=(*grown.records, grown.draft), draft=None)
     with pytest.raises(ConfigError, match="missing signatures from ethics-board"):
-        verified(forced)
+        verify_coalition_file(forced)
 
 
 def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
-    author = hand_of(homes[NORTH]).organization(None, file.coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
     changed = policy_body(policy_body().rules + "// changed\n")
-    grown = draft_successor(file, author, NOW, policies=[NamedPolicy("main", changed)])
+    grown = draft_next_epoch(file, author, NOW, policies=[NamedPolicy("main", changed)])
     for home in homes.values():
         grown = sign(grown, home)
-    holdings, _ = verified(grown)
-    governance = holdings.governance()
+    holdings, _ = verify_coalition_file(grown)
+    governance = holdings.get_governance()
     assert governance is not None
     assert governance.bundles[0].policy.rules.endswith("// changed\n")
-    assert epoch_of(grown.epochs[1]).taxonomy == epoch_of(grown.epochs[0]).taxonomy
+    assert decode_epoch(grown.epochs[1]).taxonomy == decode_epoch(grown.epochs[0]).taxonomy
 
 
 def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     homes: dict[str, NodeDirectory], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as released:
-        released.setattr(epoch_signing, "engine_id", lambda _: engine_id(Edition.FIRST))
+        released.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(Edition.FIRST))
         file = signed_by_all(homes)
-    author = hand_of(homes[NORTH]).organization(None, file.coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))
     policies = [NamedPolicy("main", msgspec.structs.replace(policy_body(), assets=(rule,)))]
     with pytest.raises(ConfigError, match=r"main is too large: a column name has 340 .* upgrade"):
-        draft_successor(file, author, NOW, policies=policies)
-    assert draft_successor(file, author, NOW, policies=policies, upgrade=True).draft is not None
+        draft_next_epoch(file, author, NOW, policies=policies)
+    assert draft_next_epoch(file, author, NOW, policies=policies, upgrade=True).draft is not None
 
 
 def test_one_draft_at_a_time(homes: dict[str, NodeDirectory], place: Path) -> None:
     file = draft(list(homes.values()))
-    author = hand_of(homes[NORTH]).organization(None, file.coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, file.coalition)
     card = card_of(make_member(place, "uni.example"))
     with pytest.raises(ConfigError, match="not been created yet"):
-        draft_successor(file, author, NOW, cards=[card])
+        draft_next_epoch(file, author, NOW, cards=[card])
     founded = signed_by_all(homes)
-    author = hand_of(homes[NORTH]).organization(None, founded.coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, founded.coalition)
     with pytest.raises(ConfigError, match="already a member"):
-        draft_successor(founded, author, NOW, cards=[card_of(homes[SOUTH])])
-    drafted = draft_successor(founded, author, NOW, cards=[card])
+        draft_next_epoch(founded, author, NOW, cards=[card_of(homes[SOUTH])])
+    drafted = draft_next_epoch(founded, author, NOW, cards=[card])
     with pytest.raises(ConfigError, match="already awaiting signatures"):
-        draft_successor(drafted, author, NOW, cards=[card])
+        draft_next_epoch(drafted, author, NOW, cards=[card])
 
 
 def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
     home = homes[NORTH]
-    held = certificate_for(file.records, card_of(home).node, card_of(home).node_key)
+    held = find_node_certificate(file.records, card_of(home).node, card_of(home).node_key)
     assert held is not None
     # Nothing is signed while the one held lasts, and another one when it is about to end.
     assert sign(file, home, NOW) == file
     later = sign_draft(
-        file, hand_of(home).organization(None, file.coalition), card_of(home), NOW + 350 * DAY_S
+        file, hand_of(home).load_organization_identity(None, file.coalition), card_of(home), NOW + 350 * DAY_S
     )
-    renewed = certificate_for(later.records, card_of(home).node, card_of(home).node_key)
+    renewed = find_node_certificate(later.records, card_of(home).node, card_of(home).node_key)
     assert renewed is not None
     assert (renewed.id, renewed.header.number) != (held.id, held.header.number)
     assert renewed.header.number == held.header.number + 1
     # A new key for the node, e.g. after a restore.
-    path = home.key(NODE_KEY)
+    path = home.get_key_path(NODE_KEY)
     path.unlink()
-    companion(path).unlink()
+    get_public_key_path(path).unlink()
     fresh = create_key(path)
-    card = replace(card_of(home), node_key=fresh.public)
-    rekeyed = sign_draft(file, hand_of(home).organization(None, file.coalition), card, NOW)
-    assert certificate_for(rekeyed.records, card.node, card.node_key) is not None
+    card = replace(card_of(home), node_key=fresh.public_key)
+    rekeyed = sign_draft(file, hand_of(home).load_organization_identity(None, file.coalition), card, NOW)
+    assert find_node_certificate(rekeyed.records, card.node, card.node_key) is not None
 
 
 def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
     one = found(place / "one", (NORTH, SOUTH))
     two = found(place / "two", (NORTH, SOUTH))
-    held, other = (hand_of(homes[NORTH]).coalition() for homes in (one, two))
+    held, other = (hand_of(homes[NORTH]).read_coalition_file() for homes in (one, two))
     with pytest.raises(ConfigError, match="already belongs to a different coalition"):
         require_successor(held, other)
 
@@ -480,7 +482,7 @@ def test_an_epoch_body_has_a_salt_that_nobody_can_test(homes: dict[str, NodeDire
         list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=taxonomy_body().classes)
     )
     assert file.draft is not None
-    assert epoch_of(file.draft).salt != NO_SALT
+    assert decode_epoch(file.draft).salt != NO_SALT
 
 
 # Time
@@ -491,24 +493,24 @@ def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory
     first, second, *_ = homes.values()
     file = draft(list(homes.values()))
     assert file.draft is not None
-    started = epoch_of(file.draft).started
+    started = decode_epoch(file.draft).started
     with pytest.raises(ConfigError) as caught:
         sign(file, second, now=started - ASK_AHEAD_S - 1)
-    assert date_of(started) in str(caught.value)
-    assert date_of(started - ASK_AHEAD_S - 1) in str(caught.value)
+    assert format_utc_timestamp(started) in str(caught.value)
+    assert format_utc_timestamp(started - ASK_AHEAD_S - 1) in str(caught.value)
     assert "Epoch 0 starts at" in str(caught.value)
     signed = sign(file, second, now=started - ASK_AHEAD_S)
-    assert card_of(second).member not in draft_unsigned(signed)
-    assert card_of(first).member not in draft_unsigned(signed)
+    assert card_of(second).member not in list_missing_signers(signed)
+    assert card_of(first).member not in list_missing_signers(signed)
 
 
 def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -> None:
     """Its successor would have to begin later still."""
     home = homes[NORTH]
-    started = epoch_of(file.epochs[0]).started
-    author = hand_of(home).organization(None, file.coalition)
+    started = decode_epoch(file.epochs[0]).started
+    author = hand_of(home).load_organization_identity(None, file.coalition)
     with pytest.raises(ConfigError, match="Epoch 1 starts at"):
-        draft_successor(file, author, started - ASK_AHEAD_S - 1, publishers=[NORTH])
+        draft_next_epoch(file, author, started - ASK_AHEAD_S - 1, publishers=[NORTH])
     with pytest.raises(ConfigError, match="Epoch 0 starts at"):
         require_joinable(file, card_of(home), started - ASK_AHEAD_S - 1)
     assert require_joinable(file, card_of(home), started - ASK_AHEAD_S).epoch.number == 0

@@ -4,14 +4,14 @@ import pandas as pd
 import pytest
 
 from comity.node.client.column_schemas import ColumnShape
-from comity.node.coalition.column_proposals import ColumnProposal, proposal_for
-from comity.steps.tables.column_shapes import shapes_in
+from comity.node.coalition.column_proposals import ColumnProposal, propose_column_decisions
+from comity.steps.tables.column_shapes import compute_column_shapes
 
 
 def decision(name, kind="text", rows=1_000, distinct=20, **more):
-    return proposal_for("shop/orders_export", [ColumnShape(name, kind, rows, distinct, **more)], ())[
-        name
-    ].decision
+    return propose_column_decisions(
+        "shop/orders_export", [ColumnShape(name, kind, rows, distinct, **more)], ()
+    )[name].decision
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_some_names_count_for_numbers_and_times():
 
 
 def test_a_class_withholds_any_column():
-    assert proposal_for("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
+    assert propose_column_decisions("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
         "Smoker": ColumnProposal("withhold", "it is classified as personal")
     }
 
@@ -83,5 +83,5 @@ def test_a_class_withholds_any_column():
     ],
 )
 def test_repeated_values_are_withheld_if_they_look_personal(name, labels, expected):
-    shapes = shapes_in(pd.DataFrame({name: labels * 60}))
-    assert proposal_for("shop/orders_export", shapes, ())[name].decision == expected
+    shapes = compute_column_shapes(pd.DataFrame({name: labels * 60}))
+    assert propose_column_decisions("shop/orders_export", shapes, ())[name].decision == expected

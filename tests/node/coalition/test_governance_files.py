@@ -8,8 +8,8 @@ import pytest
 
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.coalition.governance_files import NamedPolicy, read_policy, read_rules, read_taxonomy
-from comity.node.coalition.name_warnings import name_warnings
-from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.name_warnings import check_policy_names
+from comity.node.coalition.policy_editions import require_supported_policies
 from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Release
 from comity.protocol.decision_inputs.editions import Edition
@@ -29,8 +29,8 @@ def site(tmp_path: Path) -> Path:
 def test_the_templates_are_sound(site: Path) -> None:
     taxonomy = read_taxonomy(site / "taxonomy.toml")
     source = read_policy(site / "policy.toml")
-    assert source.problems(taxonomy) == ()
-    source.require_sound()
+    assert source.lint_rules(taxonomy) == ()
+    source.require_valid_rules()
     assert source.name == "main"
     assert [rule.pattern for rule in source.policy.assets] == ["*/patients", "*/released"]
 
@@ -70,7 +70,7 @@ recipients = ["*"]
         "health", ("clinic-south.example", "institute.example"), ("data-protection-oficer",)
     )
     members = [Member("clinic-south.example", (), ("clinic-south.example",))]
-    found = name_warnings([path], site / "taxonomy.toml", members)
+    found = check_policy_names([path], site / "taxonomy.toml", members)
     assert [(each["message"].partition(": ")[0], each["code"]) for each in found] == [
         ("releases[1].data_class", "release_behind"),
         ("releases[2].data_class", "unknown_class"),
@@ -151,7 +151,7 @@ def test_a_wrong_policy_names_line_and_key(site: Path, text: str, said: str) -> 
 def test_rules_that_do_not_compile_are_refused_with_their_place(site: Path) -> None:
     (site / "policy.cedar").write_text(RULES_TEMPLATE + "\n@id('broken') permit(;\n")
     with pytest.raises(ConfigError, match=r"policy\.cedar:\d+:\d+"):
-        read_policy(site / "policy.toml").require_sound()
+        read_policy(site / "policy.toml").require_valid_rules()
 
 
 def test_missing_and_endless_rules_name_their_file(site: Path) -> None:
@@ -169,7 +169,7 @@ def test_editors_of_windows_may_save_the_files(site: Path) -> None:
     for path in site.iterdir():
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
     assert read_taxonomy(site / "taxonomy.toml").classes[0].name == "data-steward"
-    read_policy(site / "policy.toml").require_sound()
+    read_policy(site / "policy.toml").require_valid_rules()
 
 
 def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
@@ -180,7 +180,7 @@ def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
         "when { context.approvals.isEmpty() };\n"
     )
     taxonomy = read_taxonomy(site / "taxonomy.toml")
-    problems = read_policy(site / "policy.toml").problems(taxonomy)
+    problems = read_policy(site / "policy.toml").lint_rules(taxonomy)
     assert {(p.severity, p.code) for p in problems} == {("warning", "name_unpublished")}
     assert {p.hint for p in problems} == {"data-protection-officer?", "released?"}
 
@@ -207,4 +207,4 @@ def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> 
         ConfigError,
         match=r"requires a coalition upgrade: a release uses each_version.*comity coalition upgrade",
     ):
-        require_readable([NamedPolicy("main", policy)], third)
+        require_supported_policies([NamedPolicy("main", policy)], third)

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.connectivity import MemberConnectivity, connectivity_of
+from comity.node.coalition.connectivity import MemberConnectivity, compute_connectivity
 from comity.node.core.peers import PeerConnection
 from comity.node.maintenance.doctor_findings import DoctorContext
-from comity.node.maintenance.doctor_node import peers
+from comity.node.maintenance.doctor_node import check_peers
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.views.node_state import status
+from comity.node.views.node_state import build_node_status
 from command_line import comity
 from houses import FOUR, draft, join, make_member, short_folder, sign
 from nodes import still
@@ -39,7 +39,9 @@ ADDRESS = "/dns/node.example/tcp/4001"
 )
 def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depends_on: str) -> None:
     pairs = tuple((one, other) for one, other in map(tuple, apart.split()))
-    assert connectivity_of(set(members), set(dialable), set(earlier)) == MemberConnectivity(pairs, depends_on)
+    assert compute_connectivity(set(members), set(dialable), set(earlier)) == MemberConnectivity(
+        pairs, depends_on
+    )
 
 
 @pytest.mark.slow
@@ -80,14 +82,14 @@ def seen_by(own: str, published: set[str], seen: dict[str, PeerConnection], earl
     core.coalitions.addresses[core.coalition] = dict.fromkeys(published, (ADDRESS,))
     core.node_versions |= {node(each): "0.2.0" if each in earlier.split() else "0.3.0" for each in seen}
     connected = frozenset(member for member, each in seen.items() if each.connected)
-    return status(core, connected, (), {node(member): each for member, each in seen.items()})
+    return build_node_status(core, connected, (), {node(member): each for member, each in seen.items()})
 
 
 def verdicts(state: Any) -> list[str]:
     answers = {"status": state, "coalition": {"members": []}}
     return [
         each.verdict
-        for each in peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, answers=answers))
+        for each in check_peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, answers=answers))
     ]
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from comity.node.coalition.node_addresses import (
-    joined_addresses,
-    kept_addresses,
-    state_addresses,
-    stated_addresses,
+    get_published_addresses,
+    merge_addresses,
+    publish_addresses,
+    select_addresses_to_store,
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import GovernanceChanged
@@ -19,57 +19,62 @@ NODE = f"spiffe://{NORTH}/node/n1"
 
 def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...]]:
     """Give all that one node holds to another, and return the addresses that it learns."""
-    south.admit(record.record for record in north.holdings.state)
-    return stated_addresses(south)
+    south.admit_records(record.record for record in north.holdings.state)
+    return get_published_addresses(south)
 
 
 def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
     world = World()
     north, south = still(world, NORTH), still(world, SOUTH)
     assert tell(north, south) == {}
-    state_addresses(north, ())
+    publish_addresses(north, ())
     assert not north.holdings.state.count("address"), "there is nothing to end"
     for addresses in ((HERE,), (THERE, HERE)):
-        state_addresses(north, addresses)
+        publish_addresses(north, addresses)
         assert tell(north, south) == {NODE: addresses}
-    state_addresses(north, ())
+    publish_addresses(north, ())
     assert tell(north, south) == {NODE: ()}
-    state_addresses(north, (HERE,))
+    publish_addresses(north, (HERE,))
     assert tell(north, south) == {NODE: (HERE,)}
 
 
 def test_a_node_says_the_same_once() -> None:
     north = still(World(), NORTH)
     for _ in range(3):
-        state_addresses(north, (HERE,))
+        publish_addresses(north, (HERE,))
     assert north.holdings.state.count("address") == 1
 
 
 def test_a_new_address_is_used_at_once() -> None:
     north = still(World(), NORTH)
-    state_addresses(north, (HERE,))
-    assert GovernanceChanged() in north.drain(), "the node would read it a minute later"
+    publish_addresses(north, (HERE,))
+    assert GovernanceChanged() in north.drain_outbox(), "the node would read it a minute later"
 
 
 def test_an_address_that_cannot_be_dialled_harms_no_other() -> None:
     north = still(World(), NORTH)
-    state_addresses(north, ("/unix/socket", "/ip4/10.0.0.1/tcp/0", HERE, "words"))
-    assert stated_addresses(north) == {NODE: (HERE,)}
+    publish_addresses(north, ("/unix/socket", "/ip4/10.0.0.1/tcp/0", HERE, "words"))
+    assert get_published_addresses(north) == {NODE: (HERE,)}
 
 
 def test_the_coalition_file_learns_who_has_an_address() -> None:
     local = ("/ip4/127.0.0.1/tcp/4001",)
-    assert kept_addresses(local, (HERE,)) == (HERE, *local)
-    assert kept_addresses((), local) == kept_addresses(local, local) == kept_addresses(local, None) == local
-    assert kept_addresses((HERE,), (THERE,)) == (HERE,)
-    assert kept_addresses((HERE,), ()) == ()
-    assert kept_addresses((), (HERE,) * 9) == (HERE,) * 8
-    assert kept_addresses((), local * 9) == local * 8
+    assert select_addresses_to_store(local, (HERE,)) == (HERE, *local)
+    assert (
+        select_addresses_to_store((), local)
+        == select_addresses_to_store(local, local)
+        == select_addresses_to_store(local, None)
+        == local
+    )
+    assert select_addresses_to_store((HERE,), (THERE,)) == (HERE,)
+    assert select_addresses_to_store((HERE,), ()) == ()
+    assert select_addresses_to_store((), (HERE,) * 9) == (HERE,) * 8
+    assert select_addresses_to_store((), local * 9) == local * 8
 
 
 def test_the_addresses_of_the_coalition_file_come_first() -> None:
     listed = {"a": (HERE,), "b": ()}
-    assert joined_addresses(listed, {"a": (THERE, HERE), "b": (THERE,), "c": (HERE,)}) == {
+    assert merge_addresses(listed, {"a": (THERE, HERE), "b": (THERE,), "c": (HERE,)}) == {
         "a": (HERE, THERE),
         "b": (THERE,),
         "c": (HERE,),

@@ -7,15 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.bundles.engine_ids import engine_id
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.bundles.engine_ids import compute_engine_id
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
-from comity.node.coalition.initial_policy import ProjectAsset, additions, proposed_files, write_missing
-from comity.node.coalition.personal_column_names import USUAL_NAMES, personal_columns
-from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.initial_policy import (
+    ProjectAsset,
+    generate_policy_files,
+    propose_policy_additions,
+    write_missing_policy_files,
+)
+from comity.node.coalition.personal_column_names import USUAL_NAMES, detect_personal_columns
+from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import matches_pattern
 
 PERSONAL = """
     email customer_email EmailAddress e-mail contact_email_primary phone phone_number mobile_phone Telefonnummer
@@ -36,21 +41,24 @@ PLAIN = """
 
 
 def test_columns_look_personal_by_their_names() -> None:
-    assert [column for column in PERSONAL.split() if not personal_columns("t", [column])] == []
+    assert [column for column in PERSONAL.split() if not detect_personal_columns("t", [column])] == []
 
 
 def test_columns_that_only_sound_similar_are_left_alone() -> None:
-    assert [found for column in PLAIN.split() if (found := personal_columns("t", [column]))] == []
+    assert [found for column in PLAIN.split() if (found := detect_personal_columns("t", [column]))] == []
 
 
 def test_a_name_is_personal_in_a_table_of_persons() -> None:
-    assert set(personal_columns("raw/stg_customers", ["c_name", "c_address", "c_segment"])) == {
+    assert set(detect_personal_columns("raw/stg_customers", ["c_name", "c_address", "c_segment"])) == {
         "c_name",
         "c_address",
     }
-    assert set(personal_columns("visits", ["name", "birth_date", "stop_name"])) == {"name", "birth_date"}
-    assert personal_columns("stores", ["name", "address"]) == {}
-    assert personal_columns("customer_segments", ["name"]) == {}
+    assert set(detect_personal_columns("visits", ["name", "birth_date", "stop_name"])) == {
+        "name",
+        "birth_date",
+    }
+    assert detect_personal_columns("stores", ["name", "address"]) == {}
+    assert detect_personal_columns("customer_segments", ["name"]) == {}
 
 
 def made(asset: str, *columns: str, mentioned: tuple[str, ...] = (), **more: object) -> ProjectAsset:
@@ -62,18 +70,18 @@ def proposed(
     folder: Path, *tables: ProjectAsset, read: tuple[str, ...] = ()
 ) -> tuple[PolicyNames, dict[str, list[str]]]:
     """Write the files, check them, and return their names, and the columns that each asset loses."""
-    files, notable = proposed_files(tables, read)
-    assert len(write_missing(folder, files)) == 3
+    files, notable = generate_policy_files(tables, read)
+    assert len(write_missing_policy_files(folder, files)) == 3
     source = read_policy(folder / "policy.toml")
-    names = PolicyNames.of(source.policy, read_taxonomy(folder / "taxonomy.toml"))
-    assert [problem.message for problem in lint(source.policy.rules, names)] == []
-    return names, {each["asset"]: each["withheld"] for each in (one.value() for one in notable)}
+    names = PolicyNames.from_policy(source.policy, read_taxonomy(folder / "taxonomy.toml"))
+    assert [problem.message for problem in lint_rules(source.policy.rules, names)] == []
+    return names, {each["asset"]: each["withheld"] for each in (one.to_json() for one in notable)}
 
 
 def classed(names: PolicyNames, asset: str) -> str:
     """The data class of an asset of the project; empty if no policy covers it."""
     entries = names.assets or ()
-    return next((e.data_class for e in entries if pattern_matches(e.pattern, f"clinic.example/{asset}")), "")
+    return next((e.data_class for e in entries if matches_pattern(e.pattern, f"clinic.example/{asset}")), "")
 
 
 def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
@@ -119,7 +127,7 @@ def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
 
 
 def test_the_usual_names_look_personal() -> None:
-    assert [name for name in USUAL_NAMES.split() if not personal_columns("t", [name])] == []
+    assert [name for name in USUAL_NAMES.split() if not detect_personal_columns("t", [name])] == []
 
 
 def own_names(folder: Path) -> dict[str, list[str]]:
@@ -145,7 +153,9 @@ def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
 
 def test_a_later_asset_names_what_the_list_of_personal_columns_needs(tmp_path: Path) -> None:
     proposed(tmp_path)
-    entries, _ = additions(read_policy(tmp_path / "policy.toml").policy, [made("customers", "zip", "email")])
+    entries, _ = propose_policy_additions(
+        read_policy(tmp_path / "policy.toml").policy, [made("customers", "zip", "email")]
+    )
     assert 'Add these names to `personal` under [column_classes.outgoing]: "zip"\n' in entries
 
 
@@ -161,12 +171,12 @@ def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
 
 def test_an_export_without_a_table_is_refused_only_for_a_column_in_sight() -> None:
     exports = [made("a_export", tableless=True, parents=("people",)), made("b_export", tableless=True)]
-    _, (_, refused, unseen) = proposed_files([made("people", "id", "email"), *exports], ())
+    _, (_, refused, unseen) = generate_policy_files([made("people", "id", "email"), *exports], ())
     assert refused.is_outgoing
-    assert "a_export will be refused" in refused.next_run()
+    assert "a_export will be refused" in refused.describe_next_run()
     assert not unseen.is_outgoing
-    assert "No columns will be dropped from b_export" in unseen.next_run()
-    assert refused.value()["withheld"] == unseen.value()["withheld"] == []
+    assert "No columns will be dropped from b_export" in unseen.describe_next_run()
+    assert refused.to_json()["withheld"] == unseen.to_json()["withheld"] == []
 
 
 def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path) -> None:
@@ -193,7 +203,9 @@ def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path)
 def test_nodes_that_would_overlook_the_names_get_no_such_policy(tmp_path: Path) -> None:
     proposed(tmp_path)
     with pytest.raises(ConfigError, match=r"column_classes.*comity coalition upgrade"):
-        require_readable([read_policy(tmp_path / "policy.toml")], [engine_id(Edition.THIRD)])
+        require_supported_policies(
+            [read_policy(tmp_path / "policy.toml")], [compute_engine_id(Edition.THIRD)]
+        )
 
 
 def test_assets_that_a_project_only_reads_are_not_governed(tmp_path: Path) -> None:
@@ -217,7 +229,7 @@ def test_names_of_a_project_stay_names(tmp_path: Path) -> None:
     )
     assert withheld == {"exports": ["e\nmail", 'phone"']}
     assert classed(names, "daily_x0020_trips") == "internal"
-    text = proposed_files([made("a", mentioned=("email\nx", odd), group=odd)], ())[0]["policy.toml"]
+    text = generate_policy_files([made("a", mentioned=("email\nx", odd), group=odd)], ())[0]["policy.toml"]
     assert [each["pattern"] for each in tomllib.loads(text)["assets"]] == ["*/a", "*/exports/**", "*/**"]
 
 
@@ -230,13 +242,13 @@ def test_a_project_of_many_assets_fits_into_a_policy(tmp_path: Path) -> None:
 
 
 def test_files_that_exist_stay_as_they_are(tmp_path: Path) -> None:
-    files, _ = proposed_files((), ())
+    files, _ = generate_policy_files((), ())
     (tmp_path / "policy.cedar").write_text("// mine")
     with pytest.raises(ConfigError, match=r"no policy\.toml next to it"):
-        write_missing(tmp_path, files)
+        write_missing_policy_files(tmp_path, files)
     (tmp_path / "policy.toml").write_text('rules = "policy.cedar"')
-    assert [path.name for path in write_missing(tmp_path, files)] == ["taxonomy.toml"]
-    assert write_missing(tmp_path, files) == []
+    assert [path.name for path in write_missing_policy_files(tmp_path, files)] == ["taxonomy.toml"]
+    assert write_missing_policy_files(tmp_path, files) == []
     assert (tmp_path / "policy.cedar").read_text() == "// mine"
 
 
@@ -244,25 +256,25 @@ def test_entries_for_assets_that_came_later(tmp_path: Path) -> None:
     old = [made("patients", "email", "time"), made("totals", "time")]
     proposed(tmp_path, *old, read=("outside",))
     before = read_policy(tmp_path / "policy.toml").policy
-    assert additions(before, old) == ("", "")
+    assert propose_policy_additions(before, old) == ("", "")
     new = [*old, made("monthly", "email", "time", group="exports"), made("more", "time")]
-    entries, rule = additions(before, new)
+    entries, rule = propose_policy_additions(before, new)
     assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/monthly", "*/more"]
     text = (tmp_path / "policy.toml").read_text()
     (tmp_path / "policy.toml").write_text(text.replace("[[assets]]", f"{entries}\n[[assets]]", 1))
     after = read_policy(tmp_path / "policy.toml")
-    assert (rule, additions(after.policy, new), after.problems()) == ("", ("", ""), ())
+    assert (rule, propose_policy_additions(after.policy, new), after.lint_rules()) == ("", ("", ""), ())
 
 
 def test_a_policy_that_people_wrote_gets_the_names_and_the_rule(tmp_path: Path) -> None:
     tables, base = [made("partner_export")], '@id("a") permit(principal, action, resource);\n'
     (tmp_path / "policy.cedar").write_text(base)
     (tmp_path / "policy.toml").write_text('rules = "policy.cedar"\n')
-    entries, rule = additions(read_policy(tmp_path / "policy.toml").policy, tables)
+    entries, rule = propose_policy_additions(read_policy(tmp_path / "policy.toml").policy, tables)
     (tmp_path / "policy.cedar").write_text(base + rule)
     (tmp_path / "policy.toml").write_text(f'rules = "policy.cedar"\n{entries}')
     after = read_policy(tmp_path / "policy.toml")
-    assert (additions(after.policy, tables), after.problems()) == (("", ""), ())
+    assert (propose_policy_additions(after.policy, tables), after.lint_rules()) == (("", ""), ())
     assert "*email" in [each.name for each in after.policy.assets[0].column_classes]
     assert 'resource.column_class == "personal"' in rule
 
@@ -275,6 +287,6 @@ def test_a_wildcard_hides_no_new_export(tmp_path: Path) -> None:
         made("exports/c", "phone", "time"),
         made("exports/d", "cpf", "time"),
     ]
-    entries, rule = additions(policy, [*tables, made("plain", "time")])
+    entries, rule = propose_policy_additions(policy, [*tables, made("plain", "time")])
     assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/b_export", "*/exports/d"]
     assert rule == ""

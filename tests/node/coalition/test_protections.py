@@ -33,7 +33,7 @@ def release(member=NORTH, approvals=("officer",), *, each_version=False):
 def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before, after, is_lost):
     assets = (AssetRule("*/export", "shared"),)
     policies = (policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
-    lost = PolicyComparison(*policies).lost(f"{SOUTH}/export")
+    lost = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
     assert lost == ["restrict which partners can receive copies of it"] * is_lost
 
 
@@ -42,5 +42,5 @@ def test_a_lost_withdrawal_period_is_not_stated_as_a_promise(tmp_path):
     for line in ('without_listed = { id = { list = "gone", within_days = 30 } }', ""):
         file.write_text(f'name = "main"\n[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')
         policies.append(read_policy(file).policy)
-    (lost,) = PolicyComparison(*policies).lost(f"{SOUTH}/export")
+    (lost,) = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
     assert lost.endswith("gone, with withdrawals taking effect within 30 days")

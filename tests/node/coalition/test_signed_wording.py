@@ -14,7 +14,7 @@ import pytest
 
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE, STANDARD_SENTENCES
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
-from comity.node.coalition.initial_policy import shared_files
+from comity.node.coalition.initial_policy import generate_shared_policy_files
 from comity.node.coalition.policy_edits import PolicyEditor
 
 POLICY: Final = Path("policy.toml")
@@ -56,10 +56,10 @@ def compile_policy(texts: dict[Path, str]) -> object:
 
 def compile_shared_policy(*, is_closed: bool) -> object:
     """Compile an invitation's policy after a review has masked a column, which records a line number."""
-    files = shared_files("study", ["*/shared/visits"], "research", is_closed=is_closed)
+    files = generate_shared_policy_files("study", ["*/shared/visits"], "research", is_closed=is_closed)
     texts = {Path(name): text for name, text in files.items()}
     edited = PolicyEditor(read_policy(POLICY, texts).lines.document)
-    edited.decide("*/shared/visits", {"keep": ["ward"], "mask": ["email"]})
+    edited.add_column_decisions("*/shared/visits", {"keep": ["ward"], "mask": ["email"]})
     return compile_policy(texts | {POLICY: edited.document.text})
 
 

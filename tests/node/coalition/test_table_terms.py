@@ -7,11 +7,11 @@ import pytest
 
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
-from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.cli.membership.sample_tables import generate_table_definitions
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.coalition.epoch_signing import digests_of
+from comity.node.coalition.epoch_signing import compute_policy_digests
 from comity.node.coalition.governance_files import NamedPolicy, read_policy
-from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column
@@ -52,9 +52,9 @@ def test_a_policy_needs_only_tables():
     assert (policy.critical, policy.purposes[0].name) == (("tables",), "research")
     assert len(written(POLICY + '[[assets]]\npattern = "*/**"\ndata_class = "internal"').policy.assets) == 1
     with pytest.raises(ConfigError, match="Table visits is defined in two policies"):
-        digests_of([source, NamedPolicy("other", policy)])
+        compute_policy_digests([source, NamedPolicy("other", policy)])
     with pytest.raises(ConfigError, match=r"requires a coalition upgrade.*coalition upgrade"):
-        require_readable(
+        require_supported_policies(
             [source], [engine for engine, edition in ENGINES.items() if edition == Edition.FOURTH]
         )
 
@@ -120,8 +120,10 @@ def sample(first="patient_id"):
 
 
 def test_a_sample_gives_terms_without_rare_values_and_extremes():
-    text, notes = proposed_tables(sample(), [], "data-protection-officer")
-    NewCoalitionSpec.of("study", [], "research", [], None, text).keep_files(SigningOptions())
+    text, notes = generate_table_definitions(sample(), [], "data-protection-officer")
+    NewCoalitionSpec.from_options("study", [], "research", [], None, text).save_generated_files(
+        SigningOptions()
+    )
     (terms,) = read_policy(Path("comity/study/policy.toml")).policy.tables
     assert (terms.name, terms.person, terms.approval) == ("visits", "patient_id", "data-protection-officer")
     assert [(c.name, c.type, c.key, c.measure, c.values, c.edges[-1:]) for c in terms.columns] == [
@@ -134,14 +136,14 @@ def test_a_sample_gives_terms_without_rare_values_and_extremes():
         ("cost", "float", False, True, (), ("85",)),
     ]
     assert "assumed that patient_id" in notes[0]
-    beside = NewCoalitionSpec.of("study", ["export"], "research", [], None, text).policies[0].policy
+    beside = NewCoalitionSpec.from_options("study", ["export"], "research", [], None, text).policies[0].policy
     assert (beside.tables, len(beside.assets)) == ((terms,), 3)
     with pytest.raises(ConfigError, match="did you mean data-protection-officer"):
-        NewCoalitionSpec.of("study", [], "research", [], None, text.replace("officer", "oficer"))
+        NewCoalitionSpec.from_options("study", [], "research", [], None, text.replace("officer", "oficer"))
 
 
 def test_an_unclear_person_is_not_guessed():
     with pytest.raises(ConfigError, match="case_no or last_name may identify a person"):
-        proposed_tables(sample("case_no"), [], "")
-    text, _ = proposed_tables(["a=Visits.csv", "b=Visits.csv"], ["CASE_NO", "none"], "")
+        generate_table_definitions(sample("case_no"), [], "")
+    text, _ = generate_table_definitions(["a=Visits.csv", "b=Visits.csv"], ["CASE_NO", "none"], "")
     assert [terms.person for terms in written(text).policy.tables] == ["case_no", None]

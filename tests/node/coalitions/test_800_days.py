@@ -11,7 +11,7 @@ import pytest
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_tokens import issue
+from comity.node.node_dir.worker_tokens import issue_worker_token
 from comity.node.signing.context import now
 from command_line import comity
 from moved_clock import MovedClock
@@ -43,7 +43,7 @@ def three_nodes(here):
     )
     north.comity("owner-policy", "publish", "--consent", "*=standing:120", "--coalition", "study")
     north.comity("waive", "--asset", f"{INSTITUTE}/result", "--coalition", "study")
-    issue(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
+    issue_worker_token(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
     automation = (
         "--kind",
         "automation",
@@ -65,7 +65,7 @@ def run(member, asset, *inputs, approve=None):
         if approve is not None:
             approve(answer.intent)
         if answer.outcome in ("defer", "held"):
-            answer = member.bridge.step(answer.intent, 2.0)
+            answer = member.bridge.get_step(answer.intent, 2.0)
             log += answer.warnings
         if answer.outcome != "execute":
             return False, log
@@ -101,7 +101,7 @@ def test_no_step_fails_without_a_warning_of_two_weeks(monkeypatch, acts, stride)
             clock.second += 2
             sign_approval(intent)
 
-        started = [member.reader("study").status()["started"] for member in members]
+        started = [member.reader("study").get_status()["started"] for member in members]
         steps = {
             NORTH: lambda: run(north, "shared"),
             SOUTH: lambda: run(south, "shared"),
@@ -129,7 +129,7 @@ def test_no_step_fails_without_a_warning_of_two_weeks(monkeypatch, acts, stride)
         assert commands > 20
         for member, began in zip(members, started, strict=True):
             follow_messages(member, [])
-            status = member.reader("study").status()
+            status = member.reader("study").get_status()
             assert (status["started"], [row for row in status["problems"] if row["check"] != "disk"]) == (
                 began,
                 [],

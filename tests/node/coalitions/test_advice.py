@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from comity.gossip.transport import Peer
-from comity.node.cli.terminal.invocation import as_typed
-from comity.node.client.local_node import LocalNode, latest_local_node
+from comity.node.cli.terminal.invocation import add_command_options
+from comity.node.client.local_node import LocalNode, find_latest_local_node
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.local_node.project_rules import bring_into_force
-from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, for_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.local_node.project_rules import apply_project_policy
+from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, add_coalition_option
 from comity.node.views import connectivity
 from command_line import comity, commands
 from houses import short_folder
@@ -38,7 +38,7 @@ from studies import AT_HOME, IN_STUDY, INSTITUTE, NORTH, SOUTH, Member, Studies,
     ],
 )
 def test_commands_in_a_text_get_the_coalition(text: str, completed: str) -> None:
-    assert for_coalition(text, "a b") == (completed or text)
+    assert add_coalition_option(text, "a b") == (completed or text)
 
 
 def test_the_listed_commands_have_the_options() -> None:
@@ -94,8 +94,8 @@ def test_members_that_cannot_meet_are_named(here: Studies) -> None:
     # In memory they do meet, as with addresses that only they know.
     here.start(south)
     here.start(institute)
-    eventually(lambda: north.reader().status()["quorum_reachable"])
-    assert north.reader().status()["meeting"] == []
+    eventually(lambda: north.reader().get_status()["quorum_reachable"])
+    assert north.reader().get_status()["meeting"] == []
 
 
 @pytest.mark.slow
@@ -108,16 +108,16 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
         here, south="/dns/s.example/tcp/1", institute="/dns/i.example/tcp/1"
     )
     cards = [read_card(each.home / "card.toml") for each in (south, institute)]
-    network = here.network(read_coalition(north.home / "coalition.toml").coalition)
+    network = here.network(read_coalition_file(north.home / "coalition.toml").coalition)
     network.separate(*(Peer(card.node, card.transport_key) for card in cards))
     for member in members:
         here.start(member)
-    eventually(lambda: north.reader().status()["reachable"] == 3)
+    eventually(lambda: north.reader().get_status()["reachable"] == 3)
     north.comity(
         "credential", "issue", "--kind", "automation", "--node-key", "--subject", "a/b", "--class", "officer"
     )
     north.step("released", wait_s=0)
-    eventually(lambda: not north.reader().status()["quorum_reachable"])
+    eventually(lambda: not north.reader().get_status()["quorum_reachable"])
     says_everywhere(north, f"{INSTITUTE} and {SOUTH} did not vote")
     assert "no action needed" not in north.says("why", "released")
 
@@ -128,7 +128,7 @@ def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
     here.found("study", members, IN_STUDY)
     first, second = here.place / "first.toml", here.place / "second.toml"
     north.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", first)
-    north.comity("coalition", "sign", read_coalition(first).draft.id.hex()[:16], "--undo", "--yes")
+    north.comity("coalition", "sign", read_coalition_file(first).draft.id.hex()[:16], "--undo", "--yes")
     assert not first.exists()
     for drafter, file in ((north, first), (institute, second)):
         drafter.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", file)
@@ -172,15 +172,15 @@ def test_commands_that_read_find_the_local_node_of_this_project_only(monkeypatch
         (project / "below").mkdir(parents=True)
         other.mkdir()
         node = LocalNode(project.resolve(), ruled=False)
-        node.state.mkdir(parents=True)
-        (node.state / ".comity-local").write_bytes(os.fsencode(node.project))
-        bring_into_force(node)
-        assert [latest_local_node(Path(each)) for each in (project / "below", other, place)] == [
+        node.state_dir.mkdir(parents=True)
+        (node.state_dir / ".comity-local").write_bytes(os.fsencode(node.project))
+        apply_project_policy(node)
+        assert [find_latest_local_node(Path(each)) for each in (project / "below", other, place)] == [
             node,
             None,
             None,
         ]
         monkeypatch.chdir(project)
         assert "local.test" in comity("coalition", "show").output
-        assert as_typed("comity approve ID") == f"comity approve --home {node.home} ID"
+        assert add_command_options("comity approve ID") == f"comity approve --home {node.home} ID"
         assert "is not a node directory" in comity("coalition", "leave", status=2).errors

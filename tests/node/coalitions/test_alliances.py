@@ -54,7 +54,7 @@ def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
         assert b"secret" not in bundle.read_bytes()
         assert not any(b"secret_" in file.read_bytes() for file in institute.home.rglob("*.sqlite*"))
 
-        south.members[2].reader().verify_version(VerificationRequest("secret_released", "failed"))
+        south.members[2].reader().publish_verification(VerificationRequest("secret_released", "failed"))
         eventually(lambda: institute.version("pooled")["marks"])
         said = eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
         assert "south0.example/regional has no valid voucher from south" in said["voucher_missing"]
@@ -92,7 +92,7 @@ def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(
     north, _, _ = carried(here, 3)
     north.carrier.make("secret_pool", "north1.example/secret_released")
     north.members[2].stop()
-    eventually(lambda: north.carrier.reader("north").status()["reachable"] == 2)
+    eventually(lambda: north.carrier.reader("north").get_status()["reachable"] == 2)
     form = north.carrier.form("regional", "secret_pool", wait_s=0.3)
     said = eventually(lambda: causes(north.carrier.bridge.submit_step(form)).get("voucher_votes_missing"))
     assert said.endswith("3 members of north, and the following have not signed: north2.example (silent)")
@@ -187,15 +187,15 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     text = policy({"*/national": "pooled"}, more=recognising(here, institute, "alliance"))
     nation = here.found("nation", [institute, ministry], text, ADMITTED)
     agree(north.carrier, "alliance", nation, "*/national")
-    eventually(lambda: institute.reader("alliance").transitions())
+    eventually(lambda: institute.reader("alliance").list_transitions())
     with pytest.raises(NodeError, match="no active voucher confirms that the data's owners consent"):
         institute.step("national", "pooled")
     north.agree(nation, "*/national")
     eventually(lambda: institute.bridge.explain(institute.form("national", "pooled")).outcome == "execute")
     institute.make("national", "pooled")
     assert [each["name"] for each in institute.version("national", "nation")["vouched"]] == ["alliance"]
-    assert not any(b"north1" in each.encoded() for each in ministry.records("nation"))
-    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
+    assert not any(b"north1" in each.to_bytes() for each in ministry.records("nation"))
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     eventually(lambda: institute.version("national", "nation")["marks"])
 
 

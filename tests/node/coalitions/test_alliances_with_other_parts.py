@@ -31,9 +31,9 @@ pytestmark = pytest.mark.slow_file
 def after_hours(monkeypatch):
     """Sets the clocks of all nodes ahead."""
     monkeypatch.setattr(voucher_collector, "ROUND_EVERY_S", 0.0)
-    monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.seconds()))
+    monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.get_precise_time()))
     return lambda hours: monkeypatch.setattr(
-        EarlierClock, "seconds", lambda self: SystemClock.seconds(self) + hours * HOUR_S
+        EarlierClock, "get_precise_time", lambda self: SystemClock.get_precise_time(self) + hours * HOUR_S
     )
 
 
@@ -69,7 +69,7 @@ def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_ba
     said = north.carrier.says("why", "regional", status=None)
     assert ("no valid voucher" in said, "[crossing_lost]" in said) == (True, True), said
     assert not institute.version("pooled")["marks"]
-    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
     assert "data that north0.example imported from another coalition" in institute.says(
         "why", *alliance.inputs, status=None
@@ -82,10 +82,10 @@ def test_a_result_goes_down_into_a_region_and_comes_back(here):
     institute.make("pooled", *alliance.inputs)
     entry = recognising(here, institute, "alliance", 'pooled = "regional", location = "place"')
     here.change("north", north.members, IN_REGION + entry, SMALL_GROUPS)
-    region = carrier.reader("north").status()["coalition"]
+    region = carrier.reader("north").get_status()["coalition"]
     north.agree(region, "*/**")
     agree(institute, "alliance", region, "*/**")
-    eventually(lambda: carrier.reader("alliance").transitions())
+    eventually(lambda: carrier.reader("alliance").list_transitions())
     carrier.make("secret_released", f"{institute.name}/pooled")
     north.members[1].make("secret_pool", f"{carrier.name}/secret_released")
     back = ("regional", "north1.example/secret_pool")
@@ -161,18 +161,18 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     assert len(carrier.version("pooled", "alliance")["vouched"]) == 2
     eventually(lambda: carrier.bridge.explain(carrier.form("national", "pooled")).outcome == "execute")
     copy = ReleaseRequest(carrier.make("national", "pooled").actuation, ministry.name)
-    assert carrier.bridge.releasable(copy).allowed
+    assert carrier.bridge.check_release(copy).allowed
 
     Holder.new(carrier, "agent").issue("--read", "*/regional", "--coalition", "north")
-    in_north = b"".join(each.encoded() for each in carrier.records("north"))
+    in_north = b"".join(each.to_bytes() for each in carrier.records("north"))
     assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
-    assert not any(b"north1" in each.encoded() for each in carrier.records("nation"))
-    north.members[1].reader().verify_version(VerificationRequest("secret_released", "failed"))
+    assert not any(b"north1" in each.to_bytes() for each in carrier.records("nation"))
+    north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     eventually(lambda: carrier.version("national", "nation")["marks"])
     eventually(lambda: carrier.records("alliance", "revocation"))
     with pytest.raises(NodeError, match=r"north0\.example/regional has no valid voucher from north"):
         carrier.step("national", "pooled")
-    eventually(lambda: not carrier.bridge.releasable(copy).allowed)
+    eventually(lambda: not carrier.bridge.check_release(copy).allowed)
 
 
 def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
@@ -188,14 +188,14 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     agreed = north.agree(alliance.id)
     copy = ReleaseRequest(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
-        assert not north.carrier.bridge.releasable(copy).allowed
+        assert not north.carrier.bridge.check_release(copy).allowed
         rows = north.carrier.comity("release", "list", "--coalition", "north")
         waiting = [(each["asset"], each["to"]) for each in rows if owner.name in each["who"]]
         assert waiting == [(*alliance.inputs, "institute.example")]
         owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
-    eventually(lambda: north.carrier.bridge.releasable(copy).allowed)
+    eventually(lambda: north.carrier.bridge.check_release(copy).allowed)
     north.members[1].comity("transition", "withdraw", agreed[0])
-    (cause,) = eventually(lambda: north.carrier.bridge.releasable(copy).causes)
+    (cause,) = eventually(lambda: north.carrier.bridge.check_release(copy).causes)
     assert (cause.code, cause.parameters["owner"]) == ("copy_not_agreed", "north1.example")
 
 
@@ -213,16 +213,16 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
     def copy_of(*step):
         return ReleaseRequest(carrier.make(*step).actuation, "institute.example", copying=True)
 
-    assert not carrier.bridge.releasable(copy_of("regional", "secret_pool")).allowed
-    assert not carrier.bridge.releasable(copy_of("notes", "regional")).allowed
+    assert not carrier.bridge.check_release(copy_of("regional", "secret_pool")).allowed
+    assert not carrier.bridge.check_release(copy_of("notes", "regional")).allowed
 
     rules = each.format("pooled") + free.replace('"released"', '"notes"')
     here.change("alliance", alliance.members, alliance.text + rules, ADMITTED)
     north.members[1].comity("release", "approve", *alliance.inputs, "--to", "*")
     copy = copy_of("regional", "secret_pool")
-    eventually(lambda: len(carrier.bridge.releasable(copy).causes) == 2)
+    eventually(lambda: len(carrier.bridge.check_release(copy).causes) == 2)
     north.members[1].comity("transition", "withdraw", agreed)
-    eventually(lambda: len(carrier.bridge.releasable(copy).causes) == 3)
+    eventually(lambda: len(carrier.bridge.check_release(copy).causes) == 3)
     for name, left in (("north", 1), ("alliance", 0)):
         comity("key", "new", key := here.place / f"officer-{name}")
         who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
@@ -233,9 +233,9 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
         )
         assert (said.count("--coalition"), said.count("--coalition alliance")) == (left, left), said
     north.agree(alliance.id, "*/**")
-    assert carrier.bridge.releasable(copy).allowed
+    assert carrier.bridge.check_release(copy).allowed
     assert "operator/north" in carrier.says("uses", "regional", "--coalition", "alliance")
-    assert carrier.bridge.releasable(copy_of("notes", "regional")).allowed
+    assert carrier.bridge.check_release(copy_of("notes", "regional")).allowed
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
@@ -245,7 +245,7 @@ def test_after_an_owner_has_withdrawn_a_result_goes_only_to_those_who_have_its_i
     copy = ReleaseRequest(carrier.version("regional", "alliance")["actuation"], to, copying=is_copied)
     carrier.make("pooled", "regional")
     result = ReleaseRequest(carrier.make("notes", "pooled").actuation, to)
-    assert all(carrier.bridge.releasable(each).allowed for each in (copy, result))
+    assert all(carrier.bridge.check_release(each).allowed for each in (copy, result))
     north.members[1].comity("transition", "withdraw", agreed)
-    eventually(lambda: not carrier.bridge.releasable(copy).allowed)
-    assert carrier.bridge.releasable(result).allowed == is_copied
+    eventually(lambda: not carrier.bridge.check_release(copy).allowed)
+    assert carrier.bridge.check_release(result).allowed == is_copied

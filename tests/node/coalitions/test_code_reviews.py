@@ -13,11 +13,11 @@ from comity.node.client import NodeError, OutputSpec, SourceManifest, StartReque
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec, RunStatusRequest
 from comity.node.core import code_file_lists
 from comity.node.intents import submitted_records
-from comity.node.maintenance.pruning_plan import open_store, plan
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing import code_reviews
 from comity.node.signing.context import now
-from comity.steps.evidence.sources_for_review import sources_in
+from comity.steps.evidence.sources_for_review import find_asset_sources
 from command_line import comity
 from moved_clock import MovedClock
 from older_stores import sql
@@ -68,14 +68,14 @@ class Checkout:
 
     @property
     def lists(self) -> list[dict[str, str]]:
-        (found,) = sources_in(self.folder, [self.asset])
+        (found,) = find_asset_sources(self.folder, [self.asset])
         return found.lists
 
     def run(self, member: Member, **changes: Any) -> StepResponse:
         """The answer to a step with this code, once the members have voted."""
         sources = SourceManifest(self.lists, {self.asset: list(range(len(self.lists)))})
         intent = member.step(self.asset, sources=sources, wait_s=0.0, **changes).intent
-        return eventually(lambda: (said := member.bridge.step(intent)).causes + said.outputs and said)
+        return eventually(lambda: (said := member.bridge.get_step(intent)).causes + said.outputs and said)
 
     def sign(self, holder: Holder, verb: str, *words: object, status: int = 0) -> Any:
         whose = ("--key", holder.key, "--credential", holder.credential, "--yes")
@@ -91,7 +91,7 @@ def withdraw(holder: Holder, record: str, status: int = 0) -> Any:
 
 
 def permitted(member: Member, waiting: StepResponse) -> StepResponse:
-    said = member.bridge.step(waiting.intent, 20.0)
+    said = member.bridge.get_step(waiting.intent, 20.0)
     assert said.outcome == "execute", said
     return said
 
@@ -151,7 +151,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     assert "signed with this key" in withdraw(bo, review["record"], 2)["error"]["message"]
     withdraw(ann, review["record"])
     with pytest.raises(NodeError, match="invalidates the permit"):
-        north.bridge.start(StartRequest(changed.intent, "letters"))
+        north.bridge.start_output(StartRequest(changed.intent, "letters"))
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
 
     a_held_run_goes_on(north, work, ann)
@@ -170,12 +170,12 @@ def a_held_run_goes_on(north, work, ann) -> None:
     work.change("held")
     sources = SourceManifest(work.lists, {"shop/letters": list(range(len(work.lists)))})
     steps = [LaunchStepSpec("letters", [OutputSpec("shop/letters")])]
-    north.bridge.launch(
+    north.bridge.submit_launch(
         LaunchRequest("dagster", "held", "job", DIGEST, steps, purpose="study", holds=True, sources=sources)
     )
-    eventually(lambda: north.bridge.standings(RunStatusRequest(["held"]))[0].steps["letters"].needs)
+    eventually(lambda: north.bridge.get_run_statuses(RunStatusRequest(["held"]))[0].steps["letters"].needs)
     work.sign(ann, "review", "shop/*")
-    eventually(lambda: north.bridge.standings(RunStatusRequest(["held"]))[0].standing == "decided")
+    eventually(lambda: north.bridge.get_run_statuses(RunStatusRequest(["held"]))[0].standing == "decided")
     work.change("second")
 
 
@@ -233,8 +233,8 @@ def after_pruning(north, work, review, ended) -> None:
     north.stop()
     store = NodeDirectory(north.home).store
     with open_store(store) as opened:
-        gone = set(plan(opened, now() + 60).rows)
-        stay = {record.id.hex() for row, record in opened.records() if row not in gone}
+        gone = set(plan_pruning(opened, now() + 60).rows)
+        stay = {record.id.hex() for row, record in opened.iter_records() if row not in gone}
     assert (review["record"] in stay, ended["record"] in stay) == (True, False)
     (before,) = sql(store, "SELECT count(*) FROM file_lists")
     north.comity("node", "prune", "--older-than", 365, "--yes")
@@ -269,7 +269,7 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
 
     # The first offer is lost.
     with monkeypatch.context() as lossy:
-        lossy.setattr(submitted_records, "audience", lambda *_: ())
+        lossy.setattr(submitted_records, "list_record_recipients", lambda *_: ())
         ours.change("third")
         ours.sign(ann, "review", f"{INSTITUTE}/pooled")
     permitted(institute, ours.run(institute))
@@ -283,7 +283,7 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     signed = work.sign(ci, "review", *forge, "Bo Diddley")["statements"]
     assert len(signed) == 2
     assert not any(
-        b"Augusta" in each.encoded() or b"Diddley" in each.encoded()
+        b"Augusta" in each.to_bytes() or b"Diddley" in each.to_bytes()
         for each in north.records("home", "observation")
     )
     north.work(work.run(north))
@@ -302,7 +302,7 @@ def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pyt
     (shown,) = comity("code", "show", "letters", "--checkout", work.folder, "--json").json
     assert (shown["asset"], shown["digest"]) == (
         "letters",
-        sources_in(work.folder, ["letters"])[0].digest.hex(),
+        find_asset_sources(work.folder, ["letters"])[0].digest.hex(),
     )
 
 

@@ -84,7 +84,7 @@ def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(
     north, institute = clinic_and_institute(here, "", on("released", REFUSED))
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     eventually(lambda: north.step("released").outcome == "execute")
-    eventually(lambda: institute.reader().status()["reachable"] == 1)
+    eventually(lambda: institute.reader().get_status()["reachable"] == 1)
     # The only coalition that is left needs no name.
     assert north.comity("node", "status")["quorum"] == 1
     assert "only coalition" in north.says("coalition", "leave", "--at-once", status=2)
@@ -223,7 +223,7 @@ def test_versions_cross_into_a_successor_in_the_same_home(here: Studies) -> None
     here.join(file, [north])
     assert sorted(row["part"] for row in north.comity("coalition", "list")) == ["member", "succeeded"]
     north.make("released", "secret_patients")
-    rows = north.reader().lineage("released")["actuations"]
+    rows = north.reader().get_lineage("released")["actuations"]
     assert [row["asset"].partition("/")[2] for row in rows] == ["released", "secret_patients"]
 
 
@@ -272,12 +272,12 @@ def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     north.bridge.submit_step(form)
     eventually(lambda: north.records("study", "permit"))
     answer = north.bridge.submit_step(form)
-    assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
+    assert [row["intent"] for row in north.reader("home").list_waiting_intents()] == [answer.intent]
     assert "== study ==\nNo matching record in this coalition" in north.says("why", answer.intent[:16])
-    (seen,) = eventually(institute.reader().intents)
+    (seen,) = eventually(institute.reader().list_intents)
     assert "from another coalition's data" in institute.says("intent", "show", seen["intent"])
     officer(north, "home")(answer.intent)
-    north.work(north.bridge.step(answer.intent, 10.0))
+    north.work(north.bridge.get_step(answer.intent, 10.0))
 
 
 def test_the_assets_that_were_made_from_an_internal_one_include_those_of_partners(here: Studies) -> None:

@@ -10,14 +10,14 @@ import pytest
 
 from comity.node.client import NodeError
 from comity.node.client.audit_client import AuditClient
-from comity.node.derived_state.audit_mode_records import AuditModeScope, audit_modes
-from comity.node.maintenance.pruning_plan import open_store, plan
+from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
+from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.offline_signing import prune_stopped, stopped_node
-from comity.node.store.history import history
-from comity.protocol.bodies.control_changes import control_subject
+from comity.node.offline_signing import open_stopped_node, prune_stopped_node
+from comity.node.store.history import open_history
+from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.errors import ConfigError, StoreError
-from comity.steps.node_access.governed_assets import may_govern
+from comity.steps.node_access.governed_assets import may_be_governed
 from older_stores import make_older, sql
 from studies import (
     AT_HOME,
@@ -44,23 +44,25 @@ def here() -> Iterator[Studies]:
 def said(home: NodeDirectory, claim: str) -> list[dict]:
     """The parameters of the control records in a store, in the order of its log."""
     leaves = [leaf for (leaf,) in sql(home.store, "SELECT id FROM leaves ORDER BY position")]
-    with history(home.store, b"") as store:
-        found = sorted(store.about(control_subject(claim)), key=lambda record: leaves.index(record.id))
+    with open_history(home.store, b"") as store:
+        found = sorted(
+            store.find_by_subject(compute_control_subject(claim)), key=lambda record: leaves.index(record.id)
+        )
     return [each.body.parameters for each in found]
 
 
 def modes(home: NodeDirectory) -> list[AuditModeScope]:
-    return [each for each in audit_modes(said(home, "audit_mode")) if each is not None]
+    return [each for each in parse_audit_mode_records(said(home, "audit_mode")) if each is not None]
 
 
 def runs_without_node(member: Member, asset: str) -> bool:
-    return not may_govern(member.home, [asset], [])
+    return not may_be_governed(member.home, [asset], [])
 
 
 @pytest.mark.slow
 def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) -> None:
     north, institute = clinic_and_institute(here, "", on("released", REFUSED))
-    home, study = NodeDirectory(north.home).coalitions()
+    home, study = NodeDirectory(north.home).list_coalitions()
     secret, released = f"{NORTH}/secret_patients", f"{NORTH}/released"
     for _ in range(2):
         north.comity("observe", "start", "secret_patients")
@@ -84,7 +86,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
     count = len(modes(home))
     assert "Audit mode was not enabled" in north.says("observe", "start", "other", status=2)
     home.observed.write_text(json.dumps(["*/**"]))
-    assert north.bridge.governed_assets().observed == [secret]
+    assert north.bridge.get_governed_assets().observed == [secret]
     assert north.step("secret_patients").outcome == "ungoverned"
     with pytest.raises(NodeError, match="is unavailable"):
         north.step("released")
@@ -118,7 +120,7 @@ def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     home.governed.write_bytes(listed)
     here.start(north)
     here.found("later", [north], policy({"*/a": "released"}))
-    assert modes(home.coalitions()[1]) == [AuditModeScope((f"{NORTH}/a",), 2_001)]
+    assert modes(home.list_coalitions()[1]) == [AuditModeScope((f"{NORTH}/a",), 2_001)]
     assert len(modes(home)) == 2
     north.stop()
 
@@ -144,8 +146,8 @@ def test_a_store_without_decisions_is_known_as_upgraded(here: Studies) -> None:
 
 def prune(home: NodeDirectory) -> int:
     with open_store(home.store) as store:
-        planned = plan(store, int(time.time()) + 1)
-        prune_stopped(home, store, planned)
+        planned = plan_pruning(store, int(time.time()) + 1)
+        prune_stopped_node(home, store, planned)
     return planned.records
 
 
@@ -153,7 +155,7 @@ def prune(home: NodeDirectory) -> int:
 @pytest.mark.parametrize("before", ["nothing", "upgrade", "new key"])
 def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> None:
     north, institute = clinic_and_institute(here)
-    study = NodeDirectory(north.home).coalitions()[1]
+    study = NodeDirectory(north.home).list_coalitions()[1]
     north.comity("observe", "start", "watched")
     for _ in range(4):
         north.make("released")
@@ -181,7 +183,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
     here.start(north)
     here.until_all(north, "study")
     north.make("released")
-    assert AuditClient(north.reader("study")).checkpoint()["problems"] == {}
+    assert AuditClient(north.reader("study")).request_cosignatures()["problems"] == {}
     newest = "SELECT max(size) FROM witnessed WHERE origin = (SELECT origin FROM logs ORDER BY first DESC)"
     ((first,),), ((size,),) = sql(study.store, "SELECT max(first) FROM logs"), sql(study.store, newest)
     assert first + size > signed["position"]
@@ -191,7 +193,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
 @pytest.mark.parametrize("has_new_key", [False, True])
 def test_a_coalition_that_was_left_can_be_pruned(here: Studies, *, has_new_key: bool) -> None:
     north, _ = clinic_and_institute(here)
-    study = NodeDirectory(north.home).coalitions()[1]
+    study = NodeDirectory(north.home).list_coalitions()[1]
     for _ in range(4):
         north.make("released")
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
@@ -209,6 +211,6 @@ def test_a_log_whose_row_was_deleted_does_not_begin_again(here: Studies) -> None
     north.stop()
     home = NodeDirectory(north.home)
     sql(home.store, "DELETE FROM logs")
-    with pytest.raises(StoreError, match="is missing a log"), stopped_node(home):
+    with pytest.raises(StoreError, match="is missing a log"), open_stopped_node(home):
         pass
     assert [each["cause"] for each in said(home, "log_begins")] == ["start"]

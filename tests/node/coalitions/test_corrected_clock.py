@@ -28,14 +28,14 @@ def test_steps_of_the_wrong_time_run_again(monkeypatch, restarts):
         unbegun = north.form("unbegun")
         assert north.bridge.submit_step(unbegun).outcome == "execute"
         approve(old.intent)
-        institute.bridge.step(old.intent, 2.0)
+        institute.bridge.get_step(old.intent, 2.0)
         # In the very second of the old intent, the same step would have the same id.
         clock.second = 2
-        eventually(lambda: all(member.reader("study").status()["votes"] for member in (north, institute)))
+        eventually(lambda: all(member.reader("study").get_status()["votes"] for member in (north, institute)))
         assert north.work(north.bridge.submit_step(unbegun))
         assert north.make("derived", "made")
         assert north.make("made")
         again = institute.bridge.submit_step(waiting)
         assert again.intent != old.intent
         approve(again.intent)
-        assert institute.work(institute.bridge.step(again.intent, 10.0))
+        assert institute.work(institute.bridge.get_step(again.intent, 10.0))

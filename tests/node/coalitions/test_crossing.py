@@ -12,7 +12,7 @@ import pytest
 from comity.node.client import NodeError, OutputSpec, VerificationRequest, WithdrawalRequest
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.step_schemas import CheckRequest, ColumnAnnotationSpec
-from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.serialization.body_decoding import decode_body
 from studies import (
     AT_HOME,
@@ -58,17 +58,17 @@ def test_a_partner_holds_only_the_allowed_fields(here: Studies) -> None:
     north, institute = clinic_and_institute(here, on("secret_patients", SMALL_GROUPS))
     inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
     first = north.make("secret_patients", purpose="care", **inside)
-    north.bridge.check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
+    north.bridge.record_check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
     notes = [ColumnAnnotationSpec("initials", sources=["secret_name"])]
     output = OutputSpec("released", columns=["initials", "sex"], reversible=True, column_notes=notes)
     north.work(north.step([output], "secret_patients", **inside))
     assert north.read("secret_patients").admitted
     institute.make("pooled", RELEASED)
-    north.reader().verify_version(VerificationRequest("secret_patients", "failed"))
+    north.reader().publish_verification(VerificationRequest("secret_patients", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
     # The partner asks for all that it could know the ids of.
     with pytest.raises(NodeError, match="not found on this node or on any connected member's node"):
-        institute.reader().record(first.actuation)
+        institute.reader().get_record(first.actuation)
 
     (intent,) = (
         decode_body(each) for each in institute.records("study", "intent") if each.header.member == NORTH
@@ -76,7 +76,7 @@ def test_a_partner_holds_only_the_allowed_fields(here: Studies) -> None:
     assert fields_of(intent) == ALLOWED
     (crossing,) = intent.classes[0].crossings
     assert [(each.column_class, each.keys) for each in crossing.state.column_classes] == [
-        ("personal", column_key("initials"))
+        ("personal", compute_column_key("initials"))
     ]
     stored = b"".join(path.read_bytes() for path in institute.home.rglob("*") if path.is_file())
     assert b"released" in stored
@@ -111,7 +111,7 @@ def test_rules_see_a_crossing_as_the_members_own_word(here: Studies) -> None:
     north.make("secret_patients")
     answer = north.step("released", "secret_patients")
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["own_word"])
-    assert [each["standing"] for each in north.reader("home").intents()] == ["permitted"] * 2
+    assert [each["standing"] for each in north.reader("home").list_intents()] == ["permitted"] * 2
 
 
 def test_trust_does_not_step_down_at_the_border(here: Studies) -> None:
@@ -121,9 +121,9 @@ def test_trust_does_not_step_down_at_the_border(here: Studies) -> None:
     intent = north.step("released", "secret_patients", context=None, wait_s=0.0).intent
     for name in ("home", "study"):
         eventually(
-            lambda name=name: "asking" not in {row["standing"] for row in north.reader(name).intents()}
+            lambda name=name: "asking" not in {row["standing"] for row in north.reader(name).list_intents()}
         )
-    answer = north.bridge.step(intent)
+    answer = north.bridge.get_step(intent)
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("defer", ["trust_slope"])
 
 
@@ -148,7 +148,7 @@ def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: Studies) -> None
         + on("third", '@mode("refuse") @reason("owner_says_no")')
     )
     north.comity("owner-policy", "publish", "--consent", "*=standing:30", "--rules", rules)
-    eventually(lambda: institute.reader("study").owner_policies())
+    eventually(lambda: institute.reader("study").list_owner_policies())
     answer = institute.step("third", "second")
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["owner_says_no"])
 
@@ -156,7 +156,7 @@ def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: Studies) -> None
 def test_data_are_at_home_once_their_owner_has_released_them(here: Studies) -> None:
     north, institute = institute_with_data(here)
     north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
-    eventually(lambda: institute.reader("study").transitions())
+    eventually(lambda: institute.reader("study").list_transitions())
     institute.make("summary", "pooled")
     north.stop()
     assert institute.step("chart", "summary").votes == {INSTITUTE: "execute"}
@@ -191,20 +191,21 @@ def test_data_enter_another_study_only_with_their_owners_agreement(here: Studies
         with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
             institute.step("report", detour)
     assert east.records("second", "intent") == []
-    command = refused.value.hint.partition("comity ")[2].split()
+    command = refused.to_json.hint.partition("comity ")[2].split()
     north.comity(*(word.replace(second, "ab" * 32) for word in command))
-    eventually(lambda: institute.reader("study").transitions())
+    eventually(lambda: institute.reader("study").list_transitions())
     assert institute.bridge.explain(institute.form("report", "first")).causes[0].code == "crossing_not_agreed"
     north.comity(*command)
-    eventually(lambda: len(institute.reader("study").transitions()) == 2)
+    eventually(lambda: len(institute.reader("study").list_transitions()) == 2)
     answer = institute.step("report", "first")
     assert set(answer.votes) == {NORTH, INSTITUTE, EAST}
     made = institute.work(answer)["report"]
     assert institute.version("report", "second")["governance"]["owners"] == [INSTITUTE, NORTH]
     # A copy carries the records of its recipient's coalition, so one for everybody would show too much.
-    assert institute.bridge.releasable(ReleaseRequest(made.actuation, EAST, copying=True)).allowed
+    assert institute.bridge.check_release(ReleaseRequest(made.actuation, EAST, copying=True)).allowed
     assert (
-        institute.bridge.releasable(ReleaseRequest(made.actuation, "*")).causes[0].code == "copy_not_shared"
+        institute.bridge.check_release(ReleaseRequest(made.actuation, "*")).causes[0].code
+        == "copy_not_shared"
     )
     # The second study stands in for the owner, and no further coalition does.
     east.make("own", f"{INSTITUTE}/report")
@@ -218,7 +219,7 @@ def test_an_internal_version_is_not_copied_to_partners(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     made = north.make("secret_patients")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.releasable(ReleaseRequest(made.actuation, member, copying=True))
+        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
         assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
 
 
@@ -227,7 +228,7 @@ def test_former_partners_get_no_copy(here: Studies) -> None:
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     made = north.make("released")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.releasable(ReleaseRequest(made.actuation, member, copying=True))
+        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
         assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
 
 
@@ -235,7 +236,7 @@ def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: Studies) -> Non
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     here.found("home", [north], AT_HOME + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n')
     here.found("study", [north, institute], IN_STUDY)
-    said = north.bridge.releasable(ReleaseRequest(north.make("released").actuation, INSTITUTE))
+    said = north.bridge.check_release(ReleaseRequest(north.make("released").actuation, INSTITUTE))
     assert (said.allowed, said.withheld) == (False, ["internal"])
 
 
@@ -260,7 +261,7 @@ def test_assets_move_home_by_a_change_of_policy_with_their_lineage(here: Studies
     assert answer.votes == {NORTH: "execute"}
     assert north.read("secret_patients", answer.intent).actuation == before.actuation
     north.work(answer)
-    lineage = north.reader().lineage("secret_cleaned")
+    lineage = north.reader().get_lineage("secret_cleaned")
     assert [each["asset"] for each in lineage["actuations"]] == [
         f"{NORTH}/secret_cleaned",
         f"{NORTH}/secret_patients",
@@ -283,7 +284,7 @@ def test_a_version_that_was_found_wrong_does_not_cross(here: Studies) -> None:
     north.make("moved")
     here.found("home", [north], AT_HOME)
     here.change("study", [north, institute], IN_STUDY)
-    north.reader().verify_version(VerificationRequest("moved", "failed"))
+    north.reader().publish_verification(VerificationRequest("moved", "failed"))
     with pytest.raises(NodeError, match="moved"):
         north.step("secret_cleaned", "moved")
 
@@ -296,9 +297,9 @@ def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: Studie
     institute.make("pooled", RELEASED)
     assert not institute.version("pooled")["marks"]
     failed = CheckRequest("secret_patients", made.actuation, "rows", passed=False)
-    north.bridge.check(failed)
+    north.bridge.record_check(failed)
     eventually(lambda: institute.version("pooled")["marks"] and institute.version(RELEASED)["marks"])
-    north.bridge.check(replace(failed, passed=True))
+    north.bridge.record_check(replace(failed, passed=True))
     eventually(lambda: not institute.version("pooled")["marks"])
 
 
@@ -308,7 +309,7 @@ def test_a_version_that_fails_in_one_coalition_is_taken_back_in_each(here: Studi
     north.make("released")
     north.work(north.step([OutputSpec("released", reversible=True)]), b"wrong")
     institute.make("pooled", RELEASED)
-    said = north.reader(found_in).verify_version(VerificationRequest("released", "failed"))
+    said = north.reader(found_in).publish_verification(VerificationRequest("released", "failed"))
     eventually(lambda: all(north.version("released", each)["generation"] == 1 for each in ("home", "study")))
     eventually(lambda: institute.version("pooled")["marks"])
     assert north.read("released").admitted

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
 from houses import short_folder
@@ -58,7 +58,9 @@ def test_an_organization_moves_its_key_into_a_token(here: Studies, monkeypatch: 
             change = change[2:]
         north.comity("coalition", "rekey", *change, "--coalition", name, "--out", file)
         if name == "home":
-            assert [each.suite for each in read_coalition(file).newest.signatures] == ["p256"]
+            assert [each.suite for each in read_coalition_file(file).latest_epoch_or_draft.signatures] == [
+                "p256"
+            ]
         for member in members[1:]:
             member.comity("coalition", "sign", file)
         for member in members:

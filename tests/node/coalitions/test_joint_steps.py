@@ -21,7 +21,7 @@ from comity.node.client.launch_schemas import (
     LaunchStepSpec,
     RunStatusRequest,
 )
-from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.intents.deciding import joint_decision
 from comity.protocol.exchange.sidecar import decode_sidecar
@@ -56,7 +56,7 @@ when { resource.column_class == "course" && context.input_classes.contains("heal
 
 
 def standings(member: Member, coalition: str) -> list[str]:
-    return [each["standing"] for each in member.reader(coalition).intents()]
+    return [each["standing"] for each in member.reader(coalition).list_intents()]
 
 
 def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Studies) -> None:
@@ -73,16 +73,16 @@ def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partn
     north, institute = clinic_and_institute(here)
     north.make("secret_patients")
     answer = north.step("released", "secret_patients")
-    start = north.bridge.start(StartRequest(answer.intent, "released")).start
-    index = send_index(north.bridge, start, "", SubjectSet("id", ["4711"]))
-    north.bridge.actuate(
+    start = north.bridge.start_output(StartRequest(answer.intent, "released")).start
+    index = upload_subject_index(north.bridge, start, "", SubjectSet("id", ["4711"]))
+    north.bridge.record_materialization(
         MaterializationRequest(answer.intent, start, "released", DIGEST, 1, "text/csv", subjects=index)
     )
     for coalition in ("home", "study"):
         (made,) = north.comity("why", "--subject", 4711, "--coalition", coalition)["decisions"]
         assert [each["asset"] for each in made["inputs"]] == [f"{NORTH}/secret_patients"]
     assert north.says("why", "--subject", 4711).count("found decisions about this person in 1") == 2
-    institute.reader("study").lineage(f"{NORTH}/released")
+    institute.reader("study").get_lineage(f"{NORTH}/released")
     nothing = {"searched": 0, "decisions": [], "unchecked": []}
     assert institute.comity("why", "--subject", 4711, "--coalition", "study") == nothing
 
@@ -102,7 +102,7 @@ def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> 
     assert not north.read("secret_patients", answer.intent, b"changed").admitted
     # The narrower permits are those that a later process goes on under.
     here.restart(north)
-    assert north.bridge.step(answer.intent).outputs == answer.outputs
+    assert north.bridge.get_step(answer.intent).outputs == answer.outputs
     made = north.work(answer)["released"]
     for coalition in ("home", "study"):
         version = north.version("released", coalition)
@@ -113,7 +113,7 @@ def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> 
         roots = next(each["roots"] for each in north.comity("coalition", "list") if each["name"] == coalition)
         assert comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"
     sidecar = decode_sidecar(base64.b64decode(made.sidecar))
-    study = institute.reader().coalition()["coalition"]
+    study = institute.reader().get_coalition()["coalition"]
     assert {decode_record(each).header.coalition.hex() for each in sidecar.records} == {study}
     here.until_all(north, "study")
     assert institute.step("pooled", f"{NORTH}/released").outcome == "execute"
@@ -123,15 +123,17 @@ def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Stud
     north, _ = clinic_and_institute(here, NO_DAYS)
     north.make("secret_patients")
     answer = north.step([OutputSpec("released", columns=["sex", "days"])], "secret_patients")
-    start = north.bridge.start(StartRequest(answer.intent, "released")).start
+    start = north.bridge.start_output(StartRequest(answer.intent, "released")).start
     with pytest.raises(NodeError, match="does not allow the column days"):
-        north.bridge.actuate(
+        north.bridge.record_materialization(
             MaterializationRequest(
                 answer.intent, start, "released", DIGEST, 1, "text/csv", columns=["sex", "days"]
             )
         )
     cause = CodedReason("column_not_permitted")
-    north.bridge.discard(DiscardRequest(answer.intent, start, "released", DIGEST, 1, "text/csv", [cause]))
+    north.bridge.record_discard(
+        DiscardRequest(answer.intent, start, "released", DIGEST, 1, "text/csv", [cause])
+    )
     for coalition in ("home", "study"):
         made = [each for each in north.records(coalition, "actuation") if b"released" in each.body_bytes]
         assert [each.header.outcome for each in made] == ["staged"]
@@ -144,7 +146,7 @@ def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
     assert answer.outcome == "refuse"
     assert "extent_empty" in [cause.code for cause in answer.causes]
     with pytest.raises(NodeError, match="not been permitted by every coalition"):
-        north.bridge.start(StartRequest(answer.intent, "released"))
+        north.bridge.start_output(StartRequest(answer.intent, "released"))
 
 
 @pytest.mark.parametrize("refusing", ["home", "study"])
@@ -185,9 +187,9 @@ def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) 
     eventually(lambda: standings(north, "study") == ["permitted"])
     assert north.bridge.submit_step(form).outcome == "defer"
     with pytest.raises(NodeError, match="not been permitted by every coalition"):
-        north.bridge.start(StartRequest(answer.intent, "released"))
-    approve_at_home(north.reader("home").intents()[0]["intent"])
-    assert north.bridge.step(answer.intent, 10.0).outcome == "execute"
+        north.bridge.start_output(StartRequest(answer.intent, "released"))
+    approve_at_home(north.reader("home").list_intents()[0]["intent"])
+    assert north.bridge.get_step(answer.intent, 10.0).outcome == "execute"
 
 
 BOTH = (
@@ -206,7 +208,7 @@ def test_partners_decide_only_on_their_part_of_a_step(here: Studies) -> None:
         "secret_other": [],
     }
     north.work(answer)
-    (seen,) = institute.reader().intents()
+    (seen,) = institute.reader().list_intents()
     assert [each["asset"] for each in seen["assets"]] == [f"{NORTH}/released"]
     state = north.version("released", "study")["governance"]
     assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
@@ -248,20 +250,20 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies
         form = LaunchRequest(
             "dagster", run, "job", DIGEST, [step], purpose="study", context=CONTEXT, holds=True
         )
-        north.bridge.launch(form)
+        north.bridge.submit_launch(form)
         eventually(
             lambda: "deferred" in standings(north, "home") and "asking" not in standings(north, "study")
         )
 
     def state(run: str) -> str:
-        return north.bridge.standings(RunStatusRequest([run]))[0].standing
+        return north.bridge.get_run_statuses(RunStatusRequest([run]))[0].standing
 
     launch("first")
     assert state("first") == "waits"
-    assert len(north.bridge.end_run(AbandonRunRequest("first")).withdrawn) == 1
+    assert len(north.bridge.abandon_run(AbandonRunRequest("first")).withdrawn) == 1
     assert standings(north, "home") == ["withdrawn"]
     launch("second")
-    approve(north.reader("home").waiting()[0]["intent"])
+    approve(north.reader("home").list_waiting_intents()[0]["intent"])
     eventually(lambda: state("second") == "decided")
 
 
@@ -269,10 +271,10 @@ def test_many_partitions_begin_and_are_recorded_together(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     days = [f"2026-01-{day:02}" for day in range(1, 11)]
     answer = north.step([OutputSpec("released", day) for day in days])
-    first = north.bridge.start(StartRequest(answer.intent, "released", days[0], also=days[1:]))
+    first = north.bridge.start_output(StartRequest(answer.intent, "released", days[0], also=days[1:]))
     one, *also = (
         MaterializationRequest(answer.intent, started.start, "released", DIGEST, 1, "text/csv", day)
         for day, started in zip(days, (first, *first.also), strict=True)
     )
-    assert len(north.bridge.actuate(replace(one, also=also)).also) == len(also)
+    assert len(north.bridge.record_materialization(replace(one, also=also)).also) == len(also)
     assert [len(north.records(each, "actuation")) for each in ("home", "study")] == [len(days)] * 2

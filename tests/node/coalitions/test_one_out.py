@@ -14,8 +14,8 @@ import pytest
 from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.epoch_signing import certify
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -49,7 +49,7 @@ def findings(member: Member, about: str) -> list[dict[str, Any]]:
 
 
 def goes_on_at_home(north: Member) -> None:
-    eventually(lambda: north.reader("home").status()["votes"])
+    eventually(lambda: north.reader("home").get_status()["votes"])
     north.make("secret_patients")
     assert "The coalition study, which governs north.example/released" in refusal(north, "released")
     assert "Coalition study is unavailable: " in north.says("node", "status")
@@ -64,10 +64,10 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     institute.make("released")
     # No pattern of the study matches it, and the institute owns it.
     north.make("summary", "institute.example/released")
-    partners = north.bridge.partner_assets()
+    partners = north.bridge.list_partner_assets()
     begun = north.step("other", "institute.example/released")
-    started = north.bridge.start(StartRequest(begun.intent, "other"))
-    study = NodeDirectory(north.home).coalitions()[1]
+    started = north.bridge.start_output(StartRequest(begun.intent, "other"))
+    study = NodeDirectory(north.home).list_coalitions()[1]
     sound = shutil.copy(study.coalition, tmp_path)
     north.stop()
     store = study.store.read_bytes()
@@ -75,17 +75,17 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     here.start(north)
     goes_on_at_home(north)
     assert "governs north.example/summary" in refusal(north, "report", "summary")
-    assert north.bridge.partner_assets() == partners
+    assert north.bridge.list_partner_assets() == partners
     for call in (
-        lambda: north.bridge.actuate(
+        lambda: north.bridge.record_materialization(
             MaterializationRequest(begun.intent, started.start, "other", "0" * 64, 1, "text/csv")
         ),
-        lambda: north.bridge.step(begun.intent),
+        lambda: north.bridge.get_step(begun.intent),
         lambda: north.read("summary"),
     ):
         with pytest.raises(NodeError, match=r"study.* is unavailable"):
             call()
-    assert "*/released" in north.bridge.governed_assets().patterns
+    assert "*/released" in north.bridge.get_governed_assets().patterns
     assert "its records are missing from the results" in north.says("uses", "secret_patients")
     north.says("node", "status", "--until", "quorum", status=1)
 
@@ -124,7 +124,7 @@ def test_a_coalition_that_fails_is_closed(
 ) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
     north, _ = clinic_and_institute(here)
-    store = NodeDirectory(north.home).coalitions()[1].store
+    store = NodeDirectory(north.home).list_coalitions()[1].store
 
     def maintain(core: CoalitionCore) -> None:
         # A call of one coalition can meet the store of another.
@@ -133,11 +133,11 @@ def test_a_coalition_that_fails_is_closed(
 
     def is_out() -> bool:
         try:
-            return bool(north.reader("home").status()["coalitions_out"])
+            return bool(north.reader("home").get_status()["coalitions_out"])
         except NodeError:
             return False
 
-    monkeypatch.setattr(CoalitionCore, "maintain", maintain)
+    monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
     eventually(is_out)
     assert "study, which governs" in refusal(north, "released")
     assert north.step("secret_patients").outcome == "execute"
@@ -148,11 +148,13 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
 ) -> None:
     north, _ = clinic_and_institute(here)
     north.stop()
-    for home, days_ago in zip(NodeDirectory(north.home).coalitions(), (0, 11), strict=True):
-        file = read_coalition(home.coalition)
-        author = hand_of(home).organization(None, file.coalition)
-        short = certify(author, read_card(home.card), now() - days_ago * DAY_S, days=10, number=2)
-        write_coalition(home.coalition, replace(file, records=(*file.records, short)))
+    for home, days_ago in zip(NodeDirectory(north.home).list_coalitions(), (0, 11), strict=True):
+        file = read_coalition_file(home.coalition)
+        author = hand_of(home).load_organization_identity(None, file.coalition)
+        short = sign_node_certificate(
+            author, read_card(home.card), now() - days_ago * DAY_S, days=10, number=2
+        )
+        write_coalition_file(home.coalition, replace(file, records=(*file.records, short)))
     here.start(north)
     north.make("secret_patients")
     assert "certificate for it expired" in refusal(north, "released")
@@ -180,7 +182,7 @@ def test_a_dismissal_is_told_while_the_node_runs(here: Studies) -> None:
     site = here.site("later", policy({"*/pooled": "pooled"}))
     institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
     institute.comity("coalition", "join", site / "next.toml")
-    eventually(lambda: north.reader("study").status()["epoch"] == 2)
+    eventually(lambda: north.reader("study").get_status()["epoch"] == 2)
     north.make("secret_patients")
     with pytest.raises(NodeError, match="removed your organization"):
         north.step("released")

@@ -116,8 +116,8 @@ def test_organizations_do_what_the_pages_say() -> None:
         type_all(BEFORE + PAGE.read_text() + AFTERWARDS, who, place / "mail")
 
         assert list(pd.read_pickle(place / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
-        reader = NodeClient.of_home(place / "clinic/node", "reader").within("study")
-        eventually(lambda: reader.lineage("partner_export")["actuations"][0]["marks"])
+        reader = NodeClient.from_directory(place / "clinic/node", "reader").with_coalition("study")
+        eventually(lambda: reader.get_lineage("partner_export")["actuations"][0]["marks"])
         assert "--coalition NAME" in who["institute"].type("comity decision list --json", status=2)
 
         def stored(name: str) -> bytes:
@@ -134,7 +134,7 @@ def test_organizations_do_what_the_pages_say() -> None:
         you.close()
         (place / "mail/later").mkdir()
         Admission(you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later").follow()
-        eventually(lambda: REGISTRY in {row["member"] for row in reader.intents()})
+        eventually(lambda: REGISTRY in {row["member"] for row in reader.list_intents()})
 
         (place / "mail/coalition.toml").unlink()
         (place / "mail/export.bundle").unlink()

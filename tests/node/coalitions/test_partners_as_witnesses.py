@@ -51,11 +51,11 @@ def turn_on(member):
 
 def checkpoint(member, *coalitions):
     for coalition in coalitions:
-        assert AuditClient(member.reader(coalition)).checkpoint()["problems"] == {}
+        assert AuditClient(member.reader(coalition)).request_cosignatures()["problems"] == {}
 
 
 def stores(member):
-    return [each.store for each in NodeDirectory(member.home).coalitions()]
+    return [each.store for each in NodeDirectory(member.home).list_coalitions()]
 
 
 def origin(store):

@@ -63,6 +63,6 @@ def test_a_carrier_is_warned_of_an_owners_agreement_and_goes_on_after_its_renewa
             " the agreement to move data to another coalition"
         )
         owner.comity("renew", "all", "--yes")
-        eventually(lambda: len(carrier.reader("north").transitions()) == 2)
+        eventually(lambda: len(carrier.reader("north").list_transitions()) == 2)
         clock.day = 100
         assert carrier.make("regional", "secret_pool")

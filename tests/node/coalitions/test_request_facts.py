@@ -66,12 +66,12 @@ def code(wording: str) -> SourceManifest:
 
 def newest(member: Member, coalition: str, run: str) -> str:
     """The intent of a run, as soon as it waits for an approval."""
-    rows = member.reader(coalition).waiting
+    rows = member.reader(coalition).list_waiting_intents
     return eventually(lambda: [row["intent"] for row in rows() if row["run"] == run and row["needs"]])[0]
 
 
 def facts(member: Member, coalition: str, run: str) -> dict[str, str]:
-    return in_words(member.reader(coalition).intent(newest(member, coalition, run))["facts"])
+    return in_words(member.reader(coalition).get_intent(newest(member, coalition, run))["facts"])
 
 
 def in_words(facts: Any) -> dict[str, str]:
@@ -85,9 +85,11 @@ def in_words(facts: Any) -> dict[str, str]:
 
 
 def see_a_result_wait(north: Member, version: str) -> None:
-    (cause,) = north.bridge.releasable(ReleaseRequest(version, "*", copying=True)).causes
-    assert version in [row.get("version") for row in north.reader("study").waiting()]
-    north.bridge.refused(RefusalRequest("study", "released", ["released"], cause.message, [cause.code]))
+    (cause,) = north.bridge.check_release(ReleaseRequest(version, "*", copying=True)).causes
+    assert version in [row.get("version") for row in north.reader("study").list_waiting_intents()]
+    north.bridge.report_refusal(
+        RefusalRequest("study", "released", ["released"], cause.message, [cause.code])
+    )
     for name in ("released", "study"):
         said = north.says("why", name)
         assert said.count("comity release approve") == said.count("release approve --coalition study") == 1, (
@@ -98,10 +100,10 @@ def see_a_result_wait(north: Member, version: str) -> None:
     ask(north, OutputSpec("released", reversible=True), run="bare")
     assert "drop <name> and <sex>." in facts(north, "study", "bare")["Withheld or masked"]
     officer(north, "study")(waits := newest(north, "study", "bare"))
-    newer = north.work(north.bridge.step(waits, 20.0))["released"].actuation
-    north.bridge.releasable(ReleaseRequest(newer, "*", copying=True))
+    newer = north.work(north.bridge.get_step(waits, 20.0))["released"].actuation
+    north.bridge.check_release(ReleaseRequest(newer, "*", copying=True))
     for result in (version, newer):
-        shown = in_words(north.reader("study").result(result)["facts"])
+        shown = in_words(north.reader("study").get_result_details(result)["facts"])
         assert "was required to drop <name> and <sex>." in shown["Withheld or masked"]
         assert shown["Recipients"].startswith(
             f"Every other member (currently {INSTITUTE}) will receive a copy after"
@@ -167,7 +169,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
 
     # A result waits, too.
     officer(north, "study")(waits := newest(north, "study", "study"))
-    see_a_result_wait(north, north.work(north.bridge.step(waits, 20.0))["released"].actuation)
+    see_a_result_wait(north, north.work(north.bridge.get_step(waits, 20.0))["released"].actuation)
 
     # A classed column is not lost among many others.
     wide = [OutputSpec(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]

@@ -13,9 +13,9 @@ from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.step_schemas import CheckRequest, FailureRequest
 from comity.node.core import service
-from comity.node.data_subjects.subject_client import permit_values
+from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.restore_history import undone
+from comity.node.node_dir.restore_history import describe_restores
 from comity.node.signing.context import now
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
@@ -86,8 +86,8 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     launch = LaunchRequest(
         "dagster", "held", "job", DIGEST, [LaunchStepSpec("released", released)], purpose="study"
     )
-    assert north.bridge.launch(launch).steps[0].outcome == "defer"
-    copy = north.bridge.releasable(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
+    assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
+    copy = north.bridge.check_release(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
     assert (copy.allowed, copy.causes[0].code) == (False, "restore_unconfirmed")
     north.make("beds")
 
@@ -103,11 +103,14 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     assert north.step(released).outcome == "restrict"
     assert not north.comity("node", "restore", "--confirm")["confirmed"]
     assert not warned(north)
-    assert ["operator confirmed" in each for each in undone(NodeDirectory(north.home))] == [True, True]
+    assert ["operator confirmed" in each for each in describe_restores(NodeDirectory(north.home))] == [
+        True,
+        True,
+    ]
 
     permitted = north.step(released)
     (north.home / "restored.json").write_text("[")
-    waits(lambda: permit_values(north.bridge, permitted.intent))
+    waits(lambda: fetch_permit_values(north.bridge, permitted.intent))
     waits(lambda: north.step(released))
 
 
@@ -121,12 +124,15 @@ def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) ->
     permitted = north.step(released)
 
     def see_all_wait(advice: str) -> None:
-        for request in (lambda: north.step(released), lambda: permit_values(north.bridge, permitted.intent)):
+        for request in (
+            lambda: north.step(released),
+            lambda: fetch_permit_values(north.bridge, permitted.intent),
+        ):
             with pytest.raises(NodeError, match="in audit mode") as raised:
                 request()
             assert raised.value.hint == advice
         assert north.bridge.explain(north.form(released)).outcome == "defer"
-        copy = north.bridge.releasable(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
+        copy = north.bridge.check_release(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
@@ -148,7 +154,9 @@ def in_both(holder: Holder, *options: object) -> Holder:
 
 def states(member: Member, holder: Holder) -> set[str]:
     return {
-        each["state"] for each in member.reader("home").credentials() if each["subject"].endswith(holder.name)
+        each["state"]
+        for each in member.reader("home").list_credentials()
+        if each["subject"].endswith(holder.name)
     }
 
 
@@ -163,7 +171,7 @@ def test_a_table_from_after_the_backup_is_to_be_made_again(here: Studies) -> Non
     form = ReadRequest(
         intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar
     )
-    assert "Materialize the asset again" in north.bridge.read(form).causes[0].message
+    assert "Materialize the asset again" in north.bridge.verify_input(form).causes[0].message
     north.make("secret_patients")
     assert north.read("secret_patients").admitted
     report = here.place / "report"
@@ -181,7 +189,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     version = north.make("released").actuation
     # This is meant for the study alone, and the backup has it.
     (in_study,) = (
-        each for each in north.reader("study").credentials() if each["subject"].endswith(moved.name)
+        each for each in north.reader("study").list_credentials() if each["subject"].endswith(moved.name)
     )
     north.comity("credential", "revoke", in_study["credential"], "--coalition", "study")
     second = now()
@@ -189,14 +197,14 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     file = backup(north)
     north.comity("key", "stolen", stolen.name)
     north.comity("agent", "suspend", suspended.name)
-    north.bridge.check(CheckRequest("released", version, "has_rows", passed=False))
+    north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=False))
     adverse = ("revocation", "suspension", "observation")
     eventually(lambda: sum(each.header.member == NORTH for each in institute.records("study", *adverse)) == 4)
     institute.stop()
 
     assert len(restore(here, north, file)["credentials"]) == 8
     intent = north.step("letters", run="first", wait_s=0.0).intent
-    assert "restore_unconfirmed" in [each.code for each in north.bridge.step(intent).causes]
+    assert "restore_unconfirmed" in [each.code for each in north.bridge.get_step(intent).causes]
     for person in (stolen, honest):
         words = ("approve", intent, "--key", person.key, "--credential", person.credential, "--yes")
         assert "comity node restore --confirm" in north.says(*words, status=None)
@@ -204,19 +212,19 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     assert working.call("assets")["code"] == "restore_unconfirmed"
     assert "waiting for node restore --confirm" in north.says("agent", "list")
     renewed.issue(*approves, "--coalition", "home").approve(intent)
-    assert north.bridge.step(intent, wait_s=10.0).outcome == "execute"
+    assert north.bridge.get_step(intent, wait_s=10.0).outcome == "execute"
 
     north.comity("node", "restore", "--confirm")
     assert working.call("assets")["outcome"] != "error"
     assert "waiting for" not in north.says("agent", "list")
     intent = north.step("letters", run="second", configuration="0" * 64, wait_s=0.0).intent
     stolen.approve(intent)
-    assert north.bridge.step(intent, wait_s=10.0).outcome == "execute"
+    assert north.bridge.get_step(intent, wait_s=10.0).outcome == "execute"
     # The partner comes back after the confirmation.
     here.start(institute)
     eventually(lambda: (states(north, stolen), states(north, suspended)) == ({"revoked"}, {"suspended"}))
     with pytest.raises(NodeError, match="invalidates the permit"):
-        north.work(north.bridge.step(intent))
+        north.work(north.bridge.get_step(intent))
     assert suspended.call("assets")["code"] == "agent_suspended"
     eventually(lambda: "failed" in {record.header.outcome for record in north.records("home", "observation")})
     assert north.step("summary", "released").outcome == "refuse"
@@ -230,7 +238,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
 
     # It also holds while the coalition with the records is out.
     north.stop()
-    study = NodeDirectory(north.home).coalitions()[1].store
+    study = NodeDirectory(north.home).list_coalitions()[1].store
     sound = study.read_bytes()
     study.write_bytes(b"damaged" * 1_000)
     here.start(north)
@@ -247,10 +255,10 @@ def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_wai
     north, institute = clinic_and_institute(here, "", on("pooled", DEFERRED, APPROVED))
     person = officer(north, "--coalition", "study")
     eventually(
-        lambda: any(each["subject"].endswith(person.name) for each in institute.reader().credentials())
+        lambda: any(each["subject"].endswith(person.name) for each in institute.reader().list_credentials())
     )
     file = backup(north)
-    listed = north.reader("study").credentials()
+    listed = north.reader("study").list_credentials()
     (own,) = (each for each in listed if (each["member"], each["subject_kind"]) == (NORTH, "automation"))
     north.comity("credential", "revoke", own["credential"], "--wait", 20)
     restore(here, north, file)
@@ -260,9 +268,9 @@ def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_wai
         with pytest.raises(NodeError, match="no automation credential"):
             north.step(asset)
     intent = institute.step("pooled", wait_s=0.0).intent
-    eventually(lambda: institute.bridge.step(intent).needs)
+    eventually(lambda: institute.bridge.get_step(intent).needs)
     institute.comity("approve", intent, "--key", person.key, "--credential", person.credential, "--yes")
-    eventually(lambda: institute.bridge.step(intent).votes[NORTH] == "restore_unconfirmed")
+    eventually(lambda: institute.bridge.get_step(intent).votes[NORTH] == "restore_unconfirmed")
 
 
 def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
@@ -274,11 +282,11 @@ def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
     north.make("patients")
     north.make("released", "patients")
     intent = north.step("beds", run="fails").intent
-    north.bridge.start(StartRequest(intent, "beds"))
-    assert north.bridge.failed(FailureRequest(intent, "fails")).starts == 1
+    north.bridge.start_output(StartRequest(intent, "beds"))
+    assert north.bridge.report_failure(FailureRequest(intent, "fails")).starts == 1
     assert north.comity("uses", "patients", "--coalition", "home")["uses"]
     restore(here, north, backup(north))
-    own, study = (each.store for each in NodeDirectory(north.home).coalitions())
+    own, study = (each.store for each in NodeDirectory(north.home).list_coalitions())
     eventually(lambda: sql(study, "SELECT * FROM regained") and sql(study, "SELECT * FROM cursors"))
     assert sql(own, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
     assert no_cursors(own) == no_cursors(study) == []
@@ -287,4 +295,4 @@ def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
 @pytest.mark.quick
 def test_a_note_with_invalid_utf8_is_damaged(tmp_path) -> None:
     (tmp_path / "restored.json").write_bytes(b'[{"key": "\xff"}]')
-    assert "has not confirmed" in undone(NodeDirectory(tmp_path))[0]
+    assert "has not confirmed" in describe_restores(NodeDirectory(tmp_path))[0]

@@ -54,11 +54,11 @@ def here() -> Iterator[Studies]:
 
 
 def witnessed(member: Member) -> None:
-    assert eventually(lambda: AuditClient(member.reader("study")).checkpoint()["problems"] == {})
+    assert eventually(lambda: AuditClient(member.reader("study")).request_cosignatures()["problems"] == {})
 
 
 def stores(member: Member) -> list[Path]:
-    return [each.store for each in NodeDirectory(member.home).coalitions()]
+    return [each.store for each in NodeDirectory(member.home).list_coalitions()]
 
 
 def signed(member: Member) -> list[Any]:
@@ -111,22 +111,28 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: Studies) -> None:
 
     for is_later in (False, True):
         command = refused(lambda: north.step("summary"))
-        refused(lambda: north.bridge.start(StartRequest(permitted.intent, "beds", "")))
-        refused(lambda: north.bridge.check(CheckRequest("released", version, "has_rows", passed=False)))
+        refused(lambda: north.bridge.start_output(StartRequest(permitted.intent, "beds", "")))
+        refused(
+            lambda: north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=False))
+        )
         launch = LaunchRequest(
             "dagster", "held", "job", DIGEST, [LaunchStepSpec("a", [OutputSpec("a")])], purpose="study"
         )
-        (step,) = north.bridge.launch(launch).steps
+        (step,) = north.bridge.submit_launch(launch).steps
         assert (step.outcome, step.causes[0].code) == ("defer", "store_set_back")
-        copy = north.bridge.releasable(ReleaseRequest(version, INSTITUTE, copying=True))
+        copy = north.bridge.check_release(ReleaseRequest(version, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "store_set_back")
         assert agent.call("assets")["code"] == "store_set_back"
         assert "store_set_back" in north.says("why", waiting, status=None)
         if not is_later:
             # The node would answer each of these with a record: an ask, a revocation, and a new address.
-            (credential,) = (each for each in institute.reader().credentials() if each["member"] == INSTITUTE)
+            (credential,) = (
+                each for each in institute.reader().list_credentials() if each["member"] == INSTITUTE
+            )
             asked = institute.step("pooled", wait_s=0.0).intent
-            eventually(lambda intent=asked: institute.bridge.step(intent).votes[NORTH] == "store_set_back")
+            eventually(
+                lambda intent=asked: institute.bridge.get_step(intent).votes[NORTH] == "store_set_back"
+            )
             assert "its disk was reverted" in institute.says("why", asked, status=None)
             institute.comity("credential", "revoke", credential["credential"])
             eventually(lambda: north.records("study", "revocation"))

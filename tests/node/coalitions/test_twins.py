@@ -21,7 +21,7 @@ from comity.node.client import (
 )
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CheckRequest, WithheldData
-from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.intents.deciding import intent_submission
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -88,11 +88,11 @@ def test_starts_discards_versions_and_checks_get_their_twins(here: Studies) -> N
     intent = north.step([OutputSpec("released", key, ["sex", "a b"]) for key in "ab"]).intent
     start = StartRequest(intent, "released", "a", also=["b"])
     with lost_at_home(here, north):
-        begun = north.bridge.start(start).start
+        begun = north.bridge.start_output(start).start
     require_twins(north, start=1)
 
     with lost_at_home(here, north):
-        north.bridge.discard(
+        north.bridge.record_discard(
             DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", [CodedReason("why")], "a")
         )
     require_twins(north, start=1, actuation=1, verification=1)
@@ -101,14 +101,14 @@ def test_starts_discards_versions_and_checks_get_their_twins(here: Studies) -> N
     made = MaterializationRequest(
         intent, begun, "released", DIGEST, 7, "text/csv", "b", 3, ["sex", "a b"], 5, withheld
     )
-    made = replace(made, subjects=send_index(north.bridge, begun, "b", SubjectSet("id", ["4711"])))
+    made = replace(made, subjects=upload_subject_index(north.bridge, begun, "b", SubjectSet("id", ["4711"])))
     with lost_at_home(here, north, is_out_first=True):
-        version = north.bridge.actuate(made).actuation
+        version = north.bridge.record_materialization(made).actuation
     require_twins(north, actuation=2)
     assert [len(north.comity("withheld", "--coalition", name)["withheld"]) for name in BOTH] == [1, 1]
 
     with lost_at_home(here, north):
-        north.bridge.check(CheckRequest("released", version, "has_rows", passed=True, partition="b"))
+        north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=True, partition="b"))
     here.restart(north)
     require_twins(north, start=1, actuation=2, verification=1, observation=1)
     assert north.step("summary", "released@b").outcome == "execute"
@@ -120,34 +120,34 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
 ) -> None:
     north, _ = clinic_and_institute(here, "", on("pooled", DEFERRED, APPROVED))
     intent = north.step("released").intent
-    begun = north.bridge.start(StartRequest(intent, "released")).start
+    begun = north.bridge.start_output(StartRequest(intent, "released")).start
     north.stop()
     with closing(sqlite3.connect(NodeDirectory(north.home).store)) as store, store:
         store.execute("DELETE FROM records WHERE kind = 'start'")
     monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.NEWEST_MAX", 0)
     here.start(north)
     with pytest.raises(NodeError, match="no start record"):
-        north.bridge.discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
+        north.bridge.record_discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 
-    file_step, filed = intent_submission.file_step, []
+    file_step, filed = intent_submission.submit_or_resume_intent, []
 
     def file_in_the_study_only(core: Any, *more: Any) -> bytes:
-        if core.is_alone:
+        if core.is_sole_member:
             raise RequestRefusedError("starting", "the node is killed here")
         filed.append(file_step(core, *more))
         return filed[-1]
 
     with monkeypatch.context() as patched:
-        patched.setattr(intent_submission, "file_step", file_in_the_study_only)
+        patched.setattr(intent_submission, "submit_or_resume_intent", file_in_the_study_only)
         for asset, changes in (("pooled", {}), ("released", {"code": "0" * 64})):
             with pytest.raises(NodeError, match="killed"):
                 north.step(asset, **changes)
     eventually(lambda: len(north.records("study", "permit")) == 2)
     with pytest.raises(NodeError, match="has no intent"):
-        north.bridge.start(StartRequest(filed[1].hex(), "released"))
+        north.bridge.start_output(StartRequest(filed[1].hex(), "released"))
     here.restart(north)
-    standings = {each["intent"]: each["standing"] for each in north.reader("study").intents()}
+    standings = {each["intent"]: each["standing"] for each in north.reader("study").list_intents()}
     assert standings[filed[0].hex()] == "withdrawn"
     north.comity("waiting", "--coalition", "study")
     north.work(north.step("released", code="0" * 64))

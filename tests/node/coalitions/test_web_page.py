@@ -68,7 +68,7 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough
             tab.locator("#count", has_text="2 for you").wait_for()
         for tab, coalition, asked in ((tabs[-1], "home", letters), (tabs[-2], "study", waits)):
             approve(tab)
-            (given,) = north.reader(coalition).intent(asked.intent)["approvals"]
+            (given,) = north.reader(coalition).get_intent(asked.intent)["approvals"]
             assert given["state"] == "counts"
         for tab in tabs:
             tab.locator("#count", has_text="for you").wait_for(state="detached")

@@ -10,7 +10,7 @@ from alliances import Alliance, Region
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.data_subjects.subject_client import permit_values, send_index
+from comity.node.data_subjects.subject_client import fetch_permit_values, upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
@@ -51,14 +51,16 @@ def record(
     """Make a version. Each letter of `people` is one entry of a list."""
     answer = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
     whole = answer.outputs[0].asset
-    start = member.bridge.start(StartRequest(answer.intent, whole, "", copies=True)).start
+    start = member.bridge.start_output(StartRequest(answer.intent, whole, "", copies=True)).start
     content = b"rows" if people is None else people.encode()
     form = MaterializationRequest(
         answer.intent, start, whole, sha256(content).hex(), len(content), media_type, columns=["id"]
     )
     if people is not None:
-        form = replace(form, subjects=send_index(member.bridge, start, "", SubjectSet("id", list(people))))
-    return member.bridge.actuate(form).actuation
+        form = replace(
+            form, subjects=upload_subject_index(member.bridge, start, "", SubjectSet("id", list(people)))
+        )
+    return member.bridge.record_materialization(form).actuation
 
 
 def why_not(member: Member, asset: str) -> list[str]:
@@ -66,7 +68,7 @@ def why_not(member: Member, asset: str) -> list[str]:
 
 
 def is_old(member: Member, version: str, coalition: str = "") -> bool:
-    said = member.reader(coalition).said_of_version(version)["said"]
+    said = member.reader(coalition).list_version_reports(version)["said"]
     return any(row["counts"] and "out_of_date" in str(row["checks"]) for row in said)
 
 
@@ -83,7 +85,7 @@ def test_nobody_admits_old_versions_or_what_was_made_from_them(here: Studies, *,
     record(north, "people", people="a")
     record(north, "cohort")
     old = record(north, "released", "cohort")
-    eventually(institute.bridge.partner_assets)
+    eventually(institute.bridge.list_partner_assets)
     record(institute, "pooled", RELEASED)
     record(north, "summary", POOLED)
     bundle = north.home.with_name("old.bundle")
@@ -100,9 +102,9 @@ def test_nobody_admits_old_versions_or_what_was_made_from_them(here: Studies, *,
     assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
     refused = north.step("released", POOLED)
     assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
-    copy = north.bridge.releasable(ReleaseRequest(old, INSTITUTE, copying=True))
+    copy = north.bridge.check_release(ReleaseRequest(old, INSTITUTE, copying=True))
     assert (copy.allowed, [cause.code for cause in copy.causes]) == (False, ["copy_outdated"])
-    assert institute.bridge.partner_assets() == []
+    assert institute.bridge.list_partner_assets() == []
     assert "out of date" in institute.says("why", "pooled", status=None)
 
     institute.comity("lineage", "export", "pooled", "--out", bundle)
@@ -112,7 +114,7 @@ def test_nobody_admits_old_versions_or_what_was_made_from_them(here: Studies, *,
     # The new version has the same bytes.
     record(north, "cohort")
     new = record(north, "released", "cohort")
-    assert [each.actuation for each in eventually(institute.bridge.partner_assets)] == [new]
+    assert [each.actuation for each in eventually(institute.bridge.list_partner_assets)] == [new]
     record(institute, "pooled", RELEASED)
     assert why_not(institute, "pooled") == []
 
@@ -140,9 +142,9 @@ def test_only_a_change_that_excludes_somebody_counts(
 def test_the_period_ends_while_the_node_is_down(here: Studies, monkeypatch: pytest.MonkeyPatch) -> None:
     def restart_after(days: float) -> None:
         north.stop()
-        now = SystemClock.seconds
-        monkeypatch.setattr(EarlierClock, "seconds", lambda self: now(self) + days * DAY_S)
-        monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.seconds()))
+        now = SystemClock.get_precise_time
+        monkeypatch.setattr(EarlierClock, "get_precise_time", lambda self: now(self) + days * DAY_S)
+        monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.get_precise_time()))
         here.start(north)
 
     north = alone(here, rule("only_listed", 3))
@@ -172,7 +174,7 @@ def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: S
     assert why_not(north, "appended") == []
     record(north, "people", people="")
     eventually(lambda: why_not(north, "summary") == why_not(north, "appended") == ["out_of_date"])
-    (report,) = (row["record"] for row in north.reader().said_of_version(old)["said"] if row["counts"])
+    (report,) = (row["record"] for row in north.reader().list_version_reports(old)["said"] if row["counts"])
     record(north, "people", people="a")
     north.comity("verification", "withdraw", report)
     eventually(lambda: not why_not(north, "summary"))
@@ -181,7 +183,7 @@ def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: S
     record(north, "released")
     wrong = record(north, "summary", "released")
     north.comity("verification", "publish", wrong, "--failed")
-    eventually(lambda: north.reader().said_of_version(wrong)["state"] == "quarantined")
+    eventually(lambda: north.reader().list_version_reports(wrong)["state"] == "quarantined")
     record(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS}")
     eventually(lambda: why_not(north, "appended") == ["out_of_date"])
 
@@ -192,13 +194,13 @@ def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: Studies)
     file = backup(north)
     record(north, "people", people="")
     lost = record(north, "released")
-    eventually(institute.bridge.partner_assets)
+    eventually(institute.bridge.list_partner_assets)
     record(institute, "pooled", RELEASED)
     # Records have whole seconds, which have to tell the lost versions from those after the restore.
     second = SystemClock().now()
     eventually(lambda: SystemClock().now() > second)
     restore(here, north, file)
-    eventually(lambda: north.reader("study").ids(lost))
+    eventually(lambda: north.reader("study").find_records_by_prefix(lost))
     record(north, "people", people="ab")
     eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
 
@@ -212,7 +214,7 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: Studie
     permitted = north.step([OutputSpec("released", columns=["id"])])
     for request in (
         lambda: north.step("pooled", "cohort"),
-        lambda: permit_values(north.bridge, permitted.intent),
+        lambda: fetch_permit_values(north.bridge, permitted.intent),
     ):
         with pytest.raises(NodeError, match="within_days") as raised:
             request()
@@ -246,7 +248,9 @@ def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
         here.restart(member) if is_pruned_first else prune(here, member)
         here.until_all(member, "region")
     for member, name in ((clinic, "home"), (clinic, "region"), (carrier, "region"), (carrier, "alliance")):
-        assert not any(b"inputs_stand_again" in said.encoded() for said in member.records(name, "revocation"))
+        assert not any(
+            b"inputs_stand_again" in said.to_bytes() for said in member.records(name, "revocation")
+        )
 
 
 @pytest.mark.quick

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.invalidation import mark as aftermath_mark
+from comity.attestation.state_machines.invalidation import update_taint_records as aftermath_mark
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
     CheckRequest,
@@ -24,9 +24,9 @@ from comity.node.client.step_schemas import (
 from comity.node.core import versions_to_recheck
 from comity.node.core.outgoing import ScheduledWakeup
 from comity.node.intents.execution import reads, starts, verifications
-from comity.node.intents.execution.sidecars import sidecar_for
+from comity.node.intents.execution.sidecars import build_sidecar
 from comity.node.views import lineage as ancestry
-from comity.node.views.version_reports import reports_on
+from comity.node.views.version_reports import list_version_reports
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
@@ -98,7 +98,7 @@ async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, nort
     await until(lambda: head(north, A) == first)
     fourth: Any = north.core.holdings.get(await make(north, world, "plain/a", run="4"))
     assert (fourth.body.generation, fourth.body.previous) == (4, first)
-    assert all(not node.core.holdings.state.of_kind("misbehaviour") for node in nodes.values())
+    assert all(not node.core.holdings.state.list_by_kind("misbehaviour") for node in nodes.values())
 
 
 @pytest.mark.quick
@@ -112,8 +112,8 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
 
     def read(version: bytes, intent: str = "") -> Any:
         content = bytes_of[version]
-        sidecar = sidecar_for(north.core, version)
-        return reads.read(
+        sidecar = build_sidecar(north.core, version)
+        return reads.verify_read(
             north.core, ReadRequest(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
         )
 
@@ -131,7 +131,9 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
     assert "clinic-north.example/plain/a was rolled back from generation 2" in refused.causes[0].message
     assert read(first).admitted
     answer = await asked(north, world, "plain/a", run="3")
-    started = await north.service.call(lambda: starts.start(north.core, StartRequest(answer.intent, A)))
+    started = await north.service.call(
+        lambda: starts.record_start(north.core, StartRequest(answer.intent, A))
+    )
     assert started.put_back == sha256(bytes_of[first]).hex()
 
 
@@ -178,7 +180,7 @@ async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
     await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
     assert head(north, A) == second != first
     assert marks(nodes[INSTITUTE], b) == []
-    rows = reports_on(north.core, second)["said"]
+    rows = list_version_reports(north.core, second)["said"]
     assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
 
 
@@ -191,7 +193,7 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) ->
 
         async def check(*, passed: bool) -> None:
             form = CheckRequest("plain/a", a.hex(), "rows_there", passed)
-            await north.service.call(lambda: verifications.checked(north.core, form))
+            await north.service.call(lambda: verifications.record_check_result(north.core, form))
 
         await check(passed=False)
         await until(lambda: marks(institute, b))
@@ -211,10 +213,10 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world
 
     def admitted(*, to_check: bool, intent: str = "") -> bool:
         asked = dataclasses.replace(form, to_check=to_check, intent=intent)
-        return bool(reads.read(north.core, asked).admitted)
+        return bool(reads.verify_read(north.core, asked).admitted)
 
     failed = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
-    await north.service.call(lambda: verifications.checked(north.core, failed))
+    await north.service.call(lambda: verifications.record_check_result(north.core, failed))
     assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
     uses = await asked(north, world, "plain/b", A)
     assert not admitted(to_check=True, intent=uses.intent)
@@ -225,7 +227,7 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world
 async def test_a_warning_of_a_check_bars_nobody(autojump_clock, world, nodes, north):
     a = await make(north, world, "plain/a")
     form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
-    await north.service.call(lambda: verifications.checked(north.core, form))
+    await north.service.call(lambda: verifications.record_check_result(north.core, form))
     assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
 
@@ -240,15 +242,15 @@ async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_retur
     await institute.stop()
     said = await say(north, again)
     reborn = institute.reborn()
-    reborn.core.admit([north.core.holdings.get(bytes.fromhex(said.verification)).record])
+    reborn.core.admit_records([north.core.holdings.get(bytes.fromhex(said.verification)).record])
     # Ended between the record and what follows of it: who comes next looks at all that was said before.
     third = reborn.reborn()
-    third.core.drain()
+    third.core.drain_outbox()
     assert head(third, B) == b
-    before = len(third.core.holdings.state.of_kind("actuation"))
+    before = len(third.core.holdings.state.list_by_kind("actuation"))
     fourth = third.reborn()
-    fourth.core.drain()
-    assert len(fourth.core.holdings.state.of_kind("actuation")) == before, "it is said once"
+    fourth.core.drain_outbox()
+    assert len(fourth.core.holdings.state.list_by_kind("actuation")) == before, "it is said once"
 
 
 async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump_clock, world, nodes):
@@ -257,15 +259,15 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
     await make(north, world, "plain/a")
     a = await make(north, world, "plain/a", run="2")
     b = await make(institute, world, "plain/b", A)
-    records = ancestry.bundle(institute.core, b)
+    records = ancestry.build_record_bundle(institute.core, b)
     assert records
     await say(north, a)
     await until(lambda: state(institute, a) == "rolled_back")
     # North owns a part of b and had never seen it.
-    north_marks = north.core.holdings.state.of_kind("observation")
+    north_marks = north.core.holdings.state.list_by_kind("observation")
     await north.service.fetch_head(B, "")
     await until(lambda: marks(north, b))
-    assert len(north.core.holdings.state.of_kind("observation")) >= len(north_marks)
+    assert len(north.core.holdings.state.list_by_kind("observation")) >= len(north_marks)
 
 
 async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -291,7 +293,7 @@ async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
         with pytest.raises(RequestRefusedError) as caught:
             await say(north, version)
         assert caught.value.code == code
-    taken: Any = next(r for r in north.core.holdings.state.of_kind("actuation"))
+    taken: Any = next(r for r in north.core.holdings.state.list_by_kind("actuation"))
     with pytest.raises(RequestRefusedError) as caught:
         await say(north, taken.id)
     assert caught.value.code == "not_promoted"
@@ -299,7 +301,7 @@ async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
 
 def marks_by(node: RunningNode, version: bytes) -> list[str]:
     """Who has marked a version, as one node holds it."""
-    said = node.core.holdings.state.of_kind("observation")
+    said = node.core.holdings.state.list_by_kind("observation")
     return sorted(r.member for r in said if version in r.header.subject and r.body.claim == "ancestor_failed")
 
 
@@ -323,7 +325,7 @@ async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clo
     first = await make(north, world, "plain/a")
     second = await make(north, world, "plain/a", run="2")
     form = CheckRequest("plain/a", first.hex(), "rows_there", passed=False)
-    await north.service.call(lambda: verifications.checked(north.core, form))
+    await north.service.call(lambda: verifications.record_check_result(north.core, form))
     await say(north, second)
     await until(lambda: spoken_of(north, second))
     assert (state(north, second), head(north, A)) == ("quarantined", second)
@@ -347,7 +349,7 @@ async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes)
         outcome="rolled_back",
         governance=made.header.governance,
     )
-    assert [r.id for r in north.core.admit([said]).admitted] == [said.id]
+    assert [r.id for r in north.core.admit_records([said]).admitted] == [said.id]
     assert head(north, B) == again
     assert state(north, again) == "promoted"
 
@@ -367,8 +369,8 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
     # Another word against the same version, at another time, says nothing new of what was made from it.
     await let_pass(3)
     again = VerificationRequest(a.hex(), "failed", checks=[CodedReason("columns_wrong")])
-    await north.service.call(lambda: verifications.verify_version(north.core, again))
-    await until(lambda: len(reports_on(north.core, a)["said"]) == 3)
+    await north.service.call(lambda: verifications.record_verification(north.core, again))
+    await until(lambda: len(list_version_reports(north.core, a)["said"]) == 3)
     await let_pass(3)
     assert marks_by(north, b) == [NORTH]
 
@@ -378,7 +380,7 @@ async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
     await make(north, world, "plain/a")
     a = await make(north, world, "plain/a", run="2")
     b = await make(institute, world, "plain/b", A)
-    carried = certificate_records(institute.core.holdings, b)
+    carried = collect_verification_records(institute.core.holdings, b)
     await institute.stop()
     await say(north, a)
     await until(lambda: spoken_of(north, a))
@@ -386,7 +388,7 @@ async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
     await let_pass(3)
     assert not north.core.unsettled
     assert marks_by(north, b) == []
-    await north.service.call(lambda: north.core.admit(carried))
+    await north.service.call(lambda: north.core.admit_records(carried))
     await until(lambda: marks_by(north, b) == [NORTH])
 
 
@@ -398,11 +400,11 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_
     made: Any = held.get(b)
     author = world[INSTITUTE].node
     body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": a.hex()[:16]})
-    mark = author.write("observation", body, START, subject=(b,), outcome="disputed")
+    mark = author.create_record("observation", body, START, subject=(b,), outcome="disputed")
     known = [r.record for i in tuple(held._execution) if (r := held.get(i)) is not None]
     for forgotten in (frozenset({a}), frozenset[bytes]()):
         partly = RecordSet(ENGINES)
-        partly.adopt(world.genesis)
+        partly.adopt_epoch(world.genesis)
         partly.admit([*world.common, mark, *(r for r in known if r.id not in forgotten)])
         said = aftermath_mark(partly, author, made, START + 1)
         assert [r.header.kind for r in said] == ([] if forgotten else ["revocation"])
@@ -414,6 +416,6 @@ def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch)
     world = World(FOUR)
     south = world[SOUTH]
     core = still(world, NORTH)
-    core.admit([south.observe(sha256(bytes([n])), "failed") for n in range(3)])
-    wakes = [any(isinstance(each, ScheduledWakeup) for each in core.drain()) for _ in range(4)]
+    core.admit_records([south.observe(sha256(bytes([n])), "failed") for n in range(3)])
+    wakes = [any(isinstance(each, ScheduledWakeup) for each in core.drain_outbox()) for _ in range(4)]
     assert wakes == [True, True, False, False]

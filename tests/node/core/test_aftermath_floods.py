@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.invalidation import MARKS_MAX, version_findings
+from comity.attestation.state_machines.invalidation import MARKS_MAX, get_version_findings
 from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Content, MaterializationRecord, Metering, Observation
@@ -49,7 +49,7 @@ def version(
         metering=Metering(authority=sha256(b"authority")),
     )
     governed = GovernanceState(tier=0, realm="production", owners=owners, purpose="care", weight=0, **state)
-    return writer.node.write("actuation", body, START, outcome="promoted", governance=governed)
+    return writer.node.create_record("actuation", body, START, outcome="promoted", governance=governed)
 
 
 def used(world: World, count: int) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
@@ -57,7 +57,7 @@ def used(world: World, count: int) -> tuple[CoalitionCore, SignedRecord, list[Si
     south, core = world[SOUTH], still(world, NORTH)
     source = version(south, "", owners=(SOUTH,))
     made = [version(south, str(n), source.id, owners=(NORTH, SOUTH)) for n in range(count)]
-    assert not core.admit([south.intent("plain/a"), source, *made]).rejected
+    assert not core.admit_records([south.intent("plain/a"), source, *made]).rejected
     settle(core)
     return core, source, made
 
@@ -66,14 +66,14 @@ def settle(core: CoalitionCore) -> int:
     """Say all that follows. Returns in how many turns."""
     turns = 0
     while core.unsettled:
-        core.drain()
+        core.drain_outbox()
         turns += 1
     return turns
 
 
 def said_by(core: CoalitionCore, member: str) -> int:
     held = core.holdings.state
-    return sum(r.member == member for kind in ("observation", "revocation") for r in held.of_kind(kind))
+    return sum(r.member == member for kind in ("observation", "revocation") for r in held.list_by_kind(kind))
 
 
 def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_end() -> None:
@@ -82,11 +82,11 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
     south, core.clock = world[SOUTH], Passing()
     for turn in range(MARKS_MAX + 4):
         body = Observation(salt=NO_SALT, claim="check", weight=turn)
-        found = south.node.write("observation", body, START, subject=(source.id,), outcome="failed")
-        core.admit([found])
+        found = south.node.create_record("observation", body, START, subject=(source.id,), outcome="failed")
+        core.admit_records([found])
         settle(core)
         back = Revocation(salt=NO_SALT, reason=f"mistaken_{turn}")
-        core.admit([south.owner.write("revocation", back, START, subject=(found.id,))])
+        core.admit_records([south.owner.create_record("revocation", back, START, subject=(found.id,))])
         settle(core)
     # Each mark but the last was taken back.
     assert said_by(core, NORTH) == len(made) * (2 * MARKS_MAX - 1)
@@ -98,10 +98,10 @@ def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from
     monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     core, source, made = used(world, 9)
-    core.admit([world[BOARD].observe(source.id, "failed")])
+    core.admit_records([world[BOARD].observe(source.id, "failed")])
     assert settle(core) == 1
     # Who has one is heard, a few versions at a time.
-    core.admit([world[SOUTH].observe(source.id, "failed")])
+    core.admit_records([world[SOUTH].observe(source.id, "failed")])
     assert settle(core) >= len(made) // 2
     assert said_by(core, NORTH) == len(made)
 
@@ -119,11 +119,11 @@ def test_a_version_whose_header_is_full_is_barred_and_ends_no_node() -> None:
     room = HEADER_BYTES_MAX - len(made(100).header_bytes)
     full = made(100 + room)
     assert len(full.header_bytes) == HEADER_BYTES_MAX
-    assert not core.admit([north.intent("plain/a"), full]).rejected
-    core.admit([world[SOUTH].verified(full.id, "row_count_wrong", outcome="failed")])
+    assert not core.admit_records([north.intent("plain/a"), full]).rejected
+    core.admit_records([world[SOUTH].verified(full.id, "row_count_wrong", outcome="failed")])
     settle(core)
     verified = core.holdings.get(full.id)
     assert verified is not None
-    found = version_findings(core.holdings, verified, core.clock.now())
+    found = get_version_findings(core.holdings, verified, core.clock.now())
     assert found is not None
     assert found.codes == {"verification_failed"}

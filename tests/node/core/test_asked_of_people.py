@@ -10,13 +10,17 @@ import pytest
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.node.derived_state.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
+from comity.node.derived_state.approvers import (
+    CREDENTIALS_MAX,
+    list_approvals_by_key,
+    list_credential_summaries,
+)
 from comity.node.intents.submitted_records import submit_record
-from comity.node.notify.notifications import IntentChangeDetector, situation
-from comity.node.signing.approvals_and_tickets import approval
-from comity.node.views.intents_and_decisions import decisions
-from comity.node.views.waiting_list import waiting
-from comity.node.views.why import why
+from comity.node.notify.notifications import IntentChangeDetector, capture_snapshot
+from comity.node.signing.approvals_and_tickets import sign_approval
+from comity.node.views.intents_and_decisions import list_recent_decisions
+from comity.node.views.waiting_list import list_waiting
+from comity.node.views.why import build_why_response
 from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Need
@@ -29,7 +33,7 @@ from stepping import make, step, submit
 from world import INSTITUTE, NORTH, SOUTH, START, World, key
 
 OFFICER = f"{SOUTH}/operator/dpo"
-PUBLIC = key(OFFICER).public.value.hex()
+PUBLIC = key(OFFICER).public_key.value.hex()
 
 
 def officer(world: World) -> SignedRecord:
@@ -43,11 +47,11 @@ def by_another(world: World, own: SignedRecord, number: int = 0, member: str = N
     """A credential that another member issues for the same key."""
     subject = f"operator/o{number}"
     body = msgspec.structs.replace(decode_body(own), salt=NO_SALT, subject=f"spiffe://{member}/{subject}")
-    return world[member].owner.write("credential", body, START, name=subject)
+    return world[member].owner.create_record("credential", body, START, name=subject)
 
 
 def waits(node: RunningNode) -> set[str]:
-    return {row["intent"] for row in waiting(node.core)}
+    return {row["intent"] for row in list_waiting(node.core)}
 
 
 async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
@@ -58,15 +62,15 @@ async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
     other = by_another(world, own)
     async with running(world) as nodes:
         for node in nodes.values():
-            node.core.admit([own, other])
+            node.core.admit_records([own, other])
         asked = await submit(nodes[INSTITUTE], world, step("pooled"))
         south, intent = nodes[SOUTH], bytes.fromhex(asked.intent)
         await until(lambda: waits(south) == {asked.intent})
-        shown = page_views.intent(south.core, intent, PUBLIC)
+        shown = page_views.build_intent_view(south.core, intent, PUBLIC)
         assert [row["member"] for row in shown["entitlements"] if row["may"]] == [SOUTH, NORTH]
         holder = SigningIdentity(NORTH, key(OFFICER), sha256(b"salt"), other.id, world[SOUTH].coalition)
-        record = approval(holder, south.core.holdings.get(intent).record, hours=1)
-        said = await south.service.call(lambda: submit_record(south.core, record.encoded()))
+        record = sign_approval(holder, south.core.holdings.get(intent).record, hours=1)
+        said = await south.service.call(lambda: submit_record(south.core, record.to_bytes()))
         assert said["told"] == [INSTITUTE]
         await until(lambda: nodes[INSTITUTE].core.holdings.get(record.id))
 
@@ -77,7 +81,7 @@ async def test_who_voted_reads_that_a_partner_was_refused(autojump_clock: trio.t
         south = nodes[SOUTH]
         asked = await submit(nodes[INSTITUTE], world, step("forbidden/copy"))
         intent = bytes.fromhex(asked.intent)
-        await until(lambda: page_views.intent(south.core, intent, PUBLIC)["standing"] == "refused")
+        await until(lambda: page_views.build_intent_view(south.core, intent, PUBLIC)["standing"] == "refused")
 
 
 async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
@@ -86,25 +90,25 @@ async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
     world = World()
     async with running(world) as nodes:
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
-        south.core.admit([officer(world)])
+        south.core.admit_records([officer(world)])
         await make(north, await submit(north, world, step("patients", purpose="survival_study")), b"patients")
         released = step("released", "patients", purpose="survival_study")
         await make(north, await submit(north, world, released), b"released")
         asked = await submit(institute, world, step("pooled", f"{NORTH}/released", purpose="survival_study"))
         await until(lambda: waits(south) == {asked.intent})
-        south.core.adopt(successor(world, south.core.clock.now(), without=(NORTH,)))
+        south.core.receive_epoch_or_draft(successor(world, south.core.clock.now(), without=(NORTH,)))
         assert waits(south) == set()
-        shown = page_views.intent(south.core, bytes.fromhex(asked.intent), PUBLIC)
+        shown = page_views.build_intent_view(south.core, bytes.fromhex(asked.intent), PUBLIC)
         assert ("owner_departed", {"member": NORTH}) in [
             (c["code"], c["parameters"]) for c in shown["causes"]
         ]
         assert {need["code"] for need in shown["needs"]} == {"approval", "membership"}
         # Nor does its requester read that it goes on by itself.
-        tracked = institute.core.requester.tracked(bytes.fromhex(asked.intent))
+        tracked = institute.core.requester.get_tracked_intent(bytes.fromhex(asked.intent))
         assert tracked is not None
         tracked.needs = (Need(code="membership", parameters={"member": NORTH}),)
-        tracked.ask_next = institute.core.clock.seconds() + 60
-        assert [row["goes_on_by_itself"] for row in waiting(institute.core)] == [False]
+        tracked.ask_next = institute.core.clock.get_precise_time() + 60
+        assert [row["goes_on_by_itself"] for row in list_waiting(institute.core)] == [False]
 
 
 @pytest.mark.slow
@@ -115,12 +119,12 @@ async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organiza
     own = officer(world)
     async with running(world) as nodes:
         core = nodes[SOUTH].core
-        core.admit([own, *(by_another(world, own, number) for number in range(CREDENTIALS_MAX + 1))])
-        found = [row["member"] for row in credential_rows(core, PUBLIC)]
+        core.admit_records([own, *(by_another(world, own, number) for number in range(CREDENTIALS_MAX + 1))])
+        found = [row["member"] for row in list_credential_summaries(core, PUBLIC)]
         assert found == [SOUTH, *[NORTH] * CREDENTIALS_MAX]
         # Each is judged for everything that waits: of all others together there are no more.
-        core.admit([by_another(world, own, member=INSTITUTE)])
-        issued = Counter(row["member"] for row in credential_rows(core, PUBLIC))
+        core.admit_records([by_another(world, own, member=INSTITUTE)])
+        issued = Counter(row["member"] for row in list_credential_summaries(core, PUBLIC))
         assert issued == {SOUTH: 1, INSTITUTE: 1, NORTH: CREDENTIALS_MAX - 1}
 
 
@@ -143,7 +147,7 @@ async def test_what_waits_for_people_is_hidden_by_nothing_newer(
         # As it is in the next process, which reads it from the store.
         await south.stop()
         again = south.reborn()
-        again.core.resume()
+        again.core.resume_intents()
         assert asked.intent in waits(again)
         assert len(waits(again)) == 3
 
@@ -158,13 +162,13 @@ async def test_what_waits_for_people_is_hidden_by_no_long_list(
         for number in range(8):
             other = step("pooled", run=f"run-{number}", code=sha256(bytes([number])).hex())
             await submit(nodes[NORTH], world, other)
-        await until(lambda: len(list(nodes[SOUTH].core.asked_of_people)) == 9)
+        await until(lambda: len(list(nodes[SOUTH].core.pending_approvals)) == 9)
         assert asked.intent in waits(nodes[SOUTH])
         assert len(waits(nodes[SOUTH])) == 3
 
 
 def holds_intents(node: RunningNode, count: int) -> bool:
-    return len(node.core.store.of_kind("intent")) == count
+    return len(node.core.store.find_by_kind("intent")) == count
 
 
 async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: trio.testing.MockClock) -> None:
@@ -176,12 +180,12 @@ async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: tri
             await submit(nodes[NORTH], world, other)
         for node in (nodes[INSTITUTE], nodes[SOUTH]):
             await until(partial(holds_intents, node, 5))
-            found = why(node.core, f"{INSTITUTE}/pooled")["intents"]
+            found = build_why_response(node.core, f"{INSTITUTE}/pooled")["intents"]
             assert [each["intent"]["intent"] for each in found] == [asked.intent]
 
 
 def told(node: RunningNode, teller: IntentChangeDetector) -> list[str]:
-    found = teller.news(situation(node.core, teller.told, teller.wrong))
+    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
     return [each.event for each in found]
 
 
@@ -192,7 +196,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
     own = officer(world)
     async with running(world) as nodes:
         for node in nodes.values():
-            node.core.admit([own])
+            node.core.admit_records([own])
         asked = await submit(nodes[INSTITUTE], world, step("pooled"))
         south, intent = nodes[SOUTH], bytes.fromhex(asked.intent)
         await until(lambda: waits(south) == {asked.intent})
@@ -200,23 +204,25 @@ async def test_whose_people_approved_hears_what_came_of_it(
         assert told(south, teller) == ["waits"]
         monkeypatch.setattr("comity.node.signing.approvals_and_tickets.now", south.core.clock.now)
         holder = SigningIdentity(SOUTH, key(OFFICER), sha256(b"salt"), own.id, world[SOUTH].coalition)
-        record = approval(holder, south.core.holdings.get(intent).record, hours=1)
-        await south.service.call(lambda: submit_record(south.core, record.encoded()))
+        record = sign_approval(holder, south.core.holdings.get(intent).record, hours=1)
+        await south.service.call(lambda: submit_record(south.core, record.to_bytes()))
         assert waits(south) == set()
         assert told(south, teller) == []
-        await until(lambda: [row["intent"] for row in decisions(south.core)] == [asked.intent])
+        await until(lambda: [row["intent"] for row in list_recent_decisions(south.core)] == [asked.intent])
         assert told(south, teller) == ["decided"]
         assert told(south, teller) == []
-        assert decisions(nodes[NORTH].core) == []
+        assert list_recent_decisions(nodes[NORTH].core) == []
         # It stands under *Your key* also after the node itself has said much.
         body = Observation(salt=NO_SALT, claim="ancestor_failed")
         author, at = south.core.identity.author, south.core.clock.now() + 1
         many = [
-            author.write("observation", body, at + i, subject=(intent,), outcome="disputed")
+            author.create_record("observation", body, at + i, subject=(intent,), outcome="disputed")
             for i in range(1_001)
         ]
         south.core.store.put(many, own=True)
-        assert [row["approval"] for row in approvals_by(south.core, PUBLIC)["approvals"]] == [record.id.hex()]
+        assert [row["approval"] for row in list_approvals_by_key(south.core, PUBLIC)["approvals"]] == [
+            record.id.hex()
+        ]
 
 
 @pytest.mark.slow

@@ -15,21 +15,26 @@ from comity.attestation.state_machines.next_epoch import BALLOT_S, DRAFT_BYTES_P
 from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
-from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
+from comity.node.core.feed_cursors import (
+    admit_next_batch,
+    advance_feed_cursor,
+    build_feed_request,
+    finish_pull_round,
+)
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.next_epoch import SILENCE_S
 from comity.node.core.outgoing import OutgoingRecords
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.intents.submitted_records import submit_record
 from comity.node.store.rows import FeedCursor
-from comity.node.views.member_problems import problem_of
+from comity.node.views.member_problems import find_member_problem
 from comity.protocol.bodies.governance import Commit, Member, Prepare
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import FeedFrame, PageFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import FeedFrame, PageFrame, decode_response, encode_frame
 from comity.protocol.limits import PAGE_BYTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
@@ -49,11 +54,11 @@ class Town:
 
     def core(self, name: str) -> CoalitionCore:
         identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.world[name].node)
-        epochs = [self.world.genesis, *reversed(self.stores[name].of_kind("epoch"))]
+        epochs = [self.world.genesis, *reversed(self.stores[name].find_by_kind("epoch"))]
         core = CoalitionCore(
             identity, self.stores[name], self.clock, ENGINES, epochs, callbacks=DENY_ALL, catches_up=True
         )
-        core.admit(self.world.common)
+        core.admit_records(self.world.common)
         return core
 
     def carry(self) -> None:
@@ -64,38 +69,40 @@ class Town:
             for name, core in self.cores.items():
                 if name in self.down:
                     continue
-                for item in core.drain():
+                for item in core.drain_outbox():
                     if isinstance(item, OutgoingRecords):
                         busy = True
                         for other in set(item.members) & self.cores.keys() - self.down:
-                            told = answer_peer(self.cores[other], item.frame)
+                            told = handle_peer_request(self.cores[other], item.frame)
                             assert isinstance(told, RequestWithRecords)
-                            admit_few(self.cores[other], told.records, 0, name)
+                            admit_next_batch(self.cores[other], told.records, 0, name)
 
     def pull(self, name: str, source: str, *, only_epochs: bool = False) -> None:
         """One member reads all pages of another. If it has left the coalition, it gets only the epochs."""
         core, more = self.cores[name], True
         while more:
-            answer = answer_peer(self.cores[source], feed_request(core, source), only_epochs=only_epochs)
+            answer = handle_peer_request(
+                self.cores[source], build_feed_request(core, source), only_epochs=only_epochs
+            )
             assert isinstance(answer, bytes)
-            page = core.open_page(answer)
+            page = core.decode_page_and_accept_epochs(answer)
             position = 0
             while position < len(page.records):
-                position = admit_few(core, page.records, position, source)
-            more = close_page(core, source, page)
+                position = admit_next_batch(core, page.records, position, source)
+            more = advance_feed_cursor(core, source, page)
             if not more:
-                end_round(core, source, page)
+                finish_pull_round(core, source, page)
 
     def pass_time(self, seconds: int, step: int = 5) -> None:
         for _ in range(0, seconds, step):
-            self.clock.set_now(int(self.clock.seconds()) + step)
+            self.clock.set_now(int(self.clock.get_precise_time()) + step)
             for name in self.cores.keys() - self.down:
-                self.cores[name].tick()
+                self.cores[name].process_timers()
             self.carry()
 
     def offer(self, name: str, draft: SignedRecord, seconds: int, step: int = 5) -> None:
         """A member offers a draft, and some seconds pass."""
-        self.cores[name].choosing.take(draft, offer=True)
+        self.cores[name].choosing.add_draft(draft, offer=True)
         self.carry()
         self.pass_time(seconds, step)
 
@@ -128,12 +135,12 @@ def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
     town = Town(down={BOARD})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 20)
     chosen, core = town.cores[NORTH].holdings.epoch, town.cores[BOARD]
-    said = [submit_record(core, r.encoded()) for r in (*chosen.commits, chosen.verified.record)]
+    said = [submit_record(core, r.to_bytes()) for r in (*chosen.commits, chosen.verified.record)]
     assert [each["new"] for each in said] == [True] * 4
     assert core.holdings.epoch.number == 1
     late = lies(town, SOUTH, "commit", chosen.id, [99])
     again = (*chosen.commits, *late, chosen.verified.record)
-    assert not any(submit_record(core, record.encoded())["new"] for record in again)
+    assert not any(submit_record(core, record.to_bytes())["new"] for record in again)
 
 
 @pytest.mark.mostly_slow(5)
@@ -151,23 +158,23 @@ def test_a_member_that_is_admitted_again_votes_when_it_has_read_what_it_missed()
     for name in others:
         town.pull(BOARD, name)
     board = town.cores[BOARD]
-    assert board.voter.votes(START + 60)
+    assert board.voter.is_ready_to_vote(START + 60)
     dismissed = signed_by(town, *others, without=(BOARD,))
     town.offer(NORTH, dismissed, 20)
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
     assert BOARD not in board.holdings.epoch.members
-    assert board.voter.votes(START + 60), "it waits for nothing"
+    assert board.voter.is_ready_to_vote(START + 60), "it waits for nothing"
     town.offer(NORTH, signed_by(town, *others, BOARD, after=dismissed), 20)
     # The others notice a little later that it is a member again.
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
     assert board.holdings.epoch.number == 2
-    assert not board.voter.votes(START + 60)
+    assert not board.voter.is_ready_to_vote(START + 60)
     town.pull(BOARD, NORTH)
-    assert not board.voter.votes(START + 60)
+    assert not board.voter.is_ready_to_vote(START + 60)
     town.pull(BOARD, SOUTH)
-    assert board.voter.votes(START + 60)
+    assert board.voter.is_ready_to_vote(START + 60)
 
 
 def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ballot() -> None:
@@ -177,10 +184,10 @@ def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ba
     draft = signed_by(
         town,
         *(*others, EAST),
-        members=tuple(Member(name, (key(name).public,), (name,)) for name in names),
-        ballot_keys=tuple(key(f"{name}/node/n1").public for name in names),
+        members=tuple(Member(name, (key(name).public_key,), (name,)) for name in names),
+        ballot_keys=tuple(key(f"{name}/node/n1").public_key for name in names),
     )
-    town.cores[NORTH].choosing.take(draft, [east.certificate])
+    town.cores[NORTH].choosing.add_draft(draft, [east.certificate])
     town.down = {NORTH}
     town.offer(SOUTH, draft, 30)
     assert town.numbers() == {NORTH: 0, SOUTH: 1, INSTITUTE: 1, BOARD: 1}
@@ -195,7 +202,7 @@ def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release
     town.down = {BOARD}
     town.offer(NORTH, signed_by(town, *others), 20)
     board, north = town.cores[BOARD], town.stores[NORTH]
-    end = north.feed(board.coalition, 0, records_max=1, bytes_max=1).end
+    end = north.read_feed_page(board.coalition, 0, records_max=1, bytes_max=1).end
     # Releases before ballots remember a position under the peer's name, whatever they refused before it.
     board.store.set_cursor(NORTH, board.coalition, FeedCursor(north.incarnation, end))
     town.pull(BOARD, NORTH)
@@ -208,12 +215,12 @@ def test_a_member_whose_clock_was_behind_takes_all_epochs_when_it_is_right() -> 
     town.clock.set_now(later)
     for number in range(count):
         epoch = successor(town.world, later, after=epoch, signers=others, certificate="ballot")
-        town.cores[NORTH].take_epoch(epoch, commits(town.world, epoch, others, ballot=number))
+        town.cores[NORTH].accept_epoch(epoch, commits(town.world, epoch, others, ballot=number))
     town.clock.set_now(START)
     with pytest.raises(DecodeError, match="clock"):
         town.pull(BOARD, NORTH)
     town.clock.set_now(later)
-    town.cores[BOARD].tick()
+    town.cores[BOARD].process_timers()
     town.pull(BOARD, NORTH)
     assert town.numbers()[BOARD] == count
 
@@ -223,14 +230,14 @@ def test_a_dismissed_member_that_slept_through_many_epochs_reads_them_in_several
     north, epoch = town.cores[NORTH], None
     for number in range(count):
         epoch = signed_by(town, *others, without=(BOARD,), after=epoch)
-        north.holdings.adopt(epoch, commits=commits(town.world, epoch, others, ballot=number))
+        north.holdings.adopt_epoch(epoch, commits=commits(town.world, epoch, others, ballot=number))
     town.pull(BOARD, NORTH, only_epochs=True)
     assert town.numbers()[BOARD] == count
-    page = answer_peer(north, encode_frame(FeedFrame()), only_epochs=True)
+    page = handle_peer_request(north, encode_frame(FeedFrame()), only_epochs=True)
     assert isinstance(page, bytes)
     assert len(page) < 2 * PAGE_BYTES_MAX, "a page does not grow with the chain"
     beyond = FeedFrame(incarnation=north.store.incarnation + b"\xff" * 16)
-    said = decode_answer(answer_peer(north, encode_frame(beyond), only_epochs=True))
+    said = decode_response(handle_peer_request(north, encode_frame(beyond), only_epochs=True))
     assert isinstance(said, PageFrame)
     assert not said.epochs, "nobody makes a node count beyond its chain"
 
@@ -242,7 +249,9 @@ def lies(town: Town, liar: str, kind: str, epoch: bytes, ballots: Iterable[int])
     """Statements of one member about one epoch, in many ballots."""
     author = replace(town.world[liar].node, authority=None)
     genesis, form = town.world.genesis.id, Prepare if kind == "prepare" else Commit
-    return [author.write(kind, form(NO_SALT, genesis, b, epoch), START, subject=(epoch,)) for b in ballots]
+    return [
+        author.create_record(kind, form(NO_SALT, genesis, b, epoch), START, subject=(epoch,)) for b in ballots
+    ]
 
 
 @pytest.mark.slow
@@ -268,16 +277,16 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
             for member in town.world[NORTH].holdings.epoch.body.members
         )
         own = signed_by(town, BOARD, members=members, coalition_name=f"draft {number}")
-        town.cores[NORTH].choosing.hear(own)
+        town.cores[NORTH].choosing.receive_peer_draft(own)
     assert town.cores[NORTH].choosing.drafts
     for name in (NORTH, SOUTH, INSTITUTE):
-        town.cores[name].admit(said, source=BOARD)
-    page = answer_peer(town.cores[NORTH], feed_request(town.cores[SOUTH], NORTH))
+        town.cores[name].admit_records(said, source=BOARD)
+    page = handle_peer_request(town.cores[NORTH], build_feed_request(town.cores[SOUTH], NORTH))
     assert isinstance(page, bytes)
     assert len(page) < DRAFT_BYTES_PER_MEMBER_MAX + PAGE_BYTES_MAX
     town.offer(NORTH, draft, 25)
     assert town.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}
-    own = town.stores[NORTH].of_kind("prepare", member=NORTH)
+    own = town.stores[NORTH].find_by_kind("prepare", member=NORTH)
     assert max(decode_body(record).ballot for record in own) <= now + 6
 
 
@@ -285,7 +294,7 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
 def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_back() -> None:
     town = Town(down={BOARD, INSTITUTE})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 2 * 3_600, step=BALLOT_S)
-    said = len(town.stores[NORTH].of_kind("prepare"))
+    said = len(town.stores[NORTH].find_by_kind("prepare"))
     assert 10 < said < 50, "they ask ever more rarely"
     town.down = {BOARD}
     town.pull(INSTITUTE, NORTH)
@@ -295,14 +304,14 @@ def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_
 
 def said_of_itself(town: Town, name: str) -> str:
     """The problem that `comity node status` and the doctor of a member name."""
-    return problem_of(town.cores[name], name, {}, connected=True).sentence
+    return find_member_problem(town.cores[name], name, {}, connected=True).sentence
 
 
 def with_clocks_ahead(fast: tuple[str, ...], ahead: int) -> Town:
     """Some members have taken part in a ballot while their clocks were ahead. Then the clocks were set right."""
     town = Town(down={*FOUR} - {*fast})
     for name in fast:
-        town.cores[name].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE))
+        town.cores[name].choosing.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE))
     town.clock.set_now(START + ahead)
     town.pass_time(4 * BALLOT_S)
     town.clock.set_now(START)
@@ -326,14 +335,14 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
     town.down = {BOARD}
     town.pass_time(60)
     assert set(town.numbers().values()) == {0}
-    until = town.cores[SOUTH].choosing.silent_until()
+    until = town.cores[SOUTH].choosing.get_ballot_resume_time()
     assert until is not None
     assert said_of_itself(town, SOUTH).endswith(
-        f"cannot take part in ballots on the next configuration version (epoch) until {date_of(until)}"
+        f"cannot take part in ballots on the next configuration version (epoch) until {format_utc_timestamp(until)}"
     )
     assert said_of_itself(town, NORTH) == ""
     # A thief of a node's key can claim a ballot that no date can name.
-    town.cores[BOARD].admit(lies(town, BOARD, "prepare", town.world.genesis.id, [2**60]))
+    town.cores[BOARD].admit_records(lies(town, BOARD, "prepare", town.world.genesis.id, [2**60]))
     assert "9999-12-31" in said_of_itself(town, BOARD)
     town.clock.set_now(until - 2 * BALLOT_S)
     town.pass_time(BALLOT_S)
@@ -345,14 +354,14 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
 
 def test_a_restored_node_speaks_when_it_has_read_all_others_or_one_is_silent_for_good() -> None:
     town = Town(down={BOARD})
-    town.stores[SOUTH].take_for_copy(START)
+    town.stores[SOUTH].mark_as_copy(START)
     town.cores[SOUTH] = town.core(SOUTH)
-    town.cores[NORTH].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)
+    town.cores[NORTH].choosing.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)
     for source in (NORTH, INSTITUTE):
         town.pull(SOUTH, source)
     town.carry()
     town.pass_time(60)
-    assert not town.stores[SOUTH].of_kind("prepare", member=SOUTH)
+    assert not town.stores[SOUTH].find_by_kind("prepare", member=SOUTH)
     town.clock.set_now(START + SILENCE_S)
     town.pass_time(3 * 64 * len(FOUR) * BALLOT_S, step=BALLOT_S)
     assert town.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}

@@ -14,7 +14,7 @@ from comity.attestation.state_machines.requester import IntentFiled, SendVoteReq
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingVoteRequest, ScheduledWakeup
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.store.queries import Store
 from comity.node.store.rows import IntentRow
 from comity.protocol.exchange.frames import (
@@ -22,7 +22,7 @@ from comity.protocol.exchange.frames import (
     PeerResponse,
     VoteFrame,
     VoteRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
@@ -50,18 +50,18 @@ def core_of(
 ) -> CoalitionCore:
     identity = NodeIdentity(name, f"spiffe://{name}/node/n1", world[name].node)
     core = CoalitionCore(identity, store, clock, ENGINES, epochs or (world.genesis,), callbacks=DENY_ALL)
-    core.admit(world.common)
+    core.admit_records(world.common)
     return core
 
 
 def wakes(core: CoalitionCore) -> list[float]:
-    return [item.at for item in core.drain() if isinstance(item, ScheduledWakeup)]
+    return [item.at for item in core.drain_outbox() if isinstance(item, ScheduledWakeup)]
 
 
 def answered(core: CoalitionCore, request: bytes) -> PeerResponse:
-    data = answer_peer(core, request)
+    data = handle_peer_request(core, request)
     assert isinstance(data, bytes)
-    return decode_answer(data)
+    return decode_response(data)
 
 
 # Epochs
@@ -72,33 +72,33 @@ def test_epoch_that_begins_later_is_stored_and_waited_for(store: Store) -> None:
     clock = ManualClock(START)
     core = core_of(world, NORTH, store, clock)
     coming = successor(world, BEGINS)
-    core.drain()
-    assert core.take_epoch(coming)
-    assert not core.take_epoch(coming)
+    core.drain_outbox()
+    assert core.accept_epoch(coming)
+    assert not core.accept_epoch(coming)
     assert core.holdings.epoch.number == 0
-    assert [r.id for r in store.of_kind("epoch")] == [coming.id]
+    assert [r.id for r in store.find_by_kind("epoch")] == [coming.id]
     assert wakes(core) == [BEGINS - ASK_AHEAD_S]
     clock.set_now(BEGINS - ASK_AHEAD_S - 1)
-    core.tick()
+    core.process_timers()
     assert core.holdings.epoch.number == 0
     clock.set_now(BEGINS - ASK_AHEAD_S)
-    core.drain()
-    core.tick()
+    core.drain_outbox()
+    core.process_timers()
     assert core.holdings.epoch.id == coming.id
-    assert any(isinstance(item, GovernanceChanged) for item in core.drain())
+    assert any(isinstance(item, GovernanceChanged) for item in core.drain_outbox())
 
 
 def test_epoch_is_still_waited_for_after_a_restart(store: Store) -> None:
     world = World()
-    core_of(world, NORTH, store, ManualClock(START)).take_epoch(successor(world, BEGINS))
+    core_of(world, NORTH, store, ManualClock(START)).accept_epoch(successor(world, BEGINS))
     clock = ManualClock(START + 10)
-    again = core_of(world, NORTH, store, clock, (world.genesis, *store.of_kind("epoch")))
+    again = core_of(world, NORTH, store, clock, (world.genesis, *store.find_by_kind("epoch")))
     assert again.holdings.epoch.number == 0
     assert wakes(again) == [BEGINS - ASK_AHEAD_S]
     clock.set_now(BEGINS)
-    again.tick()
+    again.process_timers()
     assert again.holdings.epoch.number == 1
-    late = core_of(world, NORTH, store, ManualClock(BEGINS), (world.genesis, *store.of_kind("epoch")))
+    late = core_of(world, NORTH, store, ManualClock(BEGINS), (world.genesis, *store.find_by_kind("epoch")))
     assert late.holdings.epoch.number == 1
 
 
@@ -107,13 +107,13 @@ def test_more_epochs_than_may_wait_are_taken_when_the_first_have_begun() -> None
     core, last = core_of(world, NORTH, MemoryStore(), clock), world.genesis
     for number in range(EPOCHS_COMING_MAX + 1):
         last = successor(world, BEGINS + number, after=last)
-        core.adopt(last)
-        core.drain()
-    assert core.holdings.newest.number == EPOCHS_COMING_MAX
+        core.receive_epoch_or_draft(last)
+        core.drain_outbox()
+    assert core.holdings.newest_epoch.number == EPOCHS_COMING_MAX
     clock.set_now(BEGINS)
-    core.tick()
-    core.drain()
-    assert core.holdings.newest.id == last.id
+    core.process_timers()
+    core.drain_outbox()
+    assert core.holdings.newest_epoch.id == last.id
 
 
 def test_epoch_that_waits_travels_on(store: Store) -> None:
@@ -123,7 +123,7 @@ def test_epoch_that_waits_travels_on(store: Store) -> None:
     world = World()
     core = core_of(world, NORTH, store, ManualClock(START))
     coming = successor(world, BEGINS)
-    core.take_epoch(coming)
+    core.accept_epoch(coming)
     page = answered(core, encode_frame(FeedFrame()))
     assert isinstance(page, PageFrame)
     assert [decode_record(data).id for data in page.epochs] == [coming.id]
@@ -137,11 +137,11 @@ async def test_nodes_begin_an_epoch_by_themselves_when_it_is_time(
     world = World()
     coming = successor(world, BEGINS)
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         north = nodes[NORTH]
-        await north.service.call(lambda: north.core.take_epoch(coming))
+        await north.service.call(lambda: north.core.accept_epoch(coming))
         every = [node.core.holdings for node in nodes.values()]
-        await until(lambda: all(held.knows_epoch(coming.id) for held in every))
+        await until(lambda: all(held.has_epoch(coming.id) for held in every))
         assert trio.current_time() < BEGINS - START - ASK_AHEAD_S
         assert {held.epoch.number for held in every} == {0}
         await until(lambda: all(held.epoch.number == 1 for held in every))
@@ -161,7 +161,7 @@ def twins(world: World) -> tuple[SignedRecord, SignedRecord]:
 
 
 def rivals(core: CoalitionCore, version: SignedRecord) -> list[bytes]:
-    return [rival.id for rival in core.holdings.slot_rivals(core.holdings.get(version.id))]
+    return [rival.id for rival in core.holdings.find_conflicting_versions(core.holdings.get(version.id))]
 
 
 def lineage(world: World) -> list[SignedRecord]:
@@ -174,10 +174,10 @@ def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
     """A writer that contradicts itself is not forgiven for a voter's restart."""
     world = World()
     one, two = twins(world)
-    core_of(world, NORTH, store, ManualClock(START)).admit(lineage(world))
+    core_of(world, NORTH, store, ManualClock(START)).admit_records(lineage(world))
     again = core_of(world, NORTH, store, ManualClock(START + 60, started=START))
     assert rivals(again, one) == [two.id]
-    head = store.heads(f"{INSTITUTE}/plain/own")[0].actuation
+    head = store.list_heads(f"{INSTITUTE}/plain/own")[0].actuation
     assert head in {one.id, two.id}
 
 
@@ -191,7 +191,7 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
         intent = institute.intent("plain/x", inputs=(made.id,), run=f"x-{number}")
         effects = institute.requester.handle(START, IntentFiled(intent))
         (sent,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
-        frame = VoteRequestFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
+        frame = VoteRequestFrame(ask=sent.ask.to_bytes(), records=tuple(r.to_bytes() for r in sent.attached))
         assert isinstance(answered(core, encode_frame(frame)), VoteFrame)
     again = core_of(world, NORTH, store, ManualClock(START + 60, started=START))
     assert rivals(again, two) == [one.id]
@@ -206,7 +206,7 @@ def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch
     institute = world[INSTITUTE]
     institute.actuate(permit_of(world, institute.intent("plain/another")))
     core = core_of(world, NORTH, store, ManualClock(START))
-    core.admit(lineage(world))
+    core.admit_records(lineage(world))
     assert rivals(core, one) == [two.id]
     assert len(core.holdings._slots) == 1
 
@@ -222,7 +222,7 @@ def test_of_many_rivals_the_first_are_remembered(monkeypatch: pytest.MonkeyPatch
     )
     last = institute.holdings.get(made[-1])
     assert last is not None
-    assert [rival.id for rival in institute.holdings.slot_rivals(last)] == made[:3]
+    assert [rival.id for rival in institute.holdings.find_conflicting_versions(last)] == made[:3]
 
 
 # Runs
@@ -239,27 +239,27 @@ def test_the_first_run_under_a_ticket_is_known_after_a_restart(store: Store, by:
     intent = institute.intent("plain/x", who="operator/a", run="run-1", under=ticket)
     name = INSTITUTE if by == "own" else NORTH
     core = core_of(world, name, store, ManualClock(START, started=START - 60))
-    core.admit([institute.credentials["operator/a"][1]])
+    core.admit_records([institute.credentials["operator/a"][1]])
     if by == "own":
-        core.file(intent, (ticket,))
+        core.submit_intent(intent, (ticket,))
     elif by == "record":
-        core.admit([ticket, intent])
+        core.admit_records([ticket, intent])
     else:
         (sent,) = [
             effect
             for effect in institute.requester.handle(START, IntentFiled(intent, (ticket,)))
             if isinstance(effect, SendVoteRequest)
         ]
-        frame = VoteRequestFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
+        frame = VoteRequestFrame(ask=sent.ask.to_bytes(), records=tuple(r.to_bytes() for r in sent.attached))
         assert isinstance(answered(core, encode_frame(frame)), VoteFrame)
     again = core_of(world, name, store, ManualClock(START + 60, started=START))
     second = institute.intent("plain/y", who="operator/a", run="run-2", under=ticket)
-    again.admit([institute.credentials["operator/a"][1], ticket, second])
+    again.admit_records([institute.credentials["operator/a"][1], ticket, second])
     held = [again.holdings.get(record.id) for record in (second, ticket)]
     assert held[0] is not None
     assert held[1] is not None
-    assert [r.id for r in again.holdings.second_runs(held[0], [held[1]])] == [intent.id]
-    assert again.holdings.launches.first_run(INSTITUTE, ticket.id) == "run-1"
+    assert [r.id for r in again.holdings.find_ticket_reuses(held[0], [held[1]])] == [intent.id]
+    assert again.holdings.launches.find_first_run(INSTITUTE, ticket.id) == "run-1"
 
 
 # Rounds
@@ -271,15 +271,17 @@ def test_a_round_that_was_asked_before_a_restart_is_not_asked_again(store: Store
     intent = world[NORTH].intent("plain/a")
     core = core_of(world, NORTH, store, ManualClock(START, started=START - 60))
     store.save_intent(IntentRow(intent.id, "run-1", "step", b"d", "asking", b"", START))
-    core.file(intent, ())
+    core.submit_intent(intent, ())
     (first,) = asks(core)
     again = core_of(world, NORTH, store, ManualClock(START - 1, started=START - 100))
-    again.resume()
-    again.tick()
+    again.resume_intents()
+    again.process_timers()
     (second,) = asks(again)
     t = [again.holdings.get(ask.id).body.t for ask in (first, second)]
     assert t[0] < t[1]
-    rounds = [(r.body.intent, r.body.t) for r in again.holdings.about(intent.id) if r.header.kind == "ask"]
+    rounds = [
+        (r.body.intent, r.body.t) for r in again.holdings.list_by_subject(intent.id) if r.header.kind == "ask"
+    ]
     assert len(rounds) == len(set(rounds)) == 2
 
 
@@ -293,24 +295,24 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
         e for e in north.requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest)
     ]
     other = _asked_otherwise(north, sent.ask)
-    assert store.ask_once(intent.id, START, other).id == other.id
-    core.file(intent, ())
+    assert store.put_vote_request_once(intent.id, START, other).id == other.id
+    core.submit_intent(intent, ())
     assert asks(core) == []
-    tracked = core.requester.tracked(intent.id)
+    tracked = core.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     assert tracked.ask is not None
-    assert store.holds([tracked.ask.id]) == frozenset()
+    assert store.find_existing_ids([tracked.ask.id]) == frozenset()
     clock.advance(START_MARGIN_S + 1)
-    core.tick()
+    core.process_timers()
     assert tracked.standing == "held"
     clock.advance(60)
-    core.tick()
+    core.process_timers()
     (anew,) = asks(core)
     assert core.holdings.get(anew.id).body.t > START
 
 
 def asks(core: CoalitionCore) -> list[SignedRecord]:
-    return [item.ask for item in core.drain() if isinstance(item, OutgoingVoteRequest)]
+    return [item.ask for item in core.drain_outbox() if isinstance(item, OutgoingVoteRequest)]
 
 
 def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:

@@ -8,21 +8,21 @@ from random import Random
 import pytest
 
 from comity.attestation.logs.notes import Checkpoint, SignedNote, cosign, parse_note, sign_note
-from comity.attestation.logs.origins import cosigner, origin_of
-from comity.attestation.logs.tree import node_hash
-from comity.attestation.logs.witness import AddCheckpointRequest, parse_request
+from comity.attestation.logs.origins import build_cosigner_verifier, build_log_origin
+from comity.attestation.logs.tree import hash_children
+from comity.attestation.logs.witness import AddCheckpointRequest, parse_add_checkpoint_request
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import (
     LOGS_MAX,
-    answer_cosign,
-    certificates,
-    cosigned_notes,
-    proofs_of_two_histories,
+    handle_cosign_request,
+    list_cosigned_notes,
+    list_log_fork_proofs,
+    list_node_certificates,
 )
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.own_log import WitnessReply
-from comity.node.core.witnessing import peer_reply
+from comity.node.core.witnessing import parse_peer_witness_reply
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import CheckpointRow
 from comity.protocol.bodies.accountability import MisbehaviorProof
@@ -43,7 +43,7 @@ def node_of(member: str, node: str = "n1") -> str:
 
 
 def log_of(world: World, member: str, anew: int = 0) -> str:
-    return origin_of(member, world.genesis.id, world[member].node.signer.public, anew)
+    return build_log_origin(member, world.genesis.id, world[member].node.signer.public_key, anew)
 
 
 def show(
@@ -51,7 +51,7 @@ def show(
 ) -> bool:
     """Whether a witness cosigns some leaves."""
     frame = shown(world[by].node, log_of(world, by, anew), leaves, old)
-    return bool(answer_cosign(witness, frame, node_of(by)).line)
+    return bool(handle_cosign_request(witness, frame, node_of(by)).line)
 
 
 @pytest.mark.slow
@@ -62,7 +62,7 @@ def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: in
     assert show(witness, world, history("one", size))
     for name in ("two", "three"):
         assert not show(witness, world, history(name, later, size - 1), size)
-    ((_, first),) = proofs_of_two_histories(witness)
+    ((_, first),) = list_log_fork_proofs(witness)
     assert (first.certificate.node, first.checkpoint.size) == (node_of(A), size)
     assert show(witness, world, history("one", later), size)
 
@@ -76,17 +76,19 @@ def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
     cosigned = [show(witness, world, history("one", 1), anew=1 + each) for each in range(LOGS_MAX + 2)]
     assert sum(cosigned) == LOGS_MAX - 1
     assert not show(witness, world, history("two", 3))
-    assert any(note.startswith(C.encode()) for note in cosigned_notes(witness))
+    assert any(note.startswith(C.encode()) for note in list_cosigned_notes(witness))
 
 
 def test_a_second_node_with_the_same_key_gets_no_second_history() -> None:
     world = World()
     witness = still(world, B)
-    witness.admit([world[A].certify("n2", key=world[A].node.signer.public, transport_key=bytes(32))])
+    witness.admit_records(
+        [world[A].certify("n2", key=world[A].node.signer.public_key, transport_key=bytes(32))]
+    )
     assert show(witness, world, history("one", 3))
     frame = shown(world[A].node, log_of(world, A), history("two", 3))
-    assert not answer_cosign(witness, frame, node_of(A, "n2")).line
-    assert len(proofs_of_two_histories(witness)) == 1
+    assert not handle_cosign_request(witness, frame, node_of(A, "n2")).line
+    assert len(list_log_fork_proofs(witness)) == 1
 
 
 def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
@@ -94,28 +96,32 @@ def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
     world = World()
     witness, origin = still(world, B), log_of(world, A)
     assert show(witness, world, history("one", 4))
-    note = sign_note(str(Checkpoint(origin, 5, node_hash(b"x", bytes(32)))), origin, world[A].node.signer)
-    frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.encoded()).encoded(), b"x")
-    assert not answer_cosign(witness, frame, node_of(A)).line
-    assert witness.holdings.every(MisbehaviorProof) == []
+    note = sign_note(str(Checkpoint(origin, 5, hash_children(b"x", bytes(32)))), origin, world[A].node.signer)
+    frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.to_bytes()).to_bytes(), b"x")
+    assert not handle_cosign_request(witness, frame, node_of(A)).line
+    assert witness.holdings.list_by_type(MisbehaviorProof) == []
 
 
 def test_a_key_that_was_revoked_gets_no_cosignature() -> None:
     world = World()
     witness = still(world, B)
-    witness.admit([world[A].revoke(world[A].certificate.id)])
+    witness.admit_records([world[A].revoke(world[A].certificate.id)])
     assert not show(witness, world, history("one", 3))
 
 
 def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
     world = World()
-    witness, origin = still(world, B), origin_of(A, bytes(32), world[A].node.signer.public)
+    witness, origin = still(world, B), build_log_origin(A, bytes(32), world[A].node.signer.public_key)
     answers = [
-        answer_cosign(witness, shown(world[A].node, origin, history(name, 3)), node_of(A)) for name in "ab"
+        handle_cosign_request(witness, shown(world[A].node, origin, history(name, 3)), node_of(A))
+        for name in "ab"
     ]
     assert [(bool(each.line), len(each.held)) for each in answers] == [(True, 1), (False, 1)]
-    assert (cosigned_notes(witness), answer_cosign(witness, CosignFrame(), node_of(C)).held) == ((), ())
-    assert witness.holdings.every(MisbehaviorProof) == []
+    assert (list_cosigned_notes(witness), handle_cosign_request(witness, CosignFrame(), node_of(C)).held) == (
+        (),
+        (),
+    )
+    assert witness.holdings.list_by_type(MisbehaviorProof) == []
 
 
 # The node whose log it is
@@ -130,18 +136,20 @@ def begun(world: World, store: Store, clock: ManualClock) -> CoalitionCore:
         (world.genesis,),
         callbacks=DENY_ALL,
     )
-    core.admit(world.common)
-    core.log.begin(certificates(core, node_of(A)))
+    core.admit_records(world.common)
+    core.log.start_or_verify(list_node_certificates(core, node_of(A)))
     return core
 
 
 def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes = b"") -> None:
     """Give a node a cosignature on its newest checkpoint. The witness takes `before` for a part of the text."""
-    request, _ = core.log.request_for(witness)
+    request, _ = core.log.build_cosign_request(witness)
     text = (request.note + before).decode().removesuffix("\n") if before else parse_note(request.note).text
     line = cosign(SignedNote(text, ()), witness, key(witness), core.clock.now() + ahead_s)
-    reply = WitnessReply([cosigner(witness, key(witness).public)], before + str(line).encode())
-    core.log.take(witness, request, reply, certificates(core, node_of(A)))
+    reply = WitnessReply(
+        [build_cosigner_verifier(witness, key(witness).public_key)], before + str(line).encode()
+    )
+    core.log.process_witness_reply(witness, request, reply, list_node_certificates(core, node_of(A)))
 
 
 @pytest.mark.parametrize(
@@ -154,22 +162,22 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
 )
 def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: str) -> None:
     core = begun(World(), MemoryStore(), ManualClock(START))
-    assert core.log.sign()
+    assert core.log.sign_checkpoint()
     take(core, "w", **lie)
-    assert (core.log.witnessed(), problem in core.log.problems["w"]) == ([], True)
+    assert (core.log.list_cosignatures(), problem in core.log.problems["w"]) == ([], True)
     take(core, "w")
-    assert (len(core.log.witnessed()), core.log.problems) == (1, {})
+    assert (len(core.log.list_cosignatures()), core.log.problems) == (1, {})
 
 
 def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
     """That would show the record after it as late."""
     clock = ManualClock(START)
     core = begun(World(), MemoryStore(), clock)
-    assert core.log.sign()
+    assert core.log.sign_checkpoint()
     add_records(core, 1, Random(1))
     clock.set_now(START + HOUR_S)
     take(core, "w")
-    assert core.log.witnessed() == []
+    assert core.log.list_cosignatures() == []
 
 
 @pytest.mark.parametrize(
@@ -181,7 +189,9 @@ def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
     ],
 )
 def test_a_refusal_is_named(code: str, problem: str) -> None:
-    said = peer_reply(still(World(), A), node_of(B), encode_frame(ProblemFrame(code=code))).problem
+    said = parse_peer_witness_reply(
+        still(World(), A), node_of(B), encode_frame(ProblemFrame(code=code))
+    ).problem
     assert problem in said if problem else not said
 
 
@@ -196,10 +206,10 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
     for _ in range(256 // records):
         add_records(core, records, random)
         clock.advance(every_s)
-        assert core.log.sign()
+        assert core.log.sign_checkpoint()
         for number in range(12):
             take(core, f"clinic-{number}.example/node/n1")
-    kept = core.store.every(CheckpointRow, core.log.origin)
+    kept = core.store.find_all(CheckpointRow, core.log.origin)
     assert [each.witnesses for each in kept] == [12] * len(kept)
     assert 0 < sum(len(each.note) for each in kept[1:-1]) < 40 * core.log.size
 
@@ -226,14 +236,14 @@ def test_an_edited_store_crashes_nothing(edit: str, tmp_path: Path, *, stops: bo
     world, clock, path = World(), ManualClock(START), tmp_path / "store"
     core = begun(world, Store(path), clock)
     add_records(core, 70, Random(1))
-    core.log.sign()
+    core.log.sign_checkpoint()
     take(core, "w")
     core.store.close()
     sql(path, edit)
     core = begun(world, Store(path), clock)
     add_records(core, 1, Random(2))
-    core.log.sign()
-    asked = core.log.request_for("w")
-    assert asked is None or parse_request(asked[0].encoded()) == asked[0]
-    assert core.is_set_back == stops
+    core.log.sign_checkpoint()
+    asked = core.log.build_cosign_request("w")
+    assert asked is None or parse_add_checkpoint_request(asked[0].to_bytes()) == asked[0]
+    assert core.is_disk_reverted == stops
     core.store.close()

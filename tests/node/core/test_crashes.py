@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from comity.attestation.state_machines.record_set import RecordSet
-from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.contradictions import get_version_slot
 from crashing import Death, Story
 from world import ENGINES, FOUR, NORTH, SOUTH, World
 
@@ -32,21 +32,23 @@ def boundaries(victim: str) -> Iterator[int]:
 
 def check(story: Story) -> None:
     """What everybody sees of a node that died once."""
-    assert story.auditor.take_contradictions() == (), "it said two things"
+    assert story.auditor.drain_contradictions() == (), "it said two things"
     for core in story.cores.values():
-        assert core.holdings.state.of_kind("misbehaviour") == []
-    stored = {record.id: record for store in story.stores.values() for record in store.of_kind("actuation")}
+        assert core.holdings.state.list_by_kind("misbehaviour") == []
+    stored = {
+        record.id: record for store in story.stores.values() for record in store.find_by_kind("actuation")
+    }
     heard = [r.record for i in tuple(story.auditor._execution) if (r := story.auditor.get(i)) is not None]
     everything = {**stored, **{record.id: record for record in heard if record.header.kind == "actuation"}}
     witness = RecordSet(ENGINES)
-    witness.adopt(story.world.genesis)
+    witness.adopt_epoch(story.world.genesis)
     witness.admit([*story.world.common, *everything.values()])
     made = {
         (slot, i)
         for i in everything
-        if (r := witness.get(i)) is not None and (slot := slot_of(r)) is not None
+        if (r := witness.get(i)) is not None and (slot := get_version_slot(r)) is not None
     }
-    (head,) = story.stores[NORTH].heads(f"{NORTH}/{ASSET}")
+    (head,) = story.stores[NORTH].list_heads(f"{NORTH}/{ASSET}")
     assert head.actuation in {record_id for _, record_id in made}
     assert len({slot for slot, _ in made}) == len(made)
     # Where the answer to what was recorded is lost, the step that is run again makes one generation more.

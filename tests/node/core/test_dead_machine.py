@@ -64,7 +64,7 @@ def service_on(world: World, store: MortalStore) -> CoalitionService:
     core = CoalitionCore(
         identity, store, Clock([START], START - 60), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
-    core.admit(world.common)
+    core.admit_records(world.common)
     return CoalitionService(core, Inline())
 
 
@@ -75,10 +75,10 @@ async def test_a_machine_whose_clock_is_behind_gives_no_second_vote() -> None:
         VoteRequestArrived(each.ask, each.attached) for each in effects if isinstance(each, SendVoteRequest)
     )
     old = service_on(world, store)
-    assert isinstance(await old.call(old.core.judge, asked), SignedRecord)
+    assert isinstance(await old.call(old.core.evaluate_vote_request, asked), SignedRecord)
     new = service_on(world, store.reborn("power"))
-    new.core.admit([world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)])
-    assert await new.call(new.core.judge, asked) == DeclineFrame(code="voted_before")
+    new.core.admit_records([world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)])
+    assert await new.call(new.core.evaluate_vote_request, asked) == DeclineFrame(code="voted_before")
 
 
 async def test_a_record_is_synced_even_if_its_request_ends_with_an_error() -> None:
@@ -91,4 +91,4 @@ async def test_a_record_is_synced_even_if_its_request_ends_with_an_error() -> No
 
     with pytest.raises(RequestRefusedError):
         await service.call(refuse)
-    assert store.reborn("power").holds([record.id])
+    assert store.reborn("power").find_existing_ids([record.id])

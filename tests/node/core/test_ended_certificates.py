@@ -10,11 +10,11 @@ import pytest
 
 from comity.attestation.authority.signing import SigningKey
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.epoch_signing import certify
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.exchange.frames import (
     FeedFrame,
@@ -23,7 +23,7 @@ from comity.protocol.exchange.frames import (
     PeerRequest,
     PeerResponse,
     ProblemFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from core_callbacks import DENY_ALL
@@ -47,8 +47,8 @@ class LaterClock(SystemClock):
     def now(self) -> int:
         return super().now() + YEARS_S
 
-    def seconds(self) -> float:
-        return super().seconds() + YEARS_S
+    def get_precise_time(self) -> float:
+        return super().get_precise_time() + YEARS_S
 
 
 class MovedClock(SystemClock):
@@ -59,13 +59,15 @@ class MovedClock(SystemClock):
     def now(self) -> int:
         return super().now() + self.ahead
 
-    def seconds(self) -> float:
-        return super().seconds() + self.ahead
+    def get_precise_time(self) -> float:
+        return super().get_precise_time() + self.ahead
 
 
 def renew(home: NodeDirectory) -> None:
     """Renew a certificate as `comity coalition sign` and `join` do with a home's own coalition file."""
-    write_coalition(home.coalition, sign(read_coalition(home.coalition), home, int(time.time()) + YEARS_S))
+    write_coalition_file(
+        home.coalition, sign(read_coalition_file(home.coalition), home, int(time.time()) + YEARS_S)
+    )
 
 
 @pytest.mark.slow
@@ -89,9 +91,9 @@ def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> No
     )
 
     def answered(request: PeerRequest) -> PeerResponse:
-        data = answer_peer(core, encode_frame(request), only_feed=True)
+        data = handle_peer_request(core, encode_frame(request), only_feed=True)
         assert isinstance(data, bytes)
-        return decode_answer(data)
+        return decode_response(data)
 
     assert isinstance(answered(FeedFrame()), PageFrame)
     assert answered(FetchFrame(ids=(world.genesis.id,))) == ProblemFrame(code="certificate_ended")
@@ -119,14 +121,14 @@ async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monke
         house = await here.start(home, clock=clock)
 
         async def told() -> tuple[str, float]:
-            said = await house.ask(lambda client: client.status(), "reader")
+            said = await house.ask(lambda client: client.get_status(), "reader")
             return said["members"][0]["problem"], (await scraped(home))[EXPIRES, ()] - clock.now()
 
         problem, left = await told()
         assert problem == ""
-        renewed = sign(read_coalition(home.coalition), home, clock.now())
-        record = max(renewed.of_kind("node_certificate"), key=lambda record: record.header.number)
-        await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
+        renewed = sign(read_coalition_file(home.coalition), home, clock.now())
+        record = max(renewed.get_records_by_kind("node_certificate"), key=lambda record: record.header.number)
+        await house.ask(lambda client: client.submit_record(record.to_bytes()), "operator")
         problem, later = await told()
         assert problem == ""
         assert left < 30 * DAY_S < later
@@ -136,11 +138,11 @@ async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monke
 
 async def test_a_node_that_was_restored_elsewhere_is_told_to_stop(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
-    author = hand_of(home).organization(None, read_coalition(home.coalition).coalition)
-    card = replace(card_of(home), node_key=SigningKey.from_seed(bytes(32)).public)
+    author = hand_of(home).load_organization_identity(None, read_coalition_file(home.coalition).coalition)
+    card = replace(card_of(home), node_key=SigningKey.from_seed(bytes(32)).public_key)
     async with street() as here:
         house = await here.start(home)
-        record = certify(author, card, int(time.time()), days=365, number=9)
-        await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
-        said = await house.ask(lambda client: client.status(), "reader")
+        record = sign_node_certificate(author, card, int(time.time()), days=365, number=9)
+        await house.ask(lambda client: client.submit_record(record.to_bytes()), "operator")
+        said = await house.ask(lambda client: client.get_status(), "reader")
         assert "has certified a newer key" in said["members"][0]["problem"]

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.gossip.gossip import GossipMessage
 from comity.node.core import gossip_task
-from comity.node.core.gossip_task import AGAIN_S, OTHERS_MAX, GossipTask, fallback_sources
+from comity.node.core.gossip_task import AGAIN_S, OTHERS_MAX, GossipTask, choose_fallback_nodes
 from comity.protocol.serialization.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
@@ -28,20 +28,25 @@ def test_equal_arguments_give_equal_nodes(
     names: list[str], about: bytes, count: int, turn: int, random: Any
 ) -> None:
     names = names[:count]
-    asked = fallback_sources("own", about, names, turn)
+    asked = choose_fallback_nodes("own", about, names, turn)
     assert len(asked) == min(OTHERS_MAX, len(names))
     assert set(asked) <= set(names)
     random.shuffle(names)
-    assert fallback_sources("own", about, frozenset(names), turn) == asked
+    assert choose_fallback_nodes("own", about, frozenset(names), turn) == asked
 
 
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64))
 def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about: bytes) -> None:
-    asked = [name for turn in range(4) for name in fallback_sources("own", about, names, turn)]
+    asked = [name for turn in range(4) for name in choose_fallback_nodes("own", about, names, turn)]
     assert len(set(asked)) == len(asked) == len(names)
     assert (
-        len({*fallback_sources("own", about, names[:4], 0), *fallback_sources("own", about, names[:4], 1)})
+        len(
+            {
+                *choose_fallback_nodes("own", about, names[:4], 0),
+                *choose_fallback_nodes("own", about, names[:4], 1),
+            }
+        )
         == 4
     )
 
@@ -55,7 +60,7 @@ def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:
     together: Counter[frozenset[str]] = Counter()
     for own in names:
         for number in range(40):
-            chosen = fallback_sources(own, b"%d %d" % (seed, number), names)
+            chosen = choose_fallback_nodes(own, b"%d %d" % (seed, number), names)
             asked.update(chosen)
             together[frozenset(chosen)] += 1
     share = len(names) * 40 * OTHERS_MAX / len(names)
@@ -72,10 +77,10 @@ class Asking:
         self.asked: list[tuple[float, list[str]]] = []
         self._connected = connected
 
-    def connected_nodes(self) -> frozenset[str]:
+    def get_connected_nodes(self) -> frozenset[str]:
         return self._connected
 
-    async def fetch(self, ids: tuple[bytes, ...], nodes: list[str]) -> bool:
+    async def fetch_records(self, ids: tuple[bytes, ...], nodes: list[str]) -> bool:
         await trio.lowlevel.checkpoint()
         assert ids
         self.asked.append((trio.current_time(), nodes))
@@ -85,13 +90,13 @@ class Asking:
 class Deaf:
     def publish(self, payload: bytes) -> None: ...
 
-    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+    def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         return trio.open_memory_channel[GossipMessage](0)[1]
 
 
 async def asked_by(own: str, record: bytes, connected: frozenset[str]) -> list[tuple[float, list[str]]]:
     service = Asking(own, connected)
-    await GossipTask(cast("Any", service), Deaf())._fetch(AUTHOR, (record,))
+    await GossipTask(cast("Any", service), Deaf())._fetch_records(AUTHOR, (record,))
     return service.asked
 
 
@@ -127,7 +132,7 @@ async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
 ) -> None:
     head = ("author.example/made", "")
     asked: list[str] = []
-    chosen = fallback_sources("a", b"author.example/made ", connected)
+    chosen = choose_fallback_nodes("a", b"author.example/made ", connected)
 
     class Heads(Asking):
         async def call(self, work: Callable[[], object]) -> object:
@@ -142,6 +147,6 @@ async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
     def lacks(*_: object) -> SimpleNamespace:
         return SimpleNamespace(records=(), heads=() if chosen[helpful] in asked else (head,))
 
-    monkeypatch.setattr(gossip_task, "lacking", lacks)
-    await GossipTask(cast("Any", Heads("a", connected)), Deaf())._look(AUTHOR, b"")
+    monkeypatch.setattr(gossip_task, "find_missing_records", lacks)
+    await GossipTask(cast("Any", Heads("a", connected)), Deaf())._pull_announced_records(AUTHOR, b"")
     assert asked == chosen[: helpful + 1]

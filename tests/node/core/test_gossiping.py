@@ -9,9 +9,9 @@ from itertools import pairwise
 import pytest
 import trio
 
-from comity.gossip.gossip import interval_s
+from comity.gossip.gossip import compute_publish_interval_s
 from comity.node.core import service as service_module
-from comity.node.core.gossip_task import PENDING_MAX, AnnouncementQueue, lacking
+from comity.node.core.gossip_task import PENDING_MAX, AnnouncementQueue, find_missing_records
 from comity.node.core.outgoing import Announcement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.notices import GossipNotice, PartitionHead, decode_notice, encode_notice
@@ -34,7 +34,7 @@ def no_pull(monkeypatch: pytest.MonkeyPatch) -> None:
 async def four() -> AsyncGenerator[tuple[World, dict[str, RunningNode]]]:
     world = World()
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         yield world, nodes
 
 
@@ -43,7 +43,7 @@ async def apart(nodes: dict[str, RunningNode], left: str, *rights: str) -> None:
     network = nodes[left].network
     for right in rights:
         network.separate(nodes[left].peer, nodes[right].peer)
-    await until(lambda: not nodes[left].service.connected() & set(rights))
+    await until(lambda: not nodes[left].service.get_connected_members() & set(rights))
 
 
 def tells(world: World, nodes: dict[str, RunningNode], name: str) -> bytes:
@@ -74,7 +74,7 @@ async def test_news_that_no_offer_brought_are_pulled(autojump_clock, no_pull: No
     async with four() as (world, nodes):
         revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
         # As `publish` does it, without the offer: of a lost one nobody hears again.
-        nodes[NORTH].core.admit([revocation], own=True)
+        nodes[NORTH].core.admit_records([revocation], own=True)
         await nodes[NORTH].service.call(lambda: None)
         await until(lambda: all(holds(node, revocation.id) for node in nodes.values()), 5)
 
@@ -95,7 +95,7 @@ async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump_clock, 
         asset = "clinic-north.example/plain/a"
 
         def generation(node: RunningNode) -> int:
-            heads = node.store.heads(asset, "", coalition=node.core.coalition)
+            heads = node.store.list_heads(asset, "", coalition=node.core.coalition)
             return heads[0].generation if heads else 0
 
         # Of an asset that it knows nothing of it pulls the first that it hears of; of one that it knows, each newer.
@@ -110,24 +110,26 @@ async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> N
     async with four() as (world, nodes):
         said = tells(world, nodes, NORTH)
         south = nodes[SOUTH]
-        south.core.admit([nodes[NORTH].core.holdings.peek(said).record])
+        south.core.admit_records([nodes[NORTH].core.holdings.peek(said).record])
         notice = encode_notice(GossipNotice(south.core.coalition, (said,)))
-        assert lacking(south.core, NORTH, notice).records == ()
+        assert find_missing_records(south.core, NORTH, notice).records == ()
         other = encode_notice(GossipNotice(south.core.coalition, (said, sha256(b"other"))))
-        assert lacking(south.core, NORTH, other).records == (sha256(b"other"),)
+        assert find_missing_records(south.core, NORTH, other).records == (sha256(b"other"),)
 
 
 async def test_a_notice_of_another_coalition_says_nothing(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[SOUTH].core
         head = PartitionHead("clinic-north.example/patients", 0, sha256(b"it"))
-        assert lacking(core, NORTH, encode_notice(GossipNotice(core.coalition, heads=(head,)))).heads
+        assert find_missing_records(
+            core, NORTH, encode_notice(GossipNotice(core.coalition, heads=(head,)))
+        ).heads
         foreign = encode_notice(GossipNotice(sha256(b"other"), (sha256(b"it"),), (head,)))
-        assert lacking(core, NORTH, foreign) == lacking(
+        assert find_missing_records(core, NORTH, foreign) == find_missing_records(
             core, NORTH, encode_notice(GossipNotice(core.coalition))
         )
         stranger = encode_notice(GossipNotice(core.coalition, (sha256(b"it"),), (head,)))
-        assert lacking(core, "stranger.example", stranger).records == ()
+        assert find_missing_records(core, "stranger.example", stranger).records == ()
 
 
 async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
@@ -135,8 +137,8 @@ async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
         core = nodes[BOARD].core
         head = PartitionHead("clinic-north.example/patients", 7, sha256(b"it"))
         notice = encode_notice(GossipNotice(core.coalition, heads=(head,)))
-        assert lacking(core, NORTH, notice).heads == (("clinic-north.example/patients", ""),)
-        assert lacking(core, SOUTH, notice).heads == ()
+        assert find_missing_records(core, NORTH, notice).heads == (("clinic-north.example/patients", ""),)
+        assert find_missing_records(core, SOUTH, notice).heads == ()
 
 
 @pytest.mark.mostly_slow(5)
@@ -164,7 +166,7 @@ def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(3 * NOTICE_RECORDS_MAX // 2))
     pending.add(Announcement(ids, ()))
-    first, second = decode_notice(pending.take()), decode_notice(pending.take())
+    first, second = decode_notice(pending.pop_notice()), decode_notice(pending.pop_notice())
     assert first.records + second.records == ids
     assert not pending
 
@@ -174,7 +176,7 @@ def test_of_a_slot_the_newest_head_is_told() -> None:
     old, new = (PartitionHead("north.example/a", number, sha256(bytes([number]))) for number in (1, 2))
     pending.add(Announcement((), (old,)))
     pending.add(Announcement((), (new,)))
-    assert decode_notice(pending.take()).heads == (new,)
+    assert decode_notice(pending.pop_notice()).heads == (new,)
 
 
 def test_a_notice_fits_its_bound_however_long_the_names() -> None:
@@ -184,7 +186,7 @@ def test_a_notice_fits_its_bound_however_long_the_names() -> None:
     pending.add(Announcement(tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX)), tuple(heads)))
     told: list[PartitionHead] = []
     while pending:
-        data = pending.take()
+        data = pending.pop_notice()
         assert len(data) <= NOTICE_BYTES_MAX
         told += decode_notice(data).heads
     assert told == heads
@@ -196,7 +198,7 @@ def test_what_waits_is_bounded() -> None:
     pending.add(Announcement(ids, ()))
     told: list[bytes] = []
     while pending:
-        told += decode_notice(pending.take()).records
+        told += decode_notice(pending.pop_notice()).records
     assert tuple(told) == ids[5:]
 
 
@@ -221,4 +223,4 @@ async def test_nobody_tells_faster_than_the_pace(autojump_clock, no_pull: None) 
             await trio.sleep_forever()
         gaps = [after - before for before, after in pairwise(times)]
         assert 2 <= len(times) < 5
-        assert min(gaps) >= interval_s(4) - 1e-9
+        assert min(gaps) >= compute_publish_interval_s(4) - 1e-9

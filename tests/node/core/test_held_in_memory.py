@@ -21,9 +21,9 @@ def test_what_is_let_go_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
     permit = sha256(b"permit")
     early, late = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
     others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * HELD)]
-    core.admit([early])
-    assert [record.id for record in core.holdings.under(permit)] == [early.id]
-    core.admit([*others, late])
+    core.admit_records([early])
+    assert [record.id for record in core.holdings.list_permit_records(permit)] == [early.id]
+    core.admit_records([*others, late])
     assert len(core.holdings._about) <= HELD
-    found = {record.id for record in core.holdings.under(permit)}
+    found = {record.id for record in core.holdings.list_permit_records(permit)}
     assert found == {early.id, late.id}

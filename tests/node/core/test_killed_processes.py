@@ -24,7 +24,7 @@ import mortal_node
 from api_calls import equip, step
 from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import NodeReadyInfo, read_home_contents, run_node
+from comity.node.run import NodeReadyInfo, read_node_directory, run_node
 from comity.node.store.queries import Store
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
@@ -141,7 +141,7 @@ async def beside(nursery: trio.Nursery, home: NodeDirectory) -> RunningHouse:
     async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
         try:
             await run_node(
-                read_home_contents(home), ready=task_status.started, clock=EarlierClock(), stop=stop
+                read_node_directory(home), ready=task_status.started, clock=EarlierClock(), stop=stop
             )
         finally:
             ended.set()
@@ -156,10 +156,12 @@ async def made(house: RunningHouse, run: str) -> bool:
         if answer.outcome != "execute":
             return False
         (output,) = answer.outputs
-        started = await house.ask(lambda client: client.start(StartRequest(answer.intent, output.asset)))
+        started = await house.ask(
+            lambda client: client.start_output(StartRequest(answer.intent, output.asset))
+        )
         content = sha256(f"{run} {started.start}".encode()).hex()
         form = MaterializationRequest(answer.intent, started.start, output.asset, content, 1, "text/csv")
-        await house.ask(lambda client: client.actuate(form))
+        await house.ask(lambda client: client.record_materialization(form))
     except NodeError as exc:
         # Recorded before the kill.
         return exc.code in ("permit_used", "slot_taken")
@@ -176,24 +178,25 @@ def check(homes: dict[str, NodeDirectory], victim: str) -> None:
     """No author says two things, and what reached others is in the victim's own store."""
     said: dict[tuple[Any, ...], bytes] = {}
     stores = {
-        name: Store(read_home_contents(home).config.store_path(home.path)) for name, home in homes.items()
+        name: Store(read_node_directory(home).config.get_store_path(home.path))
+        for name, home in homes.items()
     }
     reached: set[bytes] = set()
     try:
         for name, store in stores.items():
             for kind, place in PLACES.items():
-                for record in store.of_kind(kind):
+                for record in store.find_by_kind(kind):
                     key = (kind, record.header.key, *place(decode_body(record)))
                     assert said.setdefault(key, record.id) == record.id, f"two of one {kind}: {key}"
                     if record.header.member == victim and name != victim:
                         reached.add(record.id)
-            assert store.of_kind("misbehaviour") == []
-        for run in {row.run for row in stores[victim].intents()}:
+            assert store.find_by_kind("misbehaviour") == []
+        for run in {row.run for row in stores[victim].list_intents()}:
             # It goes on under its id. Only where the work was recorded and nobody heard of it, the run makes it anew.
-            intents = len(stores[victim].intents(run=run))
+            intents = len(stores[victim].list_intents(run=run))
             assert intents == 1 + (run == "after the commit of actuation"), f"{intents} intents of {run}"
         assert reached
-        assert reached == stores[victim].holds(reached), "it holds not all that it sent"
+        assert reached == stores[victim].find_existing_ids(reached), "it holds not all that it sent"
     finally:
         for store in stores.values():
             store.close()
@@ -219,7 +222,7 @@ async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool
             house = await here.victim.start()
             # The same run is gone on with.
             await until_made(house, boundary)
-        heads = await house.ask(lambda client: client.lineage("plain/a"), "reader")
+        heads = await house.ask(lambda client: client.get_lineage("plain/a"), "reader")
         assert heads["actuations"]
 
 

@@ -66,8 +66,8 @@ def calls(function: Callable[[], object]) -> int:
 
 
 def news(core: CoalitionCore) -> None:
-    core.request(UpdatesArrived())
-    core.tick()
+    core.dispatch_requester_event(UpdatesArrived())
+    core.process_timers()
 
 
 async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.testing.MockClock) -> None:
@@ -84,12 +84,12 @@ async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.tes
         assert len(intents_in_memory()) == before == len(others) + KEPT + 1
         assert calls(lambda: news(north.core)) == cost
         assert not north.service._changed, "nobody waits"
-        assert north.core.standings() == {"deferred": 1, "permitted": 7 * KEPT}
+        assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT}
         await decide(north, world, 1, first=7 * KEPT)
-        assert north.core.standings() == {"deferred": 1, "permitted": 7 * KEPT + 1}
-        few = calls(north.reborn().core.resume)
+        assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT + 1}
+        few = calls(north.reborn().core.resume_intents)
         await decide(north, world, 5 * KEPT, first=8 * KEPT)
-        assert calls(north.reborn().core.resume) == few
+        assert calls(north.reborn().core.resume_intents) == few
 
 
 async def test_nothing_of_a_decision_stays_in_memory(autojump_clock: trio.testing.MockClock) -> None:
@@ -116,23 +116,30 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         core = north.core
         await nodes[SOUTH].stop()
         outvoted = await file(north, world, step("plain/a", run="run-1"))
-        core.request(no_of(world[SOUTH], core, outvoted))
+        core.dispatch_requester_event(no_of(world[SOUTH], core, outvoted))
         await until(lambda: standing(core, outvoted) == "permitted")
         refused = await submit(north, world, step("forbidden/a", run="run-2"))
         withdrawn = await submit(north, world, step("pooled", run="run-3"))
-        await north.service.call(lambda: steps.withdraw(core, bytes.fromhex(withdrawn.intent)))
+        await north.service.call(lambda: steps.withdraw_intent(core, bytes.fromhex(withdrawn.intent)))
         await nodes[BOARD].stop()
         expired = await file(north, world, step("pooled", run="run-4"))
         await until(lambda: asked(core, expired).asks == 2)
-        core.request(VoterAbstained(BOARD, asked(core, expired).last_ask().id, "clock"))
+        core.dispatch_requester_event(
+            VoterAbstained(BOARD, asked(core, expired).require_last_vote_request().id, "clock")
+        )
         await until(lambda: standing(core, expired) == "expired")
         for name in (SOUTH, BOARD):
             back = nodes[name] = nodes[name].reborn()
             back.transport.set_peers([each.peer for each in nodes.values() if each.name != name])
             await nursery.start(back.run)
-        await until(lambda: all(node.core.voter.votes(node.core.clock.now()) for node in nodes.values()))
+        await until(
+            lambda: all(node.core.voter.is_ready_to_vote(node.core.clock.now()) for node in nodes.values())
+        )
         ids = [bytes.fromhex(each.intent) for each in (outvoted, refused, withdrawn, expired)]
-        before = [(decisions.answer(core, i), intents_and_decisions.intent(core, i)) for i in ids]
+        before = [
+            (decisions.resolve_step_decision(core, i), intents_and_decisions.build_intent_details(core, i))
+            for i in ids
+        ]
         assert [said.outcome for said, _ in before] == ["execute", "refuse", "refuse", "refuse"]
         assert before[0][0].votes[SOUTH] == "refuse"
         assert before[3][0].votes == {INSTITUTE: "defer", NORTH: "defer", SOUTH: "silent", BOARD: "clock"}
@@ -140,9 +147,15 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         await decide(north, world, KEPT + 1)
         assert all(core.requester.peek(i) is None for i in ids)
         later = north.reborn().core
-        later.resume()
+        later.resume_intents()
         for node in (core, later):
-            assert [(decisions.answer(node, i), intents_and_decisions.intent(node, i)) for i in ids] == before
+            assert [
+                (
+                    decisions.resolve_step_decision(node, i),
+                    intents_and_decisions.build_intent_details(node, i),
+                )
+                for i in ids
+            ] == before
         nursery.cancel_scope.cancel()
 
 
@@ -166,7 +179,7 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
         assert again.permit != lapsed.permit
         await make(north, again, b"x")
         await decide(north, world, KEPT + 1, first=4 * KEPT + 4)
-        assert decisions.answer(north.core, bytes.fromhex(again.intent)).permit == again.permit
+        assert decisions.resolve_step_decision(north.core, bytes.fromhex(again.intent)).permit == again.permit
 
 
 async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since(
@@ -177,23 +190,23 @@ async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since
         north = nodes[NORTH]
         waiting = await submit(north, world, step("pooled"))
         now = north.core.clock.now()
-        with north.store.batch():
+        with north.store.open_batch():
             for number in range(QUERY_ROWS_MAX + 100):
                 since = sha256(str(number).encode())
                 north.store.save_intent(IntentRow(since, "run", "step", since, "permitted", b"", now + 1))
         back = north.reborn().core
-        assert back.resume() == 1
+        assert back.resume_intents() == 1
         assert back.waited == {bytes.fromhex(waiting.intent)}
-        assert [each.intent.id.hex() for each in back.requester.under_way()] == [waiting.intent]
+        assert [each.intent.id.hex() for each in back.requester.list_active_intents()] == [waiting.intent]
 
 
 async def file(node: RunningNode, world: World, form: StepRequest) -> StepResponse:
     """Ask, and wait for no vote."""
-    return await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
+    return await node.service.call(lambda: decisions.submit_step(node.core, form, defaults(world, node.name)))
 
 
 def asked(core: CoalitionCore, answer: StepResponse) -> TrackedIntent:
-    tracked = core.requester.tracked(bytes.fromhex(answer.intent))
+    tracked = core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     return tracked
 
@@ -205,7 +218,7 @@ def standing(core: CoalitionCore, answer: StepResponse) -> str:
 def no_of(member: Organization, core: CoalitionCore, answer: StepResponse) -> VoteArrived:
     """A vote against what everybody else permits."""
     tracked = asked(core, answer)
-    ask = tracked.last_ask()
+    ask = tracked.require_last_vote_request()
     said = member.voter.handle(core.clock.now(), VoteRequestArrived(ask.record, tracked.attached))
     (vote,) = (effect.vote for effect in said if isinstance(effect, SendVote))
     return VoteArrived(ask.id, naysayer(Simulation(World(), seed=1), member, vote)[0])

@@ -10,28 +10,28 @@ import trio
 
 from comity import __version__
 from comity.node.core.core import CoalitionCore
-from comity.node.core.feed_cursors import feed_request
+from comity.node.core.feed_cursors import build_feed_request
 from comity.node.core.lost_records import (
     MARGIN_S,
     WINDOW_S,
     HistoryCursor,
-    lost_records,
-    lost_since,
-    lost_to_ask_for,
-    note_regained,
+    build_lost_records_request,
+    collect_lost_records,
+    determine_loss_start_time,
+    save_recovery_progress,
 )
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.service import PULL_EVERY_S, CoalitionService
-from comity.node.derived_state.intent_status import standing_of
+from comity.node.derived_state.intent_status import get_intent_status
 from comity.node.store.state_rows import RecordLossRow
-from comity.node.views.node_state import status
+from comity.node.views.node_state import build_node_status
 from comity.protocol.exchange.frames import (
     FeedFrame,
     PageFrame,
     ProblemFrame,
     RecordsFrame,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.serialization.identifiers import sha256
@@ -50,12 +50,12 @@ def backup_of(store: MemoryStore) -> MemoryStore:
     """A copy of all records, as another store."""
     copy = MemoryStore(sha256(b"a copy")[:16])
     for kind in KINDS:
-        copy.put(store.of_kind(kind))
+        copy.put(store.find_by_kind(kind))
     return copy
 
 
 def decisions(store: Any) -> set[bytes]:
-    return {record.id for kind in DECISIONS for record in store.of_kind(kind, member=NORTH)}
+    return {record.id for kind in DECISIONS for record in store.find_by_kind(kind, member=NORTH)}
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ async def test_a_restored_node_gets_its_own_decisions_back(
 ) -> None:
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
         await make(north, await submit(north, world, step("plain/a")), b"before the backup")
         autojump_clock.jump(3_600)
@@ -82,21 +82,23 @@ async def test_a_restored_node_gets_its_own_decisions_back(
         await north.stop()
 
         # A node says so when it finds its store empty, or restored.
-        backup.take_for_copy(north.core.clock.now())
+        backup.mark_as_copy(north.core.clock.now())
         north.store = backup
         again = north.reborn()
         again.transport.set_peers([south.peer, institute.peer])
         await nursery.start(again.run)
         await until(lambda: decisions(again.store) == wanted)
-        (head,) = again.store.heads(f"{NORTH}/plain/b")
-        assert south.store.heads(f"{NORTH}/plain/b") == [head]
+        (head,) = again.store.list_heads(f"{NORTH}/plain/b")
+        assert south.store.list_heads(f"{NORTH}/plain/b") == [head]
         # They are history: nobody asks, starts or waits for them again.
         for answer in (made, refused, waits):
             record = again.core.holdings.get(bytes.fromhex(answer.intent))
-            assert standing_of(again.core, record) is not None
-            assert again.core.requester.tracked(record.id) is None
+            assert get_intent_status(again.core, record) is not None
+            assert again.core.requester.get_tracked_intent(record.id) is None
         await until(
-            lambda: all(lost_to_ask_for(again.core, node.peer.name) is None for node in (south, institute))
+            lambda: all(
+                build_lost_records_request(again.core, node.peer.name) is None for node in (south, institute)
+            )
         )
         nursery.cancel_scope.cancel()
 
@@ -105,19 +107,19 @@ def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
     """Everything that north's node gets from south's."""
     found = list[bytes]()
     north.node_versions["peer"] = "1"
-    while (lost := lost_to_ask_for(north, "peer")) is not None:
-        answer = decode_answer(answer_peer(south, encode_frame(FeedFrame(lost=lost)), PEER))
+    while (lost := build_lost_records_request(north, "peer")) is not None:
+        answer = decode_response(handle_peer_request(south, encode_frame(FeedFrame(lost=lost)), PEER))
         assert isinstance(answer, RecordsFrame)
         found += answer.records
-        note_regained(north, "peer", lost, answer.records)
+        save_recovery_progress(north, "peer", lost, answer.records)
     return found
 
 
 def test_a_new_store_has_lost_nothing_and_one_that_replaces_another_everything() -> None:
     new, replacing = still(World(), NORTH), still(World(), NORTH)
-    replacing.store.take_for_copy(START)
-    assert lost_since(new) == START - MARGIN_S
-    assert lost_since(replacing) == START - YEAR - MARGIN_S
+    replacing.store.mark_as_copy(START)
+    assert determine_loss_start_time(new) == START - MARGIN_S
+    assert determine_loss_start_time(replacing) == START - YEAR - MARGIN_S
 
 
 async def test_records_that_a_node_writes_after_its_start_are_not_lost(
@@ -127,7 +129,7 @@ async def test_records_that_a_node_writes_after_its_start_are_not_lost(
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
         autojump_clock.jump(3_600)
-        assert lost_since(node.core) == START - MARGIN_S
+        assert determine_loss_start_time(node.core) == START - MARGIN_S
         nursery.cancel_scope.cancel()
 
 
@@ -137,7 +139,7 @@ class SlowPeer:
     def __init__(self) -> None:
         self.pages = 0
 
-    def connected(self) -> frozenset[str]:
+    def get_connected_peers(self) -> frozenset[str]:
         return frozenset({PEER})
 
     async def request(self, name: str, payload: bytes, *, timeout_s: float) -> bytes:
@@ -158,7 +160,7 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
     service = CoalitionService(south, Inline())
     service._transport = peer
     with trio.move_on_after(5 * PULL_EVERY_S):
-        await service._follow(PEER, trio.Event())
+        await service._sync_with_peer(PEER, trio.Event())
     assert peer.pages > 2
 
 
@@ -169,9 +171,9 @@ def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     times = [START - 300_000 + number % 2 * 299_000 for number in range(200)]
     own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
     old = world[NORTH].intent("plain/old", at=START - 300_001)
-    south.admit([*own, old, world[INSTITUTE].intent("plain/of-others")])
+    south.admit_records([*own, old, world[INSTITUTE].intent("plain/of-others")])
     north.store.save(RecordLossRow(north.coalition, north.store.incarnation, START - 300_000))
-    assert sorted(regained(north, south)) == sorted(record.encoded() for record in own)
+    assert sorted(regained(north, south)) == sorted(record.to_bytes() for record in own)
     assert regained(north, south) == []
 
 
@@ -179,9 +181,9 @@ def test_one_answer_covers_a_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
     world = World()
     south, record = still(world, SOUTH), world[NORTH].intent("plain/a", at=START)
-    south.admit([record])
-    assert lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
-    assert lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
+    south.admit_records([record])
+    assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
+    assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
 
 
 def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
@@ -190,11 +192,11 @@ def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
     north.node_versions["peer"] = "1"
     since = RecordLossRow(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
     north.store.save(since)
-    same = [world[NORTH].intent("plain/a").encoded()]
+    same = [world[NORTH].intent("plain/a").to_bytes()]
     times = list[int]()
-    while (lost := lost_to_ask_for(north, "peer")) is not None:
+    while (lost := build_lost_records_request(north, "peer")) is not None:
         times.append(lost.at)
-        note_regained(north, "peer", lost, same)
+        save_recovery_progress(north, "peer", lost, same)
     assert times[1:] == [START, START - WINDOW_S, START - 2 * WINDOW_S]
 
 
@@ -202,16 +204,18 @@ def test_earlier_releases_are_asked_for_pages_alone() -> None:
     """They say no version."""
     world = World()
     north, south = still(world, NORTH), still(world, SOUTH)
-    assert isinstance(decode_answer(answer_peer(south, encode_frame(FeedFrame()), PEER)), PageFrame)
-    assert lost_to_ask_for(south, PEER) is None
-    answer_peer(south, feed_request(north, "south"), PEER)
-    answer_peer(south, encode_frame(FeedFrame(lost=HistoryCursor(at=1))), PEER)
-    assert lost_to_ask_for(south, PEER) is not None
-    (shown,) = (each for each in status(south, frozenset(), (), {})["members"] if each["member"] == NORTH)
+    assert isinstance(decode_response(handle_peer_request(south, encode_frame(FeedFrame()), PEER)), PageFrame)
+    assert build_lost_records_request(south, PEER) is None
+    handle_peer_request(south, build_feed_request(north, "south"), PEER)
+    handle_peer_request(south, encode_frame(FeedFrame(lost=HistoryCursor(at=1))), PEER)
+    assert build_lost_records_request(south, PEER) is not None
+    (shown,) = (
+        each for each in build_node_status(south, frozenset(), (), {})["members"] if each["member"] == NORTH
+    )
     assert shown["versions"] == [__version__]
 
 
 def test_a_peer_whose_certificate_has_ended_gets_no_lost_records() -> None:
     request = encode_frame(FeedFrame(lost=HistoryCursor(at=1)))
-    answer = decode_answer(answer_peer(still(World(), SOUTH), request, PEER, only_feed=True))
+    answer = decode_response(handle_peer_request(still(World(), SOUTH), request, PEER, only_feed=True))
     assert answer == ProblemFrame(code="certificate_ended")

@@ -15,11 +15,11 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.accuser import PROOFS_OF_RULE_MAX
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import MaterializationRequest, StartRequest, StepResponse
-from comity.node.core.batches import in_frames
+from comity.node.core.batches import split_into_frames
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.derived_state import versions
-from comity.node.derived_state.permit_use import is_spoken_against
+from comity.node.derived_state.permit_use import is_permit_invalidated
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import materializations, starts
 from comity.node.views import node_state as views
@@ -29,7 +29,7 @@ from comity.protocol.exchange.frames import (
     OfferFrame,
     VoteFrame,
     VoteRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -50,19 +50,19 @@ def autojump(autojump_clock: trio.testing.MockClock, gossip: object) -> trio.tes
 
 def second_vote(core: CoalitionCore, world: World, answer: StepResponse, liar: str) -> SignedRecord:
     """Another vote of a member, on an ask that it has voted on."""
-    tracked = core.requester.tracked(bytes.fromhex(answer.intent))
+    tracked = core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     body: Any = tracked.votes[liar].body
     changed = msgspec.structs.replace(body, salt=NO_SALT, expires=body.expires - 1)
-    return world[liar].node.write("vote", changed, body.t, subject=(body.intent,))
+    return world[liar].node.create_record("vote", changed, body.t, subject=(body.intent,))
 
 
 def proofs(node: RunningNode) -> list[Any]:
-    return node.core.holdings.state.of_kind("misbehaviour")
+    return node.core.holdings.state.list_by_kind("misbehaviour")
 
 
 def permitted_by(node: RunningNode, answer: StepResponse) -> set[str]:
-    tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
+    tracked = node.core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
     found = [node.core.holdings.get(i) for i in tracked.permit.body.votes]
@@ -71,7 +71,7 @@ def permitted_by(node: RunningNode, answer: StepResponse) -> set[str]:
 
 def start(node: RunningNode, answer: StepResponse) -> Any:
     output = answer.outputs[0]
-    return starts.start(node.core, StartRequest(answer.intent, output.asset, output.partition))
+    return starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))
 
 
 async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -> None:
@@ -82,7 +82,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
         answer = await submit(north, world, step("plain/a"))
         liar = next(member for member in sorted(permitted_by(north, answer)) if member != NORTH)
         twin = second_vote(north.core, world, answer, liar)
-        await north.service.call(lambda: north.core.admit([twin]))
+        await north.service.call(lambda: north.core.admit_records([twin]))
         await until(lambda: all(len(proofs(node)) == 1 for node in nodes.values()))
         (proof,) = proofs(nodes[BOARD])
         assert proof.member == NORTH
@@ -95,7 +95,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
         await until(lambda: liar not in permitted_by(north, again))
         await north.service.call(lambda: start(north, again))
         for node in nodes.values():
-            said = views.status(node.core, frozenset(FOUR), (), {})
+            said = views.build_node_status(node.core, frozenset(FOUR), (), {})
             shown = {
                 m["member"]: (m["counted"], [p["rule"] for p in m["misbehaviour"]["proofs"]])
                 for m in said["members"]
@@ -112,13 +112,13 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
     records = [r.record for r in certificates if r is not None]
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
-        await south.service.call(lambda: south.core.admit([r for r in records if r.id != made[1].id]))
+        await south.service.call(lambda: south.core.admit_records([r for r in records if r.id != made[1].id]))
         one = south.core.holdings.get(made[0].id)
         assert one is not None
-        assert versions.findings_against(south.core, one) == []
-        await north.service.call(lambda: north.core.admit(records))
+        assert versions.list_adverse_findings(south.core, one) == []
+        await north.service.call(lambda: north.core.admit_records(records))
         await until(lambda: all(proofs(node) for node in nodes.values()))
-        (problem,) = versions.findings_against(south.core, one)
+        (problem,) = versions.list_adverse_findings(south.core, one)
         assert problem.cause.parameters["reason"] == "slot_twice"
         # All that hold both may say so; nobody says so twice.
         assert len({(r.member, r.header.subject) for r in proofs(south)}) == len(proofs(south))
@@ -131,9 +131,9 @@ async def test_own_contradictions_are_told_to_the_operator_only(autojump: object
         north = nodes[NORTH]
         answer = await submit(north, world, step("plain/a"))
         twin = second_vote(north.core, world, answer, NORTH)
-        await north.service.call(lambda: north.core.admit([twin]))
+        await north.service.call(lambda: north.core.admit_records([twin]))
         assert proofs(north) == []
-        assert north.core.holdings.take_contradictions() == ()
+        assert north.core.holdings.drain_contradictions() == ()
 
 
 async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
@@ -143,14 +143,14 @@ async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
         answer = await submit(north, world, step("plain/a"))
         liar = next(member for member in sorted(permitted_by(north, answer)) if member != NORTH)
         twin = second_vote(north.core, world, answer, liar)
-        await north.service.call(lambda: north.core.admit([twin]))
+        await north.service.call(lambda: north.core.admit_records([twin]))
         await north.stop()
         again = north.reborn()
-        assert again.core.holdings.discounted(world.genesis.id) == {liar}
-        again.core.admit(
-            [twin, *(v.record for v in north.core.requester.tracked_intents()[0].votes.values())]
+        assert again.core.holdings.find_double_voters(world.genesis.id) == {liar}
+        again.core.admit_records(
+            [twin, *(v.record for v in north.core.requester.list_tracked_intents()[0].votes.values())]
         )
-        again.core.drain()
+        again.core.drain_outbox()
         assert len(proofs(again)) == 1, "what is proved is not proved again"
 
 
@@ -172,19 +172,25 @@ def test_words_about_nothing_use_up_no_proof() -> None:
             ask = msgspec.structs.replace(
                 asked.ask.body, salt=NO_SALT, intent=nothing, relied=(sha256(b"%d" % twin),)
             )
-            core.admit([south.node.write("vote", body, START), south.node.write("ask", ask, START)])
-        core.drain()
-    assert core.holdings.state.of_kind("misbehaviour") == []
+            core.admit_records(
+                [south.node.create_record("vote", body, START), south.node.create_record("ask", ask, START)]
+            )
+        core.drain_outbox()
+    assert core.holdings.state.list_by_kind("misbehaviour") == []
     twin_vote = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
     twin_ask = msgspec.structs.replace(asked.ask.body, salt=NO_SALT, relied=())
-    core.admit([r.record for r in kept if r is not None and r.header.kind != "vote"])
-    core.admit(
-        [vote.record, south.node.write("vote", twin_vote, START), south.node.write("ask", twin_ask, START)]
+    core.admit_records([r.record for r in kept if r is not None and r.header.kind != "vote"])
+    core.admit_records(
+        [
+            vote.record,
+            south.node.create_record("vote", twin_vote, START),
+            south.node.create_record("ask", twin_ask, START),
+        ]
     )
-    core.admit(made)
-    core.drain()
-    core.drain()
-    written = {record.body.rule for record in core.holdings.state.of_kind("misbehaviour")}
+    core.admit_records(made)
+    core.drain_outbox()
+    core.drain_outbox()
+    written = {record.body.rule for record in core.holdings.state.list_by_kind("misbehaviour")}
     assert written == {"two_votes", "two_asks", "two_actuations"}
 
 
@@ -195,22 +201,24 @@ def test_who_contradicts_itself_without_end_costs_a_bounded_number_of_proofs() -
     core = still(world, NORTH)
     for number in range(40):
         body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=START + 1 + number)
-        core.admit([world[SOUTH].node.write("vote", body, START, subject=(vote.body.intent,))])
-        core.drain()
-    assert len(core.holdings.state.of_kind("misbehaviour")) == 1
+        core.admit_records(
+            [world[SOUTH].node.create_record("vote", body, START, subject=(vote.body.intent,))]
+        )
+        core.drain_outbox()
+    assert len(core.holdings.state.list_by_kind("misbehaviour")) == 1
     at_once = still(world, BOARD)
     twins = [msgspec.structs.replace(vote.body, salt=NO_SALT, expires=START + number) for number in (1, 2, 3)]
-    at_once.admit([world[SOUTH].node.write("vote", body, START) for body in twins])
-    at_once.drain()
-    at_once.drain()
-    assert len(at_once.holdings.state.of_kind("misbehaviour")) == 1
+    at_once.admit_records([world[SOUTH].node.create_record("vote", body, START) for body in twins])
+    at_once.drain_outbox()
+    at_once.drain_outbox()
+    assert len(at_once.holdings.state.list_by_kind("misbehaviour")) == 1
     asked = world.decide(world[SOUTH].intent("plain/s"))
-    core.admit([asked.intent.record])
+    core.admit_records([asked.intent.record])
     for number in range(PROOFS_OF_RULE_MAX["two_asks"] + 10):
         ask = msgspec.structs.replace(asked.ask.body, salt=NO_SALT, relied=(sha256(b"%d" % number),))
-        core.admit([world[SOUTH].node.write("ask", ask, START)])
-        core.drain()
-    rules = Counter(record.body.rule for record in core.holdings.state.of_kind("misbehaviour"))
+        core.admit_records([world[SOUTH].node.create_record("ask", ask, START)])
+        core.drain_outbox()
+    rules = Counter(record.body.rule for record in core.holdings.state.list_by_kind("misbehaviour"))
     assert rules == {"two_votes": 1, "two_asks": PROOFS_OF_RULE_MAX["two_asks"]}
 
 
@@ -219,15 +227,15 @@ def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
     world = World(FOUR)
     north = world[NORTH]
     core = still(world, NORTH)
-    core.admit([north.intent("plain/a")])
-    core.file(north.intent("plain/a"), ())
-    (tracked,) = core.requester.tracked_intents()
+    core.admit_records([north.intent("plain/a")])
+    core.submit_intent(north.intent("plain/a"), ())
+    (tracked,) = core.requester.list_tracked_intents()
     assert tracked.ask is not None
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
-    core.receive_answer(SOUTH, tracked.ask.id, encode_frame(VoteFrame(vote=revocation.encoded())))
+    core.receive_vote_response(SOUTH, tracked.ask.id, encode_frame(VoteFrame(vote=revocation.to_bytes())))
     assert core.holdings.peek(revocation.id) is None
     assert tracked.declined == {SOUTH: "answer_unreadable"}
-    assert [record.id for record in core.admit([revocation]).admitted] == [revocation.id]
+    assert [record.id for record in core.admit_records([revocation]).admitted] == [revocation.id]
 
 
 @pytest.mark.slow
@@ -237,16 +245,17 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
     """Else a loss of power makes an honest writer fill the slot again."""
     world = World(FOUR)
     durably: list[set[bytes]] = []
-    original = MemoryStore.batch
+    original = MemoryStore.open_batch
 
     @contextmanager
     def watched(store: MemoryStore, *, durable: bool = False) -> Generator[None]:
-        before = set(store.ids(bytes(32), b"\xff" * 32, 1_000_000))
+        before = set(store.list_ids_in_range(bytes(32), b"\xff" * 32, 1_000_000))
         with original(store, durable=durable):
             yield
             if durable:
                 durably.append(
-                    {i for i, _ in store.ids(bytes(32), b"\xff" * 32, 1_000_000)} - {i for i, _ in before}
+                    {i for i, _ in store.list_ids_in_range(bytes(32), b"\xff" * 32, 1_000_000)}
+                    - {i for i, _ in before}
                 )
 
     async with running(world) as nodes:
@@ -263,15 +272,15 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
             size=1,
             media_type="text/csv",
         )
-        monkeypatch.setattr(MemoryStore, "batch", watched)
-        await north.service.call(lambda: materializations.actuate(north.core, form))
-        (head,) = north.store.heads(f"{NORTH}/plain/a")
+        monkeypatch.setattr(MemoryStore, "open_batch", watched)
+        await north.service.call(lambda: materializations.record_materialization(north.core, form))
+        (head,) = north.store.list_heads(f"{NORTH}/plain/a")
         assert any(head.actuation in ids for ids in durably)
 
 
 def test_offers_fit_into_frames() -> None:
     records = [bytes([number]) * 1_000_000 for number in range(9)]
-    portions = list(in_frames(records))
+    portions = list(split_into_frames(records))
     assert [record for portion in portions for record in portion] == records
     assert len(portions) == 3
     assert all(len(encode_frame(OfferFrame(records=portion))) <= FRAME_BYTES_MAX for portion in portions)
@@ -282,16 +291,16 @@ def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
     world = World(FOUR)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     store = MemoryStore(bytes(16))
-    attached = tuple(record.encoded() for record in tracked.attached)
+    attached = tuple(record.to_bytes() for record in tracked.attached)
     first = still(world, SOUTH, store)
-    frame = encode_frame(VoteRequestFrame(ask=tracked.ask.record.encoded(), records=attached))
-    assert isinstance(decode_answer(bytes(answer_peer(first, frame))), VoteFrame)
+    frame = encode_frame(VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=attached))
+    assert isinstance(decode_response(bytes(handle_peer_request(first, frame))), VoteFrame)
     body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=tracked.ask.body.relied[:-1])
-    other = world[NORTH].node.write("ask", body, START, subject=(tracked.intent.id,))
+    other = world[NORTH].node.create_record("ask", body, START, subject=(tracked.intent.id,))
     second = still(world, SOUTH, store)
-    again = encode_frame(VoteRequestFrame(ask=other.encoded(), records=attached))
+    again = encode_frame(VoteRequestFrame(ask=other.to_bytes(), records=attached))
     for _ in range(3):
-        answer = decode_answer(bytes(answer_peer(second, again)))
+        answer = decode_response(bytes(handle_peer_request(second, again)))
         assert isinstance(answer, DeclineFrame)
         assert answer.code == "voted_before"
 
@@ -312,11 +321,11 @@ def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
     tracked = world.decide(institute.intent(groups=classes))
     assert tracked.standing == "permitted"
     assert [claim.index for claim in tracked.permit.body.claims] == [1]
-    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    assert not is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(own.id, "failed", claim="once_more"))
-    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    assert not is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(tracked.intent.id, "disputed"))
-    assert is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    assert is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
 
 
 def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> None:
@@ -334,9 +343,9 @@ def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> N
     vote = institute.holdings.get(made_under.body.votes[0])
     assert vote is not None
     world.tell(north.observe(praise.id, "withdrawn"), world[vote.member].observe(vote.id, "failed"))
-    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    assert not is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(own.id, "failed"))
-    assert is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    assert is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
 
 
 @pytest.mark.slow
@@ -353,14 +362,18 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "adverse_held"
         again = await submit(north, world, step("plain/a"))
-        await until(lambda: decisions.answer(north.core, bytes.fromhex(again.intent)).outcome == "refuse")
+        await until(
+            lambda: (
+                decisions.resolve_step_decision(north.core, bytes.fromhex(again.intent)).outcome == "refuse"
+            )
+        )
 
 
 def spoken_against(node: RunningNode, answer: StepResponse) -> bool:
-    tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
+    tracked = node.core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
-    return is_spoken_against(node.core.holdings, tracked.intent, tracked.permit)
+    return is_permit_invalidated(node.core.holdings, tracked.intent, tracked.permit)
 
 
 async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> None:
@@ -370,8 +383,8 @@ async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> 
         north = nodes[NORTH]
         answer = await submit(north, world, step("plain/a"))
         made = world[NORTH].actuate(permit_of(world, world[NORTH].intent("plain/a", run="elsewhere")))
-        await north.service.call(lambda: north.core.admit([made]))
-        assert north.store.heads(f"{NORTH}/plain/a") == []
+        await north.service.call(lambda: north.core.admit_records([made]))
+        assert north.store.list_heads(f"{NORTH}/plain/a") == []
         with pytest.raises(RequestRefusedError) as caught:
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "slot_taken"

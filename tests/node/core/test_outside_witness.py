@@ -16,7 +16,7 @@ from comity.gossip.no_peers import NullTransport
 from comity.node.client.audit_client import AuditClient
 from comity.node.node_dir.config import read_config
 from comity.node.store.queries import Store
-from comity.protocol.bodies.control_changes import control_subject
+from comity.protocol.bodies.control_changes import compute_control_subject
 from comity.protocol.bodies.execution import Observation
 from command_line import comity
 from houses import DEADLINE_S, found, street
@@ -52,7 +52,7 @@ async def running(home):
 
 
 async def problem(house):
-    said = await house.ask(lambda client: AuditClient(client).checkpoint(), "reader")
+    said = await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
     return said["problems"].get(HttpWitness.name, "")
 
 
@@ -106,7 +106,7 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
     ((key, size, note),) = sql(home.store, "SELECT key, size, note FROM witnessed")
     assert [(size,)] == [(witness.size(origin),)] == sql(home.store, "SELECT count(*) FROM leaves")
     assert key == witness.key()
-    assert parse_note(note).cosignature(parse_verifier(key)) is not None
+    assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
     sent = rf"old \d+\n(\S{{44}}\n)*\n{origin}\n\d+\n\S{{44}}\n\n— {origin} \S{{92}}\n"
     assert all(re.fullmatch(sent, body.decode()) for _, body in witness.asked if body)
 
@@ -203,7 +203,8 @@ async def test_a_new_key_does_not_hide_the_records_that_a_witness_has_seen(place
     assert not is_stopped(home)
     with closing(Store(home.store)) as store:
         (lost,) = (
-            each.read(Observation).parameters for each in store.filed(control_subject("records_lost"), 0)
+            each.read_body(Observation).parameters
+            for each in store.list_rows_by_subject(compute_control_subject("records_lost"), 0)
         )
     assert (lost["log"], lost["signed"]) == (earlier, witness.size(earlier))
 
@@ -251,6 +252,6 @@ def test_a_restored_node_has_its_witnesses(place):
         place / "backup.tar",
         place / "again",
         "--organization-key",
-        home.key("organization"),
+        home.get_key_path("organization"),
     )
     assert read_config(place / "again" / "node.toml") == read_config(home.config)

@@ -12,7 +12,7 @@ from comity.node.client.step_schemas import OutputSpec
 from comity.node.intents.deciding import decisions
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import intents_and_decisions
-from comity.node.views.waiting_list import waiting
+from comity.node.views.waiting_list import list_waiting
 from comity.protocol.bodies.execution import Observation, Permit, ScopeEpoch, VoteRequest
 from nodes import RunningNode, running, until
 from stepping import defaults, step
@@ -37,12 +37,12 @@ async def submit(
     node: RunningNode, world: World, output: str = "plain/a", *more: str, together: bool = False
 ) -> bytes:
     form = step(output, outputs=[OutputSpec(name) for name in (output, *more)], together=together)
-    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, NORTH)))
+    answer = await node.service.call(lambda: decisions.submit_step(node.core, form, defaults(world, NORTH)))
     return bytes.fromhex(answer.intent)
 
 
 def standing(node: RunningNode, intent: bytes) -> str:
-    tracked = node.core.requester.tracked(intent)
+    tracked = node.core.requester.get_tracked_intent(intent)
     return tracked.standing if tracked is not None else ""
 
 
@@ -50,7 +50,7 @@ async def again(node: RunningNode, nodes: dict[str, RunningNode], nursery: trio.
     """The node in a new process over its store, connected with whoever runs."""
     await node.stop()
     back = node.reborn()
-    back.core.resume()
+    back.core.resume_intents()
     back.transport.set_peers([other.peer for other in nodes.values() if other.name != node.name])
     await nursery.start(back.run)
     nodes[node.name] = back
@@ -61,7 +61,7 @@ async def test_what_is_made_together_waits_together_after_a_restart(autojump_clo
     intent = await submit(nodes[NORTH], world, "plain/a", "pooled", together=True)
     await until(lambda: standing(nodes[NORTH], intent) == "deferred")
     north = await again(nodes[NORTH], nodes, nursery)
-    tracked = north.core.requester.tracked(intent)
+    tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
     before = tracked.asks
     await until(lambda: tracked.asks > before and tracked.standing != "asking")
@@ -69,7 +69,7 @@ async def test_what_is_made_together_waits_together_after_a_restart(autojump_clo
 
 
 def connected(nodes: dict[str, RunningNode]) -> bool:
-    return all(len(node.service.connected()) == len(nodes) - 1 for node in nodes.values())
+    return all(len(node.service.get_connected_members()) == len(nodes) - 1 for node in nodes.values())
 
 
 async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, world, nodes, nursery):
@@ -77,19 +77,19 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, wor
         await nodes[name].stop()
     intent = await submit(nodes[NORTH], world)
     await until(lambda: standing(nodes[NORTH], intent) == "held")
-    (row,) = waiting(nodes[NORTH].core)
+    (row,) = list_waiting(nodes[NORTH].core)
     assert row["goes_on_by_itself"]
     assert {name for name, vote in row["votes"].items() if vote == "silent"} == {SOUTH, BOARD}
-    tracked = nodes[NORTH].core.requester.tracked(intent)
+    tracked = nodes[NORTH].core.requester.get_tracked_intent(intent)
     assert tracked is not None
     await until(lambda: tracked.asks == 3 and tracked.standing == "held")
     asks = tracked.asks
     north = await again(nodes[NORTH], nodes, nursery)
     await until(lambda: standing(north, intent) == "held")
-    await until(lambda: north.core.requester.tracked(intent).asks == asks + 1)
-    assert [each["intent"] for each in waiting(north.core)] == [intent.hex()]
+    await until(lambda: north.core.requester.get_tracked_intent(intent).asks == asks + 1)
+    assert [each["intent"] for each in list_waiting(north.core)] == [intent.hex()]
     back = await again(nodes[SOUTH], nodes, nursery)
-    await until(lambda: back.core.voter.votes(back.core.clock.now()))
+    await until(lambda: back.core.voter.is_ready_to_vote(back.core.clock.now()))
     await until(lambda: standing(north, intent) == "permitted")
 
 
@@ -100,16 +100,19 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, 
     north = nodes[NORTH]
     intent = await submit(north, world)
     await until(lambda: standing(north, intent) == "held")
-    tracked = north.core.requester.tracked(intent)
+    tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
     await until(lambda: tracked.asks == 3 and tracked.standing == "held")
     noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
     author, at = world[INSTITUTE].node, north.core.clock.now()
     north.core.store.put(
-        [author.write("observation", each, at, subject=(intent,), outcome="observed") for each in noise]
+        [
+            author.create_record("observation", each, at, subject=(intent,), outcome="observed")
+            for each in noise
+        ]
     )
     north = await again(north, nodes, nursery)
-    taken = north.core.requester.tracked(intent)
+    taken = north.core.requester.get_tracked_intent(intent)
     assert taken is not None
     assert taken.asks >= 3
     for name in (SOUTH, BOARD):
@@ -124,7 +127,7 @@ async def test_what_has_waited_longest_is_listed_first(autojump_clock, world, no
     for output in ("plain/a", "plain/b", "plain/c"):
         asked.append(await submit(nodes[NORTH], world, output))
         await until(lambda: standing(nodes[NORTH], asked[-1]) == "held")
-    rows = waiting(nodes[NORTH].core)
+    rows = list_waiting(nodes[NORTH].core)
     assert len({row["at"] for row in rows}) == len(rows)
     assert [row["intent"] for row in rows] == [each.hex() for each in asked]
 
@@ -143,11 +146,11 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
         await until(lambda: standing(nodes[NORTH], intent) == "expired")
         for _ in range(2):
             node = nodes[NORTH]
-            shown = intents_and_decisions.intent(node.core, intent)
+            shown = intents_and_decisions.build_intent_details(node.core, intent)
             assert (shown["standing"], shown["outcome"]) == ("expired", "refuse")
             assert shown["causes"][0]["code"] == "intent_expired"
             assert shown["asks"] == 2
-            assert waiting(node.core) == []
+            assert list_waiting(node.core) == []
             await again(node, nodes, nursery)
         nursery.cancel_scope.cancel()
 
@@ -163,7 +166,7 @@ async def test_what_others_say_of_an_intent_says_not_where_it_stood(
     intent = await submit(nodes[NORTH], world)
     await until(lambda: standing(nodes[NORTH], intent) == ("held" if down else "permitted"))
     north = nodes[NORTH]
-    tracked = north.core.requester.tracked(intent)
+    tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
     assert tracked.ask is not None
     liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
@@ -184,10 +187,10 @@ async def test_what_others_say_of_an_intent_says_not_where_it_stood(
             expires=far + 600,
         )
         records.append(liar.write("permit", forged, far, subject=(intent,)))
-    await north.service.call(lambda: north.core.admit(records))
+    await north.service.call(lambda: north.core.admit_records(records))
     north = await again(north, nodes, nursery)
     if tracked.permit is not None:
-        taken = north.core.requester.tracked(intent)
+        taken = north.core.requester.get_tracked_intent(intent)
         assert taken is not None
         assert taken.permit is not None
         assert taken.permit.id == tracked.permit.id

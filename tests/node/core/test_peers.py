@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.gossip.transport import PEERS_MAX, check_peers
+from comity.gossip.transport import PEERS_MAX, validate_peers
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peers import ended_peers, former_peers, peers_from
+from comity.node.core.peers import build_peer_list, get_expired_peers, get_former_member_nodes
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.serialization.envelope import SignedRecord
@@ -34,7 +34,7 @@ def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
     core = CoalitionCore(
         identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
     )
-    core.admit([*world.common, *records])
+    core.admit_records([*world.common, *records])
     return core
 
 
@@ -42,12 +42,12 @@ def certified(member: Organization, node: str, at: int, transport: bytes, **chan
     body = NodeCertificate(
         salt=NO_SALT,
         node=f"spiffe://{member.name}/node/{node}",
-        key=key(f"{member.name}/{node}/{at}").public,
+        key=key(f"{member.name}/{node}/{at}").public_key,
         transport_key=transport,
         not_before=changes.get("not_before", START - YEAR),
         not_after=changes.get("not_after", START + YEAR),
     )
-    return member.owner.write("node_certificate", body, at, name=node)
+    return member.owner.create_record("node_certificate", body, at, name=node)
 
 
 @pytest.mark.slow
@@ -58,8 +58,8 @@ def test_member_with_more_nodes_than_anybody_connects_with() -> None:
     many = [
         certified(south, f"x{n}", START - 1_000 + n, sha256(f"x{n}".encode())) for n in range(PEERS_MAX + 40)
     ]
-    peers = peers_from(north_knows(world, *many), {})
-    check_peers(peers, transport_key(NORTH))
+    peers = build_peer_list(north_knows(world, *many), {})
+    validate_peers(peers, transport_key(NORTH))
     names = {peer.name for peer in peers}
     assert names >= HONEST
     newest = {record.header.name for record in many[-NODES_PER_MEMBER_MAX:]}
@@ -76,13 +76,13 @@ def test_certificates_of_one_node_are_one_node_and_the_newest_counts() -> None:
     later = certified(south, "n1", START, sha256(b"later"), not_before=START + 60)
     second = certified(south, "n2", START - 5_000, sha256(b"n2"))
     core = north_knows(world, *renewed, later, second)
-    said = {peer.name: peer.transport_key for peer in peers_from(core, {}) if SOUTH in peer.name}
+    said = {peer.name: peer.transport_key for peer in build_peer_list(core, {}) if SOUTH in peer.name}
     assert said == {
         f"spiffe://{SOUTH}/node/n1": sha256(f"n1 {len(renewed) - 1}".encode()),
         f"spiffe://{SOUTH}/node/n2": sha256(b"n2"),
     }
-    core.admit([south.revoke(renewed[-1].id)])
-    said = {peer.name: peer.transport_key for peer in peers_from(core, {}) if SOUTH in peer.name}
+    core.admit_records([south.revoke(renewed[-1].id)])
+    said = {peer.name: peer.transport_key for peer in build_peer_list(core, {}) if SOUTH in peer.name}
     assert said[f"spiffe://{SOUTH}/node/n1"] == sha256(f"n1 {len(renewed) - 2}".encode())
 
 
@@ -95,11 +95,11 @@ def test_member_that_certifies_anothers_transport_key() -> None:
             certified(south, f"x{n}", at, transport_key(name)) for n, name in enumerate((INSTITUTE, NORTH))
         ]
         known: dict[str, tuple[str, ...]] = dict.fromkeys(HONEST, (ADDRESS,))
-        peers = peers_from(north_knows(world, *copies), known)
-        assert {peer.name for peer in check_peers(peers, transport_key(NORTH)).values()} >= HONEST
+        peers = build_peer_list(north_knows(world, *copies), known)
+        assert {peer.name for peer in validate_peers(peers, transport_key(NORTH)).values()} >= HONEST
         if at == START:
-            peers = peers_from(north_knows(world, *copies), {})
-            assert {peer.name for peer in check_peers(peers, transport_key(NORTH)).values()} >= HONEST
+            peers = build_peer_list(north_knows(world, *copies), {})
+            assert {peer.name for peer in validate_peers(peers, transport_key(NORTH)).values()} >= HONEST
 
 
 def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
@@ -108,7 +108,7 @@ def test_a_suspended_node_is_a_peer_again_when_that_ends() -> None:
     by_another = world[SOUTH].suspend(certificate.id, START + 50)
     for until, is_peer in ((START + 1, False), (START, True)):
         core = north_knows(world, by_another, world[BOARD].suspend(certificate.id, until))
-        assert (f"spiffe://{BOARD}/node/n1" in {peer.name for peer in peers_from(core, {})}) is is_peer
+        assert (f"spiffe://{BOARD}/node/n1" in {peer.name for peer in build_peer_list(core, {})}) is is_peer
 
 
 def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
@@ -118,32 +118,32 @@ def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
     core = north_knows(world)
     later = START + 2 * YEAR
     core.clock = ManualClock(later)
-    assert {peer.name for peer in peers_from(core, {})} == {*HONEST, node}
-    assert ended_peers(core).keys() == {*HONEST, node}
+    assert {peer.name for peer in build_peer_list(core, {})} == {*HONEST, node}
+    assert get_expired_peers(core).keys() == {*HONEST, node}
     renewed = certified(south, "n1", later, transport_key(SOUTH), not_after=later + YEAR)
-    core.admit([renewed])
-    assert ended_peers(core).keys() == HONEST
-    assert {peer.name for peer in peers_from(core, {}) if peer.in_force} == {node}
-    core.admit([world[BOARD].revoke(world[BOARD].certificate.id)])
-    assert {peer.name for peer in peers_from(core, {})} == {f"spiffe://{INSTITUTE}/node/n1", node}
+    core.admit_records([renewed])
+    assert get_expired_peers(core).keys() == HONEST
+    assert {peer.name for peer in build_peer_list(core, {}) if peer.in_force} == {node}
+    core.admit_records([world[BOARD].revoke(world[BOARD].certificate.id)])
+    assert {peer.name for peer in build_peer_list(core, {})} == {f"spiffe://{INSTITUTE}/node/n1", node}
 
 
 def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has_ended() -> None:
     world, others = World(ballots=True), (NORTH, SOUTH, INSTITUTE)
     core, node = north_knows(world), f"spiffe://{BOARD}/node/n1"
     epoch = successor(world, START, signers=others, certificate="ballot", without=(BOARD,))
-    core.take_epoch(epoch, commits(world, epoch, others))
+    core.accept_epoch(epoch, commits(world, epoch, others))
     # It is not relayed, although its certificate lasts.
-    assert {peer.name for peer in peers_from(core, {}) if not peer.in_force} == {node}
+    assert {peer.name for peer in build_peer_list(core, {}) if not peer.in_force} == {node}
     core.clock = ManualClock(START + 2 * YEAR)
-    assert former_peers(core) == {node}
-    assert node in {peer.name for peer in peers_from(core, {})}
-    core.admit([world[BOARD].revoke(world[BOARD].certificate.id)])
-    assert node not in {peer.name for peer in peers_from(core, {})}
+    assert get_former_member_nodes(core) == {node}
+    assert node in {peer.name for peer in build_peer_list(core, {})}
+    core.admit_records([world[BOARD].revoke(world[BOARD].certificate.id)])
+    assert node not in {peer.name for peer in build_peer_list(core, {})}
 
 
 @pytest.mark.parametrize("more", [ADDRESS, "/ip6/2001:db8::1%eth0/tcp/1", "/ip4/192.0.2.1/tcp/0", "words"])
 def test_unusable_and_surplus_addresses_are_left_out(more: str) -> None:
     known = dict.fromkeys(HONEST, (more, *[ADDRESS] * 8))
-    peers = peers_from(north_knows(World()), known)
+    peers = build_peer_list(north_knows(World()), known)
     assert {peer.addresses for peer in peers if peer.name in HONEST} == {(ADDRESS,) * 8}

@@ -12,9 +12,9 @@ import trio.testing
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.batches import PORTION_RECORDS_MAX
 from comity.node.core.core import CoalitionCore
-from comity.node.core.feed_cursors import close_page, read_up_to
+from comity.node.core.feed_cursors import advance_feed_cursor, get_feed_cursor
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.service import CoalitionService
 from comity.node.store.rows import FeedCursor
 from comity.protocol.bodies.execution import Observation
@@ -47,9 +47,9 @@ class CountingStore(MemoryStore):
 
     flushes = 0
 
-    def batch(self, *, durable: bool = False) -> Any:
+    def open_batch(self, *, durable: bool = False) -> Any:
         self.flushes += durable
-        return super().batch(durable=durable)
+        return super().open_batch(durable=durable)
 
 
 class Counted(CoalitionCore):
@@ -60,14 +60,14 @@ class Counted(CoalitionCore):
         self.calls: list[int] = []
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
         super().__init__(identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,))
-        self.admit(world.common)
+        self.admit_records(world.common)
         self.calls.clear()
         self.store.flushes = 0
 
-    def admit(self, records: Iterable[SignedRecord], **options: Any) -> Any:
+    def admit_records(self, records: Iterable[SignedRecord], **options: Any) -> Any:
         offered = list(records)
         self.calls.append(len(offered))
-        return super().admit(offered, **options)
+        return super().admit_records(offered, **options)
 
 
 def policies(world: World, count: int) -> list[SignedRecord]:
@@ -76,7 +76,7 @@ def policies(world: World, count: int) -> list[SignedRecord]:
 
 def reports(world: World, count: int) -> list[SignedRecord]:
     return [
-        world[SOUTH].node.write(
+        world[SOUTH].node.create_record(
             "observation",
             Observation(salt=NO_SALT, claim="check", parameters={"n": n}),
             START,
@@ -88,7 +88,7 @@ def reports(world: World, count: int) -> list[SignedRecord]:
 
 
 def encoded(records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
-    return tuple(record.encoded() for record in records)
+    return tuple(record.to_bytes() for record in records)
 
 
 async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.testing.MockClock) -> None:
@@ -99,10 +99,10 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
     ask = encode_frame(VoteRequestFrame(ask=brought[0], records=brought))
 
     async def pages(service: CoalitionService) -> None:
-        opened = await service.call(lambda: service.core.open_page(page))
-        await service.admit(LIAR, opened.records)
-        assert read_up_to(service.core, LIAR) is None
-        await service.call(lambda: close_page(service.core, LIAR, opened))
+        opened = await service.call(lambda: service.core.decode_page_and_accept_epochs(page))
+        await service.admit_in_batches(LIAR, opened.records)
+        assert get_feed_cursor(service.core, LIAR) is None
+        await service.call(lambda: advance_feed_cursor(service.core, LIAR, opened))
 
     async def offers(service: CoalitionService) -> None:
         await service.handle_request(LIAR, encode_frame(OfferFrame(records=brought)))
@@ -122,7 +122,7 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
             await service.handle_request(HONEST, encode_frame(FeedFrame()))
             waited = trio.current_time() - began
         assert waited <= 3, flood.__name__
-        assert len(core.holdings.state.of_kind("owner_policy")) == 40
+        assert len(core.holdings.state.list_by_kind("owner_policy")) == 40
         assert max(core.calls) == 1, "a record with rules is the last of its portion"
 
 
@@ -131,10 +131,10 @@ async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio
     core = Counted(world)
     service = CoalitionService(core, OneAtATime())
     count = 4 * PORTION_RECORDS_MAX
-    await service.admit(LIAR, encoded(reports(world, count)))
+    await service.admit_in_batches(LIAR, encoded(reports(world, count)))
     assert core.calls == [PORTION_RECORDS_MAX] * 4
     assert core.store.flushes == 4
-    assert len(core.holdings.state.of_kind("observation")) == count
+    assert len(core.holdings.state.list_by_kind("observation")) == count
 
 
 async def test_the_revocations_of_a_page_are_acknowledged_together(
@@ -145,8 +145,8 @@ async def test_the_revocations_of_a_page_are_acknowledged_together(
     south = world[SOUTH]
     issued = [south.credential(f"operator/{n}") for n in range(PORTION_RECORDS_MAX)]
     revoked = [south.revoke(each.id) for each in issued]
-    await CoalitionService(core, OneAtATime()).admit(HONEST, encoded((*issued, *revoked)))
-    (said,) = core.holdings.state.of_kind("acknowledgement")
+    await CoalitionService(core, OneAtATime()).admit_in_batches(HONEST, encoded((*issued, *revoked)))
+    (said,) = core.holdings.state.list_by_kind("acknowledgement")
     assert set(said.header.subject) == {each.id for each in revoked}
 
 
@@ -156,23 +156,23 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
     core = Counted(world)
     service = CoalitionService(core, OneAtATime())
     told: list[int] = []
-    real = core.request
+    real = core.dispatch_requester_event
 
     def heard(event: Any) -> None:
         told.append(len(core.calls))
         real(event)
 
-    core.request = heard
+    core.dispatch_requester_event = heard
     whole = encoded(reports(world, 3 * PORTION_RECORDS_MAX))
     with pytest.raises(DecodeError):
-        await service.admit(LIAR, (*whole[: 2 * PORTION_RECORDS_MAX], b"no record"))
-    assert len(core.holdings.state.of_kind("observation")) == 2 * PORTION_RECORDS_MAX
+        await service.admit_in_batches(LIAR, (*whole[: 2 * PORTION_RECORDS_MAX], b"no record"))
+    assert len(core.holdings.state.list_by_kind("observation")) == 2 * PORTION_RECORDS_MAX
     assert told == [2], "once for all"
     page = PageFrame(incarnation=b"i" * 16, position=9, records=whole)
-    await service.admit(LIAR, page.records)
+    await service.admit_in_batches(LIAR, page.records)
     assert told == [2, 3], "the records that are held are not admitted again"
-    assert not close_page(core, LIAR, page)
-    assert read_up_to(core, LIAR) == FeedCursor(b"i" * 16, 9)
+    assert not advance_feed_cursor(core, LIAR, page)
+    assert get_feed_cursor(core, LIAR) == FeedCursor(b"i" * 16, 9)
 
 
 def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
@@ -180,6 +180,6 @@ def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
     core = Counted(world)
     intent = world[NORTH].intent("plain/a")
     tracked = world.decide(intent)
-    frame = VoteRequestFrame(ask=tracked.ask.record.encoded(), records=encoded(tracked.attached))
-    assert isinstance(answer_peer(core, encode_frame(frame), HONEST), bytes)
+    frame = VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=encoded(tracked.attached))
+    assert isinstance(handle_peer_request(core, encode_frame(frame), HONEST), bytes)
     assert core.calls == []

@@ -13,7 +13,7 @@ from comity.node.client import (
     NodeClient,
     StepResponse,
 )
-from comity.node.node_dir.keystore import companion
+from comity.node.node_dir.keystore import get_public_key_path
 from command_line import comity
 from organizations import END_S, Organization, founded_organizations
 from waiting import Wait
@@ -51,7 +51,7 @@ def test_four_processes_decide_together(coalition: dict[str, Organization]) -> N
     wait = Wait(30.0)
     while deferred.outcome != "defer":
         wait.pause(deferred)
-        deferred = NodeClient.of_home(institute.home).step(deferred.intent, 1.0)
+        deferred = NodeClient.from_directory(institute.home).get_step(deferred.intent, 1.0)
     (waiting,) = institute.comity("waiting")
     assert waiting["needs"][0]["parameters"] == {"class": "data-protection-officer"}
     explained = institute.comity(
@@ -64,7 +64,7 @@ def test_four_processes_decide_together(coalition: dict[str, Organization]) -> N
         "approve", deferred.intent, "--key", key, "--credential", credential[:16], "--yes"
     )
     assert approved["told"] == [INSTITUTE]
-    decided = NodeClient.of_home(institute.home).step(deferred.intent, 20.0)
+    decided = NodeClient.from_directory(institute.home).get_step(deferred.intent, 20.0)
     assert (decided.outcome, decided.intent) == ("execute", deferred.intent)
     institute.make(decided)
     shown = institute.comity("decision", "show", deferred.intent)
@@ -105,7 +105,7 @@ def an_officer(organization: Organization) -> tuple[Path, str]:
             "--kind",
             "person",
             "--public",
-            companion(key),
+            get_public_key_path(key),
         ),
         *("--class", "data-protection-officer", "--action", "approve", "--asset", "*/pooled"),
     )
@@ -127,5 +127,5 @@ def until_named(institute: Organization, name: str) -> StepResponse:
     answer = institute.step("plain/b", name, wait_s=8.0)
     while not answer.causes or answer.causes[0].code != "owner_silent":
         assert time.monotonic() < deadline, answer
-        answer = NodeClient.of_home(institute.home).step(answer.intent, 2.0)
+        answer = NodeClient.from_directory(institute.home).get_step(answer.intent, 2.0)
     return answer

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.node.client.step_schemas import InputSpec, ReadRequest, StepRequest
-from comity.node.core.heads import standing_heads
+from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state import automation_credentials, published_assets, record_lookup
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
@@ -36,7 +36,7 @@ def world_with_previews(*members: str) -> World:
 
 
 def newest(node: RunningNode, asset: str, realm: str = "production") -> bytes | None:
-    heads = standing_heads(node.core, asset, "", realm)
+    heads = list_effective_heads(node.core, asset, "", realm)
     return heads[0].actuation if heads else None
 
 
@@ -61,8 +61,8 @@ async def test_production_goes_on_beside_a_preview(autojump_clock) -> None:
         assert (newest(north, A), newest(north, A, PREVIEW)) == (first, tried)
         assert newest(north, A, "preview/pr-13") == first
         content = b"plain/a 1"
-        assert reads.read(north.core, ReadRequest("", A, sha256(content).hex(), len(content))).admitted
-        assert record_lookup.target_of(north.core, "plain/a") == first
+        assert reads.verify_read(north.core, ReadRequest("", A, sha256(content).hex(), len(content))).admitted
+        assert record_lookup.resolve_record_id(north.core, "plain/a") == first
         second = await make(north, world, "plain/a", run="2")
         again = await make(north, world, "plain/a", run="pr2", who=PREVIEWS)
         # One count for all, and each realm goes on from its own version.
@@ -89,7 +89,7 @@ async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump_clock) -
         first = await make(north, world, "plain/a", run="1")
         tried = await make(north, world, "plain/a", run="pr", who=PREVIEWS)
         assert newest(north, A, PREVIEW) == tried
-        north.core.admit([world[NORTH].revoke(world[NORTH].credentials[PREVIEWS][1].id)])
+        north.core.admit_records([world[NORTH].revoke(world[NORTH].credentials[PREVIEWS][1].id)])
         assert (newest(north, A, PREVIEW), newest(north, A)) == (first, first)
 
 
@@ -105,13 +105,13 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump_clock) -> Non
             credential = world[NORTH].credentials[who][1].id.hex()
             inputs = [InputSpec("plain/a")]
             form = StepRequest("dagster", "1", "check", "job", "00" * 32, [], inputs, credential=credential)
-            return decisions.submit(north.core, form, StepDefaults("care", None))
+            return decisions.submit_step(north.core, form, StepDefaults("care", None))
 
         assert told("automation/main").apart == ""
         realm = told(PREVIEWS).apart
         assert realm == PREVIEW
         form = ReadRequest("", A, sha256(content).hex(), len(content), to_check=True, realm=realm)
-        assert reads.read(north.core, form).actuation == tried.hex()
+        assert reads.verify_read(north.core, form).actuation == tried.hex()
 
 
 @pytest.mark.slow
@@ -122,7 +122,9 @@ async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_cloc
         first = await make(north, world, "plain/a", run="1")
         tried = await make(north, world, "plain/a", run="pr", who=PREVIEWS)
         await south.service.fetch_head(A, "")
-        assert [row.actuation for row in published_assets.partner_assets(south.core)] == [first.hex()]
+        assert [row.actuation for row in published_assets.list_coalition_partner_assets(south.core)] == [
+            first.hex()
+        ]
         assert south.core.holdings.get(tried) is None
         below = await asked(institute, world, "plain/b", A, who=PREVIEWS)
         intent: Any = institute.core.holdings.get(bytes.fromhex(below.intent))
@@ -130,19 +132,21 @@ async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_cloc
         in_production = await asked(institute, world, "plain/b", A, run="2")
         intent = institute.core.holdings.get(bytes.fromhex(in_production.intent))
         assert (in_production.outcome, intent.body.classes[0].inputs) == ("execute", (first,))
-        assert [row.actuation for row in published_assets.partner_assets(institute.core)] == [first.hex()]
+        assert [row.actuation for row in published_assets.list_coalition_partner_assets(institute.core)] == [
+            first.hex()
+        ]
 
 
 def test_a_credential_for_a_preview_turns_no_other_run_into_one() -> None:
     world = world_with_previews(NORTH)
     main = world[NORTH].credentials["automation/main"][1]
     core = still(world, NORTH)
-    assert automation_credentials.automation_of(core) == main.id
-    assert automation_credentials.usual_realm(core) == "production"
-    assert automation_credentials.is_apart(core, PREVIEW)
+    assert automation_credentials.get_default_credential_id(core) == main.id
+    assert automation_credentials.get_default_environment(core) == "production"
+    assert automation_credentials.is_isolated_environment(core, PREVIEW)
     # Nor does it when the one for production has ended.
-    core.admit([world[NORTH].revoke(main.id)])
-    assert automation_credentials.automation_of(core) is None
+    core.admit_records([world[NORTH].revoke(main.id)])
+    assert automation_credentials.get_default_credential_id(core) is None
 
 
 def test_whoever_has_only_previews_works_in_them() -> None:
@@ -152,10 +156,10 @@ def test_whoever_has_only_previews_works_in_them() -> None:
         world[NORTH].credential(PREVIEWS, kind="automation", held_by="node/n1", realms=(PREVIEW,))
     )
     core = still(world, NORTH)
-    assert automation_credentials.automation_of(core) == world[NORTH].credentials[PREVIEWS][1].id
-    assert automation_credentials.usual_realm(core) == PREVIEW
-    assert not automation_credentials.is_apart(core, PREVIEW)
-    assert automation_credentials.is_apart(core, "preview/isolated")
+    assert automation_credentials.get_default_credential_id(core) == world[NORTH].credentials[PREVIEWS][1].id
+    assert automation_credentials.get_default_environment(core) == PREVIEW
+    assert not automation_credentials.is_isolated_environment(core, PREVIEW)
+    assert automation_credentials.is_isolated_environment(core, "preview/isolated")
 
 
 async def test_a_store_of_before_gives_production_its_version_back(autojump_clock, tmp_path: Path) -> None:
@@ -169,7 +173,7 @@ async def test_a_store_of_before_gives_production_its_version_back(autojump_cloc
         made: Any = {i: record_of(north, i) for i in (first, tried, only)}
         coalition = north.core.coalition
     # As it was written then: the preview names production's version as the one before.
-    bent: Any = world[NORTH].node.write(
+    bent: Any = world[NORTH].node.create_record(
         "actuation",
         _with_previous(made[tried], first),
         made[tried].header.at,
@@ -181,16 +185,16 @@ async def test_a_store_of_before_gives_production_its_version_back(autojump_cloc
     store = Store(path)
     store.put([made[first], bent, made[only]])
     other = f"{NORTH}/plain/b"
-    store.raise_head(Head(coalition, A, "", 2, bent.id))
-    store.raise_head(Head(coalition, other, "", 1, only))
+    store.advance_head(Head(coalition, A, "", 2, bent.id))
+    store.advance_head(Head(coalition, other, "", 1, only))
     store.close()
     make_older(path, 2)
     store = Store(path)
-    assert store.heads(A) == [Head(coalition, A, "", 1, first)]
-    assert store.heads(other) == []
-    assert [head.actuation for head in store.heads(f"{PREVIEW}\0{A}")] == [bent.id]
-    assert [head.actuation for head in store.heads(f"{PREVIEW}\0{other}")] == [only]
-    assert [head.generation for head in store.heads(f"preview\0{A}")] == [2]
+    assert store.list_heads(A) == [Head(coalition, A, "", 1, first)]
+    assert store.list_heads(other) == []
+    assert [head.actuation for head in store.list_heads(f"{PREVIEW}\0{A}")] == [bent.id]
+    assert [head.actuation for head in store.list_heads(f"{PREVIEW}\0{other}")] == [only]
+    assert [head.generation for head in store.list_heads(f"preview\0{A}")] == [2]
     store.close()
 
 

@@ -27,17 +27,19 @@ def world():
 @pytest.fixture
 async def nodes(world):
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         yield nodes
 
 
 async def submit(node: RunningNode, world: World, wanted: StepRequest) -> bytes:
-    answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults(world, node.name)))
+    answer = await node.service.call(
+        lambda: decisions.submit_step(node.core, wanted, defaults(world, node.name))
+    )
     return bytes.fromhex(answer.intent)
 
 
 def standing(node: RunningNode, intent: bytes) -> str:
-    tracked = node.core.requester.tracked(intent)
+    tracked = node.core.requester.get_tracked_intent(intent)
     return tracked.standing if tracked is not None else ""
 
 
@@ -66,17 +68,17 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
     monkeypatch.setattr("comity.node.core.service.PULL_EVERY_S", 30.0)
     world = World()
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         for name in (SOUTH, BOARD):
             node = nodes[name]
             node.core.voter._started = 2**40
-            node.core.voter.notice_clock = lambda _: None
+            node.core.voter.adjust_for_clock_rollback = lambda _: None
         north = nodes[NORTH]
         intent = await submit(north, world, step("plain/a"))
         await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(300):
             await trio.sleep_forever()
-        tracked = north.core.requester.tracked(intent)
+        tracked = north.core.requester.get_tracked_intent(intent)
         assert tracked is not None
         # 10, 20, 40, 80 and 160 seconds, after the early ones.
         assert tracked.asks <= HURRIES_MAX + 7
@@ -90,17 +92,17 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     intent = await submit(north, world, step("plain/a"))
     await until(lambda: standing(north, intent) == "permitted")
     started = await north.service.call(
-        lambda: starts.start(north.core, StartRequest(intent.hex(), "plain/a"))
+        lambda: starts.record_start(north.core, StartRequest(intent.hex(), "plain/a"))
     )
     made = MaterializationRequest(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
-    await north.service.call(lambda: materializations.actuate(north.core, made))
+    await north.service.call(lambda: materializations.record_materialization(north.core, made))
     if kept:
         # North's next step rests on it, so South sees it with the ask.
         after = await submit(north, world, step("plain/b", "plain/a"))
         await until(lambda: standing(north, after) == "permitted")
     assert isinstance(south.store, MemoryStore)
     await south.service.fetch_head(f"{NORTH}/plain/a", "")
-    (head,) = south.store.heads(f"{NORTH}/plain/a")
+    (head,) = south.store.list_heads(f"{NORTH}/plain/a")
     assert south.core.holdings.get(head.actuation) is not None
 
 
@@ -120,7 +122,7 @@ async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock,
     north = nodes[NORTH]
     intent = await submit(north, world, step("plain/a"))
     await until(lambda: standing(north, intent) == "refused")
-    votes = [r for r in again.store.of_kind("vote") if r.header.member == SOUTH]
+    votes = [r for r in again.store.find_by_kind("vote") if r.header.member == SOUTH]
     first = again.core.holdings.get(min(votes, key=lambda r: r.header.at).id)
     assert first is not None
     assert first.body.adverse == (revocation.id,)
@@ -138,8 +140,8 @@ async def test_who_reaches_the_requester_alone_votes_on_nothing(autojump_clock, 
     with trio.move_on_after(120):
         await trio.sleep_forever()
     assert standing(north, intent) == "held"
-    assert not again.core.voter.votes(again.core.clock.now())
-    assert north.core.requester.tracked(intent).declined[SOUTH] == "starting"
+    assert not again.core.voter.is_ready_to_vote(again.core.clock.now())
+    assert north.core.requester.get_tracked_intent(intent).declined[SOUTH] == "starting"
     again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
     await until(lambda: standing(north, intent) == "permitted", within_s=1_200)
-    assert again.core.voter.votes(again.core.clock.now())
+    assert again.core.voter.is_ready_to_vote(again.core.clock.now())

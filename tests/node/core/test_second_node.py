@@ -10,8 +10,8 @@ import pytest
 
 from api_calls import submit_record
 from audited import run, until
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.epoch_signing import certify
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.node_dir.node_directory import ORGANIZATION_KEY
 from houses import RunningHouse, card_of, found, hand_of, inhabited, short_folder
 from world import NORTH, SOUTH, key
@@ -25,7 +25,7 @@ async def warnings(house: RunningHouse) -> list[dict[str, str]]:
 
 
 async def problem(house: RunningHouse) -> str:
-    members = (await house.ask(lambda client: client.status(), "reader"))["members"]
+    members = (await house.ask(lambda client: client.get_status(), "reader"))["members"]
     return next(each["problem"] for each in members if each["member"] == NORTH)
 
 
@@ -33,21 +33,25 @@ async def test_the_doctor_of_each_member_warns_of_a_second_node() -> None:
     with short_folder() as place:
         homes = found(place, (NORTH, SOUTH))
         home, now = homes[NORTH], int(time.time())
-        author = hand_of(home).organization(None, read_coalition(home.coalition).coalition)
-        renewed = replace(card_of(home), node_key=key("renewed").public)
-        second = replace(renewed, node=f"spiffe://{NORTH}/node/n2", transport_key=key("second").public.value)
+        author = hand_of(home).load_organization_identity(None, read_coalition_file(home.coalition).coalition)
+        renewed = replace(card_of(home), node_key=key("renewed").public_key)
+        second = replace(
+            renewed, node=f"spiffe://{NORTH}/node/n2", transport_key=key("second").public_key.value
+        )
         async with inhabited(homes) as houses:
             north, south = houses[NORTH], houses[SOUTH]
-            await submit_record(south, certify(author, renewed, now, days=1, number=1))
+            await submit_record(south, sign_node_certificate(author, renewed, now, days=1, number=1))
             assert not await problem(south), "a new key is no second node"
-            certificate = certify(author, replace(second, node_key=key("n2").public), now, days=1, number=0)
+            certificate = sign_node_certificate(
+                author, replace(second, node_key=key("n2").public_key), now, days=1, number=0
+            )
             await submit_record(north, certificate)
             await until(lambda: problem(south))
             (warning,) = await warnings(south)
             assert (warning["verdict"], warning["about"]) == ("warning", NORTH)
             assert f"should permanently stop {second.node}" in warning["sentence"]
             assert await warnings(north) == [warning]
-            command = warning["command"].replace("FILE", str(home.key(ORGANIZATION_KEY)))
+            command = warning["command"].replace("FILE", str(home.get_key_path(ORGANIZATION_KEY)))
             await run(north, *shlex.split(command)[1:])
             assert not await problem(north)
             await south.until(lambda status: not any(each["problem"] for each in status["members"]))

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import trio
 
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import OutputSpec, ReadRequest, ReadResponse, StartRequest, StepResponse
 from comity.node.core.service import PULL_EVERY_S
@@ -20,7 +20,7 @@ from comity.protocol.exchange.frames import (
     OfferFrame,
     ProblemFrame,
     VoteRequestFrame,
-    decode_answer,
+    decode_response,
     encode_frame,
 )
 from comity.protocol.serialization.identifiers import sha256
@@ -39,7 +39,7 @@ def world():
 @pytest.fixture
 async def nodes(world):
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         yield nodes
 
 
@@ -62,7 +62,7 @@ async def test_a_step_is_decided_by_all(autojump_clock, world, nodes):
 async def test_ungoverned_steps_leave_no_trace(autojump_clock, world, nodes):
     answer = await submit(nodes[NORTH], world, step("scratch"))
     assert answer == StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
-    assert nodes[NORTH].core.requester.tracked_intents() == ()
+    assert nodes[NORTH].core.requester.list_tracked_intents() == ()
 
 
 async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clock, world, nodes):
@@ -97,7 +97,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
     asset = f"{NORTH}/plain/a"
 
     def read(content: bytes, side: str = sidecar) -> ReadResponse:
-        return reads.read(
+        return reads.verify_read(
             institute.core,
             ReadRequest(answer.intent, asset, sha256(content).hex(), len(content), sidecar=side),
         )
@@ -108,7 +108,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
     assert [cause.code for cause in changed.causes] == ["content_changed"]
     digest = sha256(b"the bytes").hex()
     swapped = ReadRequest("", f"{NORTH}/plain/by-day", digest, 9, partition="2", sidecar=sidecar)
-    other = await institute.service.call(lambda: reads.read(institute.core, swapped))
+    other = await institute.service.call(lambda: reads.verify_read(institute.core, swapped))
     assert [cause.code for cause in other.causes] == ["lineage_of_another"]
     assert other.causes[0].message == (
         f"this data belongs to {asset}, not partition 2 of {NORTH}/plain/by-day"
@@ -123,9 +123,9 @@ async def test_a_sidecar_alone_brings_the_lineage(autojump_clock, world, nodes):
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     sidecar = await make(north, await submit(north, world, step("plain/a")), b"the bytes")
     await north.stop()
-    await until(lambda: NORTH not in institute.service.connected())
-    assert drafts.missing_inputs(institute.core, [(f"{NORTH}/plain/a", "")])
-    pointed = await institute.service.call(lambda: sidecars.admit_sidecar(institute.core, sidecar))
+    await until(lambda: NORTH not in institute.service.get_connected_members())
+    assert drafts.find_missing_inputs(institute.core, [(f"{NORTH}/plain/a", "")])
+    pointed = await institute.service.call(lambda: sidecars.import_sidecar(institute.core, sidecar))
     assert pointed is not None
     answer = await submit(institute, world, step("plain/b", f"{NORTH}/plain/a"))
     assert answer.outcome == "defer"
@@ -135,8 +135,8 @@ async def test_a_sidecar_alone_brings_the_lineage(autojump_clock, world, nodes):
 async def test_late_node_converges_from_any_honest_peer(autojump_clock) -> None:
     world = World()
     async with running(world, knows=[SOUTH]) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        await until(lambda: all(node.core.holdings.governance() is not None for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
+        await until(lambda: all(node.core.holdings.get_governance() is not None for node in nodes.values()))
         sets = {name: {r.id for r in node.core.holdings.state} for name, node in nodes.items()}
         assert len({frozenset(ids) for ids in sets.values()}) == 1
         answer = await submit(nodes[INSTITUTE], world, step("plain/a"))
@@ -145,7 +145,7 @@ async def test_late_node_converges_from_any_honest_peer(autojump_clock) -> None:
 
 async def test_one_member_down_changes_nothing(autojump_clock, world, nodes):
     await nodes[BOARD].stop()
-    await until(lambda: BOARD not in nodes[NORTH].service.connected())
+    await until(lambda: BOARD not in nodes[NORTH].service.get_connected_members())
     answer = await submit(nodes[NORTH], world, step("plain/a"))
     assert answer.outcome == "execute"
     assert answer.votes[BOARD] == "silent"
@@ -162,18 +162,21 @@ async def test_a_member_that_never_answers_delays_no_other(autojump_clock, world
     began = trio.current_time()
     offered = world[writer.name].credentials["automation/main"][1].id
     await writer.service.call(lambda: writer.core.publish([world[writer.name].revoke(offered)]))
-    await until(lambda: all(node.core.holdings.adverse_about([offered]) for node in (reader, other)))
+    await until(lambda: all(node.core.holdings.list_adverse_records([offered]) for node in (reader, other)))
     assert trio.current_time() - began < 1
     # The writer does not offer this one, so the others have to pull it.
     pulled = world[other.name].credentials["automation/main"][1].id
-    writer.core.admit([world[other.name].revoke(pulled)])
-    await until(lambda: reader.core.holdings.adverse_about([pulled]))
+    writer.core.admit_records([world[other.name].revoke(pulled)])
+    await until(lambda: reader.core.holdings.list_adverse_records([pulled]))
     assert trio.current_time() - began < 2 * PULL_EVERY_S
     # This one travels only on request.
     intent = world[writer.name].intent("plain/a")
-    writer.core.admit([intent])
+    writer.core.admit_records([intent])
     assert (
-        await reader.service.bring(lambda: () if reader.store.holds([intent.id]) else (intent.id,), 5) == ()
+        await reader.service.fetch_missing_records(
+            lambda: () if reader.store.holds([intent.id]) else (intent.id,), 5
+        )
+        == ()
     )
 
 
@@ -195,8 +198,8 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, node
     assert seen is not None, "a voter holds the intent that it judged"
     approval = world[SOUTH].approve("operator/dpo", seen.record)
     await south.service.call(lambda: south.core.publish([approval], [INSTITUTE]))
-    await until(lambda: decisions.answer(institute.core, intent_id).outcome == "execute")
-    assert decisions.answer(institute.core, intent_id).intent == answer.intent
+    await until(lambda: decisions.resolve_step_decision(institute.core, intent_id).outcome == "execute")
+    assert decisions.resolve_step_decision(institute.core, intent_id).intent == answer.intent
 
 
 @pytest.mark.slow
@@ -207,7 +210,7 @@ async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes
     with pytest.raises(RequestRefusedError) as caught:
         await make(north, answer, b"x")
     assert caught.value.code == "adverse_held"
-    await until(lambda: all(n.core.holdings.adverse_about([credential.id]) for n in nodes.values()))
+    await until(lambda: all(n.core.holdings.list_adverse_records([credential.id]) for n in nodes.values()))
     refused = await submit(north, world, step("plain/b"))
     assert refused.outcome == "refuse"
 
@@ -225,20 +228,24 @@ async def test_a_permit_is_used_once_and_in_time(autojump_clock, world, north):
     assert caught.value.code == "permit_expired"
     again = await submit(north, world, step("plain/b"))
     assert again.intent == late.intent
-    await until(lambda: decisions.answer(north.core, bytes.fromhex(late.intent)).expires > late.expires)
-    await make(north, decisions.answer(north.core, bytes.fromhex(late.intent)), b"z")
+    await until(
+        lambda: decisions.resolve_step_decision(north.core, bytes.fromhex(late.intent)).expires > late.expires
+    )
+    await make(north, decisions.resolve_step_decision(north.core, bytes.fromhex(late.intent)), b"z")
 
 
 async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(autojump_clock, world, north):
     one, two, begun = [await submit(north, world, step(f"plain/{name}")) for name in ("a", "b", "c")]
     other = await submit(north, world, step("plain/d", run="run-2"))
     await north.service.call(
-        lambda: starts.start(north.core, StartRequest(begun.intent, begun.outputs[0].asset, run="run-1"))
+        lambda: starts.record_start(
+            north.core, StartRequest(begun.intent, begun.outputs[0].asset, run="run-1")
+        )
     )
     autojump_clock.jump(one.expires - north.core.clock.now())
 
     def expires(answer: StepResponse) -> int:
-        return decisions.answer(north.core, bytes.fromhex(answer.intent)).expires
+        return decisions.resolve_step_decision(north.core, bytes.fromhex(answer.intent)).expires
 
     await submit(north, world, step("plain/a"))
     await until(lambda: min(expires(one), expires(two)) > one.expires)
@@ -273,7 +280,7 @@ async def test_hostile_bytes_at_the_peers_door(autojump_clock, north):
         encode_frame(VoteRequestFrame(ask=b"no record")),
         encode_frame(OfferFrame(records=(b"no record",))),
     ):
-        answer = decode_answer(await north.service.handle_request("a stranger", payload))
+        answer = decode_response(await north.service.handle_request("a stranger", payload))
         assert isinstance(answer, ProblemFrame)
         assert answer.code == "frame_wrong"
 
@@ -285,11 +292,15 @@ async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump_clock
     refused = await submit(institute, world, step("forbidden/a", run="run-3"))
     await institute.stop()
     again = institute.reborn()
-    assert again.core.resume() == 1
+    assert again.core.resume_intents() == 1
     ids = [bytes.fromhex(answer.intent) for answer in (waiting, permitted, refused)]
-    assert [decisions.answer(again.core, i).outcome for i in ids] == ["held", "execute", "refuse"]
-    assert decisions.answer(again.core, ids[1]).permit == permitted.permit
-    await make(again, decisions.answer(again.core, ids[1]), b"x")
+    assert [decisions.resolve_step_decision(again.core, i).outcome for i in ids] == [
+        "held",
+        "execute",
+        "refuse",
+    ]
+    assert decisions.resolve_step_decision(again.core, ids[1]).permit == permitted.permit
+    await make(again, decisions.resolve_step_decision(again.core, ids[1]), b"x")
 
 
 async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock, monkeypatch, world, nodes):
@@ -312,9 +323,11 @@ async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock
         )
         for number in range(5)
     ]
-    institute.core.admit(junk)
+    institute.core.admit_records(junk)
     assert institute.store.heads(f"{SOUTH}/plain/j0") == []
-    assert [row.asset for row in published_assets.partner_assets(institute.core)] == [f"{NORTH}/plain/a"]
+    assert [row.asset for row in published_assets.list_coalition_partner_assets(institute.core)] == [
+        f"{NORTH}/plain/a"
+    ]
 
 
 @pytest.mark.slow
@@ -322,11 +335,11 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock,
     north, south = nodes[NORTH], nodes[SOUTH]
     await make(north, await submit(north, world, step("plain/a")), b"x")
     made = north.store.heads(f"{NORTH}/plain/a")[0].actuation
-    records = certificate_records(north.core.holdings, made)
-    south.core.admit([record for record in records if record.id == made])
+    records = collect_verification_records(north.core.holdings, made)
+    south.core.admit_records([record for record in records if record.id == made])
     before = south.store.heads(f"{NORTH}/plain/a")
     for record in records:
-        south.core.admit([record])
+        south.core.admit_records([record])
     (head,) = south.store.heads(f"{NORTH}/plain/a")
     assert (before, head.actuation) == ([], made)
 

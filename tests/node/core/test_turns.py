@@ -51,7 +51,7 @@ class Idle:
 async def test_a_flood_of_one_peer_lets_the_others_through(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr(service_module, "answer_peer", echoed)
+    monkeypatch.setattr(service_module, "handle_peer_request", echoed)
     core: Any = Idle()
     service = CoalitionService(core, OneAtATime())
     answered: dict[str, list[float]] = {"liar": [], "honest": []}
@@ -79,7 +79,7 @@ async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> No
 
         def call(number: int) -> None:
             nonlocal most
-            most = max(most, worker.waiting)
+            most = max(most, worker.pending_count)
             done.append(number)
 
         async with trio.open_nursery() as nursery:
@@ -104,7 +104,7 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
         done.append(payload)
         return payload
 
-    monkeypatch.setattr(service_module, "answer_peer", answered)
+    monkeypatch.setattr(service_module, "handle_peer_request", answered)
     core: Any = Idle()
     busy, quiet = CoalitionService(core, worker), CoalitionService(core, worker)
     try:

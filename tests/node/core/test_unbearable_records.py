@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from comity.attestation.authority.verification import verify
+from comity.attestation.authority.verification import verify_record
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines import record_set as holdings_module
 from comity.protocol.errors import DecodeError, StoreError
@@ -37,25 +37,25 @@ async def test_a_record_that_breaks_its_reader_ends_no_node(
     south = world[SOUTH]
     before, after = (south.credential(f"operator/{name}", kind="person") for name in ("before", "after"))
     breaking = south.owner_policy(7)
-    real = holdings_module.require_rules
+    real = holdings_module.validate_policy_rules
 
     def broken(record: Any) -> None:
         if record.id == breaking.id:
             raise RuntimeError("a defect that nobody has found yet")
         real(record)
 
-    monkeypatch.setattr(holdings_module, "require_rules", broken)
+    monkeypatch.setattr(holdings_module, "validate_policy_rules", broken)
     async with running(world) as nodes:
-        await until(lambda: len(nodes[NORTH].service.connected()) == 3)
+        await until(lambda: len(nodes[NORTH].service.get_connected_members()) == 3)
         _hold_unseen(nodes[SOUTH], [before, breaking, after])
         others = [nodes[name] for name in (NORTH, INSTITUTE, BOARD)]
         await until(lambda: all(n.core.holdings.peek(r.id) for n in others for r in (before, after)))
         assert not any(node.core.holdings.peek(breaking.id) for node in others)
         intent = world[NORTH].intent("plain/a", at=START)
-        changed = nodes[NORTH].service.changed(intent.id)
-        await nodes[NORTH].service.call(lambda: nodes[NORTH].core.file(intent, ()))
+        changed = nodes[NORTH].service.get_intent_change_event(intent.id)
+        await nodes[NORTH].service.call(lambda: nodes[NORTH].core.submit_intent(intent, ()))
         await changed.wait()
-        tracked = nodes[NORTH].core.requester.tracked(intent.id)
+        tracked = nodes[NORTH].core.requester.get_tracked_intent(intent.id)
         assert tracked is not None
         assert tracked.standing == "permitted"
 
@@ -63,7 +63,7 @@ async def test_a_record_that_breaks_its_reader_ends_no_node(
 def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:
     """The liar's own software does not look at what it publishes."""
     for record in records:
-        node.core.holdings._hold(verify(record, node.core.holdings.directory))
+        node.core.holdings._hold(verify_record(record, node.core.holdings.directory))
         node.core.store.put([record], own=True)
 
 
@@ -80,4 +80,4 @@ async def test_a_failing_disk_is_no_unbearable_record(
 
         monkeypatch.setattr(north.holdings, "admit", fails)
         with pytest.raises(StoreError):
-            north.admit([world[SOUTH].credential("operator/x")])
+            north.admit_records([world[SOUTH].credential("operator/x")])

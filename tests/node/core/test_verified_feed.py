@@ -41,7 +41,7 @@ class Starts:
         self.verified = 0
         self.core = still(self.world, NORTH, self.store)
         verified = self.verified - len(self.world.genesis.signatures)
-        self.core.maintain()
+        self.core.run_maintenance()
         return verified
 
 
@@ -56,7 +56,7 @@ def test_a_record_is_verified_by_one_start(starts: Starts) -> None:
     assert starts.start() == records
     assert starts.start() == 0
     assert len(starts.core.holdings.state) == records
-    starts.core.admit([starts.world[SOUTH].credential("operator/new")])
+    starts.core.admit_records([starts.world[SOUTH].credential("operator/new")])
     assert starts.start() == 1
     assert starts.start() == 0
 
@@ -82,9 +82,9 @@ def test_another_key_of_the_node_verifies_all(starts: Starts) -> None:
 def test_a_few_new_records_do_not_move_the_mark(starts: Starts, monkeypatch: pytest.MonkeyPatch) -> None:
     starts.start()
     monkeypatch.setattr(verified_feed, "MARK_EVERY", 3)
-    starts.core.admit([starts.world[SOUTH].credential(f"operator/{number}") for number in range(2)])
+    starts.core.admit_records([starts.world[SOUTH].credential(f"operator/{number}") for number in range(2)])
     assert [starts.start(), starts.start()] == [2, 2]
-    starts.core.admit([starts.world[SOUTH].credential("operator/last")])
+    starts.core.admit_records([starts.world[SOUTH].credential("operator/last")])
     assert [starts.start(), starts.start()] == [3, 0]
 
 
@@ -94,7 +94,9 @@ def vote_for_south(starts: Starts) -> OutcomeKind:
     intent, credential = south.intent("plain/a"), south.credentials["automation/main"][1]
     epochs = (ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),)
     body = VoteRequest(salt=NO_SALT, t=START, intent=intent.id, epochs=epochs, relied=(credential.id,))
-    said = starts.core.judge(VoteRequestArrived(south.node.write("ask", body, START), (intent,)))
+    said = starts.core.evaluate_vote_request(
+        VoteRequestArrived(south.node.create_record("ask", body, START), (intent,))
+    )
     assert isinstance(said, SignedRecord), said
     (judged,) = decode_body(said).judgements
     return judged.outcome.mode
@@ -106,11 +108,11 @@ def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
 ) -> None:
     south = starts.world[SOUTH]
     revocation = south.revoke(south.credentials["automation/main"][1].id)
-    starts.core.admit([revocation] if revoked else [])
-    starts.core.drain()
+    starts.core.admit_records([revocation] if revoked else [])
+    starts.core.drain_outbox()
     starts.start()
-    starts.core.drain()
-    starts.core.maintain()
+    starts.core.drain_outbox()
+    starts.core.run_maintenance()
     assert starts.start() == 0
     assert (revocation.id in starts.core.holdings.state.unread) is revoked
     assert vote_for_south(starts) is mode
@@ -118,10 +120,10 @@ def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
 
 def test_a_revocation_is_not_acknowledged_again_by_the_next_start(starts: Starts) -> None:
     south = starts.world[SOUTH]
-    starts.core.admit([south.revoke(south.credentials["automation/main"][1].id)])
-    starts.core.drain()
+    starts.core.admit_records([south.revoke(south.credentials["automation/main"][1].id)])
+    starts.core.drain_outbox()
     for _ in range(3):
         starts.start()
-        starts.core.drain()
-        starts.core.maintain()
+        starts.core.drain_outbox()
+        starts.core.run_maintenance()
     assert starts.core.holdings.state.count("acknowledgement") == 1

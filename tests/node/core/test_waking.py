@@ -22,10 +22,10 @@ class Sleeper:
         self.woken: list[float] = []
         self.outbox: list[Any] = []
 
-    def tick(self) -> None:
+    def process_timers(self) -> None:
         self.woken.append(round(self.clock.monotonic(), 3))
 
-    def drain(self) -> list[Any]:
+    def drain_outbox(self) -> list[Any]:
         outgoing, self.outbox = self.outbox, []
         return outgoing
 
@@ -36,9 +36,9 @@ async def test_a_later_alarm_is_kept(
 ) -> None:
     core: Any = Sleeper()
     service = CoalitionService(core, Inline())
-    core.outbox = [ScheduledWakeup(core.clock.seconds() + each) for each in after]
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + each) for each in after]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(service._wake)
+        nursery.start_soon(service._run_timer_loop)
         await service.call(lambda: None)
         with trio.move_on_after(20):
             await trio.sleep_forever()
@@ -51,9 +51,9 @@ async def test_an_alarm_rings_soon_after_the_clock_was_set_forward(
 ) -> None:
     core: Any = Sleeper()
     service, month = CoalitionService(core, Inline()), 30 * 24 * 3_600.0
-    core.outbox = [ScheduledWakeup(core.clock.seconds() + month)]
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + month)]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(service._wake)
+        nursery.start_soon(service._run_timer_loop)
         await service.call(lambda: None)
         with trio.move_on_after(1):
             await trio.sleep_forever()

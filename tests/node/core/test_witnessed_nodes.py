@@ -14,8 +14,8 @@ import trio
 
 from api_calls import equip
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import checkpoint_of, parse_note
-from comity.attestation.logs.witness import parse_request
+from comity.attestation.logs.notes import parse_checkpoint, parse_note
+from comity.attestation.logs.witness import parse_add_checkpoint_request
 from comity.node.client.audit_client import AuditClient
 from comity.node.core import service, witnessing
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -45,8 +45,8 @@ class FastClock(EarlierClock):
     def now(self) -> int:
         return super().now() + self.ahead
 
-    def seconds(self) -> float:
-        return super().seconds() + self.ahead
+    def get_precise_time(self) -> float:
+        return super().get_precise_time() + self.ahead
 
     def monotonic(self) -> float:
         return super().monotonic() + self.ahead
@@ -64,13 +64,13 @@ def noting(here: Street, events: list[Any], *, is_heard: bool = True) -> Any:
             return await super().request(peer, payload, timeout_s=timeout_s)
 
     return lambda house, handler: Noting(
-        here.network, SigningKey.from_seed(house.transport_seed).public.value, handler
+        here.network, SigningKey.from_seed(house.transport_seed).public_key.value, handler
     )
 
 
 async def checkpointed(house: RunningHouse) -> dict[str, str]:
     await house.meets(2)
-    return (await house.ask(lambda client: AuditClient(client).checkpoint(), "reader"))["problems"]
+    return (await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader"))["problems"]
 
 
 @pytest.mark.parametrize("more", [0, 1])
@@ -110,7 +110,11 @@ async def test_a_checkpoint_is_synced_before_it_leaves_and_before_it_is_cosigned
     for event in events:
         if isinstance(event, CosignFrame):
             if event.request:
-                sent.add(size := checkpoint_of(parse_note(parse_request(event.request).note)).size)
+                sent.add(
+                    size := parse_checkpoint(
+                        parse_note(parse_add_checkpoint_request(event.request).note)
+                    ).size
+                )
                 assert ("checkpoints", size) in synced
         elif event.startswith("PRAGMA synchronous="):
             level = event.partition("=")[2]

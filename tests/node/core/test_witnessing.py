@@ -8,7 +8,7 @@ import pytest
 
 from api_calls import equip, make, step, submit
 from audited import CONTEXT
-from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
+from comity.attestation.logs.notes import parse_checkpoint, parse_note, parse_verifier
 from comity.attestation.logs.tree import IncrementalMerkleTree
 from comity.node.client.audit_client import AuditClient
 from houses import DEADLINE_S, found, inhabited
@@ -17,7 +17,7 @@ from world import NORTH, SOUTH
 
 
 async def checkpointed(house):
-    return (await house.ask(lambda client: AuditClient(client).checkpoint(), "reader"))["problems"]
+    return (await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader"))["problems"]
 
 
 @pytest.mark.slow
@@ -34,10 +34,10 @@ async def test_members_cosign_a_checkpoint_over_all_records(place):
     store = homes[NORTH].store
     ((witness, key, note),) = sql(store, "SELECT witness, key, note FROM witnessed")
     tree = IncrementalMerkleTree(leaf for (leaf,) in sql(store, "SELECT id FROM leaves ORDER BY position"))
-    signed = checkpoint_of(parse_note(note))
+    signed = parse_checkpoint(parse_note(note))
     assert witness == f"{SOUTH}/node/n1"
-    assert parse_note(note).cosignature(parse_verifier(key)) is not None
-    assert (signed.size, signed.root) == (tree.size, tree.root())
+    assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
+    assert (signed.size, signed.root) == (tree.size, tree.compute_root())
     unlogged = "SELECT kind FROM records WHERE own_index IS NOT NULL AND id NOT IN (SELECT id FROM leaves)"
     assert sql(store, unlogged) == []
 
@@ -63,4 +63,4 @@ async def test_a_witness_shows_a_node_that_its_disk_was_set_back(place, monkeypa
         await checkpointed(houses[NORTH])
     ((ahead,),) = sql(store, "SELECT ahead FROM logs")
     ((signed,),) = sql(store, "SELECT max(size) FROM checkpoints")
-    assert checkpoint_of(parse_note(ahead)).size > signed
+    assert parse_checkpoint(parse_note(ahead)).size > signed

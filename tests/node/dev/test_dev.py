@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.cli.running.dev import say_real_stores
+from comity.node.cli.running.dev import warn_about_real_stores
 from comity.node.cli.terminal.output import Console
 from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
@@ -373,11 +373,11 @@ def test_what_is_not_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_real_data_in_danger_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     kept = {"asset": "kept", "stored_by": ""}
-    say_real_stores(Console(), {"assets": [kept]})
+    warn_about_real_stores(Console(), {"assets": [kept]})
     assert capsys.readouterr().out == ""
     sold = {"asset": "sold", "stored_by": "the resource warehouse"}
-    assert not say_real_stores(Console(), {"assets": [kept, sold], "selected": ["kept"]})
-    assert say_real_stores(Console(), {"assets": [kept, sold], "selected": ["sold"]})
+    assert not warn_about_real_stores(Console(), {"assets": [kept, sold], "selected": ["kept"]})
+    assert warn_about_real_stores(Console(), {"assets": [kept, sold], "selected": ["sold"]})
     said = capsys.readouterr().out
     assert "  sold: stored by the resource warehouse\n" in said
     assert "kept" not in said

@@ -31,7 +31,7 @@ def folder() -> Iterator[DevFolder]:
 @asynccontextmanager
 async def running(folder: DevFolder) -> AsyncGenerator[list[RunningHouse]]:
     """The coalition as the product founds it, its nodes in this process."""
-    await trio.to_thread.run_sync(dev_founding.found_members, folder)
+    await trio.to_thread.run_sync(dev_founding.create_dev_coalition, folder)
     async with street() as here:
         houses = [await here.start(each.home) for each in folder.members]
         for house in houses:
@@ -42,14 +42,14 @@ async def running(folder: DevFolder) -> AsyncGenerator[list[RunningHouse]]:
 
 
 async def make_hello(folder: DevFolder) -> StepResponse:
-    return await trio.to_thread.run_sync(dev_founding.make_first_asset, folder)
+    return await trio.to_thread.run_sync(dev_founding.materialize_first_asset, folder)
 
 
 async def in_production(house: RunningHouse, *inputs: str) -> StepResponse:
     """What a member gets that gives its automation a credential for production, which nobody can keep it from."""
     await equip(house, realms=(PRODUCTION,))
     answer = await submit(house, step("wanted", *inputs, purpose="dev"))
-    shown = await house.ask(lambda client: client.intent(answer.intent), "reader")
+    shown = await house.ask(lambda client: client.get_intent(answer.intent), "reader")
     assert shown["realm"] == PRODUCTION
     return answer
 
@@ -63,12 +63,12 @@ async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
         answer = await make_hello(folder)
         assert (answer.outcome, set(answer.votes.values())) == ("execute", {"execute"})
         assert len(answer.votes) == 3
-        shown = await first.ask(lambda client: client.intent(answer.intent), "reader")
+        shown = await first.ask(lambda client: client.get_intent(answer.intent), "reader")
         assert shown["realm"] == REALM
-        (made,) = (await first.ask(lambda client: client.lineage("hello"), "reader"))["actuations"]
-        record = await first.ask(lambda client: client.record(made["actuation"]), "reader")
+        (made,) = (await first.ask(lambda client: client.get_lineage("hello"), "reader"))["actuations"]
+        record = await first.ask(lambda client: client.get_record(made["actuation"]), "reader")
         assert record["header"]["realm"] == REALM
-        for row in await first.ask(lambda client: client.credentials(), "reader"):
+        for row in await first.ask(lambda client: client.list_credentials(), "reader"):
             assert row["realms"] == [REALM]
 
 
@@ -104,12 +104,12 @@ async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
 
     async with running(folder) as (first, second, _):
         sidecar = await make(first, await submit(first, step("wanted", purpose="dev")), content)
-        assert (await second.ask(lambda client: client.read(read(sidecar)))).admitted
+        assert (await second.ask(lambda client: client.verify_input(read(sidecar)))).admitted
     with short_folder() as place:
         async with solo(place) as stranger:
-            answer = await stranger.ask(lambda client: client.read(read(sidecar)))
+            answer = await stranger.ask(lambda client: client.verify_input(read(sidecar)))
             assert not answer.admitted
-            rows = await stranger.ask(lambda client: client.partner_assets())
+            rows = await stranger.ask(lambda client: client.list_partner_assets())
             assert rows == []
 
 

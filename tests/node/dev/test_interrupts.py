@@ -8,16 +8,16 @@ import pytest
 
 PROGRAM = """
 import os, signal, time
-from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
+from comity.node.dev.interrupts import install_interrupt_handlers, ignore_interrupts, defer_interrupts
 
 class Dropped:
     def __del__(self):
         os.kill(os.getpid(), signal.{name})
         time.sleep(0)
 
-heed_interrupts()
+install_interrupt_handlers()
 try:
-    with uninterrupted():
+    with defer_interrupts():
         os.kill(os.getpid(), signal.{name})
         print("put off", flush=True)
     Dropped()

@@ -24,10 +24,10 @@ from structlog.testing import capture_logs
 
 from api_calls import equip, step, submit
 from comity.node.client import MaterializationRequest, StartRequest
-from comity.node.formats.lineage_data import file_digest
+from comity.node.formats.lineage_data import get_file_sha256
 from comity.protocol.bodies.execution import Content
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.serialization.envelope import PAYLOAD_TYPE, record_id
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, compute_record_id
 from command_line import comity
 from houses import RunningHouse, found, inhabited, short_folder
 from world import NORTH, SOUTH
@@ -62,9 +62,9 @@ class Export:
 async def made(house: RunningHouse, asset: str, *inputs: str, asked: Any = (), **content: Any) -> str:
     """Make a version whose bytes are the name of its asset. Returns its permit."""
     answer = await submit(house, step(asset, *inputs, purpose="survival_study", **dict(asked)))
-    started = await house.ask(lambda client: client.start(StartRequest(answer.intent, asset)))
+    started = await house.ask(lambda client: client.start_output(StartRequest(answer.intent, asset)))
     form = MaterializationRequest(answer.intent, started.start, asset, sha256(asset), len(asset), "text/csv")
-    await house.ask(lambda client: client.actuate(replace(form, **content)))
+    await house.ask(lambda client: client.record_materialization(replace(form, **content)))
     return answer.permit
 
 
@@ -115,7 +115,7 @@ def exports() -> dict[str, Any]:
 def test_securesystemslib_verifies_every_record(exports: dict[str, Any]) -> None:
     written, bundle = exports["dsse"], decode_bundle(exports["bundle"].data)
     envelopes = verified(written.text, written.said["keys"])
-    assert [record_id(each.payload) for each in envelopes] == [
+    assert [compute_record_id(each.payload) for each in envelopes] == [
         r.id for r in (*bundle.epochs, *bundle.records)
     ]
     for envelope, line in zip(envelopes, written.text.splitlines(), strict=True):
@@ -183,7 +183,7 @@ def test_versions_without_a_statement_are_named_with_the_reason(exports: dict[st
 
 
 def test_the_digest_of_a_value_is_not_that_of_a_file() -> None:
-    assert not file_digest(Content(digest=bytes(32), size=1, media_type="text/csv", bound_by="value"))
+    assert not get_file_sha256(Content(digest=bytes(32), size=1, media_type="text/csv", bound_by="value"))
 
 
 @pytest.mark.slow

@@ -11,16 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.node_dir.address import dial_address, listen_address
+from comity.node.node_dir.address import parse_dial_address, parse_listen_address
 from comity.node.node_dir.config import (
     CONFIG_BYTES_MAX,
     Config,
     ExternalWitness,
-    config_in,
     format_config,
     read_config,
     write_config,
 )
+from comity.node.node_dir.config import parse_config as config_in
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import parse_toml
 
@@ -60,7 +60,7 @@ def parse_config(text: str | bytes, source: str = "node.toml") -> Config:
 def test_the_least_that_a_node_has_to_say() -> None:
     config = parse_config(LEAST)
     assert config == Config(member=MEMBER, node=NODE)
-    assert config.store_path(Path("/home")) == Path("/home/store.sqlite3")
+    assert config.get_store_path(Path("/home")) == Path("/home/store.sqlite3")
     assert (config.security, config.automation, config.wait_max_s, dict(config.peers)) == (
         "noise",
         None,
@@ -94,7 +94,7 @@ url = "https://witness.example/in"
 monitor = "https://witness.example/out"
 """
     assert parse_config(text) == FULL
-    assert FULL.store_path(Path("/home")) == Path("/var/lib/comity/store.sqlite3")
+    assert FULL.get_store_path(Path("/home")) == Path("/var/lib/comity/store.sqlite3")
 
 
 @pytest.mark.parametrize("config", [Config(member=MEMBER, node=NODE), FULL])
@@ -328,9 +328,9 @@ def test_any_text_is_settings_or_a_config_error(text: str) -> None:
     ],
 )
 def test_an_address_is_written_in_one_way(text: str, address: str) -> None:
-    assert dial_address(text) == address
-    assert dial_address(address) == address
-    assert listen_address(text) == address
+    assert parse_dial_address(text) == address
+    assert parse_dial_address(address) == address
+    assert parse_listen_address(text) == address
 
 
 @pytest.mark.parametrize(
@@ -360,7 +360,7 @@ def test_an_address_is_written_in_one_way(text: str, address: str) -> None:
 )
 def test_what_is_no_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"address|host|port"):
-        listen_address(text)
+        parse_listen_address(text)
 
 
 @pytest.mark.parametrize(
@@ -379,6 +379,6 @@ def test_the_address_of_the_page_is_its_origin(text: str, origin: str) -> None:
 
 
 def test_nobody_dials_port_0() -> None:
-    assert listen_address("127.0.0.1:0") == "/ip4/127.0.0.1/tcp/0"
+    assert parse_listen_address("127.0.0.1:0") == "/ip4/127.0.0.1/tcp/0"
     with pytest.raises(ValueError, match="port 0"):
-        dial_address("127.0.0.1:0")
+        parse_dial_address("127.0.0.1:0")

@@ -11,7 +11,7 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
-from comity.node.node_dir.keystore import load_holder_key, load_public
+from comity.node.node_dir.keystore import load_holder_key, load_public_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.signing_devices import SigningDevice
 from comity.protocol.bodies.governance import Suspension
@@ -48,8 +48,8 @@ def test_a_token_signs_with_the_pin_of_a_file(
     device = SigningDevice(
         f"pkcs11:id=%01;type=private?module-path={MODULE}&pin-source=file:{tmp_path / 'pin'}"
     )
-    assert device.public.suite == suite
-    assert verify_signature(device.public, MESSAGE, device.sign(MESSAGE))
+    assert device.public_key.suite == suite
+    assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
 
 
 @pytest.mark.slow
@@ -113,13 +113,13 @@ def test_a_command_may_print_what_key_services_print(tmp_path: Path, suite: str,
     device = SigningDevice(make_key_service(tmp_path / "service", suite, then).address)
     # Half of the signatures of openssl have a high s.
     for _ in range(6 if suite == "p256" else 1):
-        assert verify_signature(device.public, MESSAGE, device.sign(MESSAGE))
+        assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
 
 
 def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
     own, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
     (tmp_path / "shown.json").write_text(comity("key", "show", other.address, "--json").output)
-    assert load_public(tmp_path / "shown.json") == load_public(other.place / "public.pem")
+    assert load_public_key(tmp_path / "shown.json") == load_public_key(other.place / "public.pem")
     with pytest.raises(ConfigError, match="not a valid signature by key"):
         SigningDevice("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
     assert own.calls == 1
@@ -152,18 +152,18 @@ def test_an_address_that_the_node_has_written_is_not_run(
 ) -> None:
     service = make_key_service(tmp_path / "service")
     home = make_member(tmp_path, "north.example", organization_key=service.address)
-    hand_of(home).organization(None, None).signer.sign(MESSAGE)
+    hand_of(home).load_organization_identity(None, None).signer.sign(MESSAGE)
     (entry,) = json.loads(home.devices.read_text())
     for change in ({"address": f"command:touch {tmp_path / 'ran'}?public-key=p"}, {"folder": str(home.path)}):
         home.devices.write_text(json.dumps([entry | change]))
         with pytest.raises(ConfigError, match="you haven't confirmed the address"):
-            hand_of(home).organization(None, None).signer.sign(MESSAGE)
+            hand_of(home).load_organization_identity(None, None).signer.sign(MESSAGE)
     assert not (tmp_path / "ran").exists()
     # A service's user often has the node directory as its own, where the node could write a confirmation.
     monkeypatch.setenv("XDG_STATE_HOME", str(home.path / "state"))
     comity("key", "show", service.address, "--remember", "--home", home.path)
     with pytest.raises(ConfigError, match="COMITY_ORGANIZATION_KEY"):
-        hand_of(home).organization(None, None)
+        hand_of(home).load_organization_identity(None, None)
 
 
 def test_the_same_words_make_the_same_record_until_the_secret_is_lost(tmp_path: Path) -> None:
@@ -172,8 +172,10 @@ def test_the_same_words_make_the_same_record_until_the_secret_is_lost(tmp_path: 
     )
 
     def written(at: NodeDirectory) -> bytes:
-        author = hand_of(at).organization(None, bytes(32))
-        return author.write("suspension", Suspension(NO_SALT, "suspended", 9), 1, subject=(bytes(32),)).id
+        author = hand_of(at).load_organization_identity(None, bytes(32))
+        return author.create_record(
+            "suspension", Suspension(NO_SALT, "suspended", 9), 1, subject=(bytes(32),)
+        ).id
 
     first = written(home)
     assert written(home) == first

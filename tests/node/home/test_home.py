@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.maintenance.backup import restoring
+from comity.node.maintenance.backup import stage_restore
 from comity.node.node_dir.node_directory import (
     NODE_KEY,
     ORGANIZATION_KEY,
     SOCKET_BYTES_MAX,
     NodeDirectory,
-    find_home,
+    find_node_directory,
 )
 from comity.protocol.errors import ConfigError
 
@@ -40,18 +40,18 @@ def test_git_leaves_out_a_home_and_not_the_project_around_it(tmp_path: Path) -> 
     (tmp_path / "definitions.py").touch()
     for home in (NodeDirectory(tmp_path / "node"), NodeDirectory(tmp_path)):
         home.create()
-        home.key(ORGANIZATION_KEY).touch()
+        home.get_key_path(ORGANIZATION_KEY).touch()
         assert seen_by_git() == ["?? definitions.py"]
 
 
 def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) -> None:
     home = NodeDirectory(tmp_path / "node")
     home.create()
-    assert not home.is_free()
+    assert not home.is_unused()
     for folder in (home.keys, home.tokens, home.logs):
         folder.rmdir()
-    assert home.is_free()
-    with restoring(home) as restored:
+    assert home.is_unused()
+    with stage_restore(home) as restored:
         restored.config.touch()
     assert sorted(each.name for each in home.path.iterdir()) == [
         ".gitignore",
@@ -65,7 +65,7 @@ def test_what_an_earlier_home_told_git_does_not_fill_a_folder(tmp_path: Path) ->
 def test_the_layout() -> None:
     home = NodeDirectory(Path("/h"))
     files = [home.config, home.store, home.socket, home.coalition, home.roots, home.governed, home.logs]
-    files += [home.key(NODE_KEY), home.token("bridge")]
+    files += [home.get_key_path(NODE_KEY), home.get_token_path("bridge")]
     assert [str(file) for file in files] == [
         "/h/node.toml",
         "/h/store.sqlite3",
@@ -113,6 +113,6 @@ def test_a_home_that_cannot_be_made_is_told(tmp_path: Path) -> None:
 
 def test_the_home_is_the_one_named_then_the_environments_then_the_users(tmp_path: Path) -> None:
     environment = {"COMITY_HOME": str(tmp_path / "env")}
-    assert find_home(tmp_path / "given", environment).path == tmp_path / "given"
-    assert find_home(None, environment).path == tmp_path / "env"
-    assert find_home(None, {}).path == Path.home() / ".comity"
+    assert find_node_directory(tmp_path / "given", environment).path == tmp_path / "given"
+    assert find_node_directory(None, environment).path == tmp_path / "env"
+    assert find_node_directory(None, {}).path == Path.home() / ".comity"

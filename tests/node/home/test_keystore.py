@@ -18,13 +18,13 @@ from cryptography.hazmat.primitives.serialization import (
 
 from comity.attestation.authority.signing import SigningKey, verify_signature
 from comity.node.node_dir.keystore import (
-    companion,
     create_key,
+    get_public_key_path,
     is_encrypted,
     load_key,
-    load_public,
+    load_public_key,
     load_seed,
-    write_companion,
+    write_public_key_file,
 )
 from comity.protocol.errors import ConfigError
 
@@ -41,11 +41,11 @@ def path(tmp_path: Path) -> Path:
 def test_a_key_comes_back_as_it_was_made(path: Path, passphrase: bytes | None) -> None:
     made = create_key(path, passphrase=passphrase)
     loaded = load_key(path, passphrase=passphrase)
-    assert (loaded.key_id, loaded.public) == (made.key_id, made.public)
-    assert verify_signature(load_public(companion(path)), b"message", loaded.sign(b"message"))
+    assert (loaded.key_id, loaded.public_key) == (made.key_id, made.public_key)
+    assert verify_signature(load_public_key(get_public_key_path(path)), b"message", loaded.sign(b"message"))
     assert is_encrypted(path) == (passphrase is not None)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert stat.S_IMODE(companion(path).stat().st_mode) == 0o644
+    assert stat.S_IMODE(get_public_key_path(path).stat().st_mode) == 0o644
 
 
 def test_a_given_seed_is_kept(path: Path) -> None:
@@ -62,7 +62,7 @@ def test_the_file_is_read_by_any_other_program_too(path: Path) -> None:
     create_key(path, seed=SEED)
     key = ed25519.Ed25519PrivateKey.from_private_bytes(SEED)
     assert path.read_bytes() == key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    stated = json.loads(companion(path).read_text())
+    stated = json.loads(get_public_key_path(path).read_text())
     assert stated["suite"] == "ed25519"
     assert stated["public"] == key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw).hex()
     assert stated["key_id"] == SigningKey.from_seed(SEED).key_id.hex()
@@ -149,10 +149,10 @@ def test_a_stolen_secret_is_in_no_message(path: Path) -> None:
 
 def test_a_companion_of_another_key_is_told(path: Path) -> None:
     create_key(path)
-    write_companion(path, SigningKey.from_seed(SEED).public)
+    write_public_key_file(path, SigningKey.from_seed(SEED).public_key)
     with pytest.raises(ConfigError, match=r"node.pub.json doesn't match the private key node.pem"):
         load_key(path)
-    companion(path).unlink()
+    get_public_key_path(path).unlink()
     load_key(path)
 
 
@@ -170,14 +170,14 @@ def test_a_companion_of_another_key_is_told(path: Path) -> None:
 )
 def test_a_companion_that_is_wrong_is_told(path: Path, change: dict[str, object], problem: str) -> None:
     create_key(path)
-    stated = json.loads(companion(path).read_text())
-    companion(path).write_text(json.dumps({**stated, **change}))
+    stated = json.loads(get_public_key_path(path).read_text())
+    get_public_key_path(path).write_text(json.dumps({**stated, **change}))
     with pytest.raises(ConfigError, match=problem):
-        load_public(companion(path))
+        load_public_key(get_public_key_path(path))
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", "null", "[" * 10_000])
 def test_a_companion_that_is_none_is_told(path: Path, text: str) -> None:
     path.write_text(text)
     with pytest.raises(ConfigError, match="not a valid public key file"):
-        load_public(path)
+        load_public_key(path)

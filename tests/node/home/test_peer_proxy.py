@@ -17,16 +17,16 @@ import trio
 from comity.gossip import http_proxy
 from comity.gossip.addresses import parse_address
 from comity.gossip.http_proxy import ProxyError, TcpConnector
-from comity.gossip.invitees import InviteeRequestError, guest_key
-from comity.gossip.libp2p_invitees import visit
+from comity.gossip.invitees import InviteeRequestError, derive_invitee_key
+from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer
 from comity.node.clock import SystemClock
-from comity.node.maintenance.doctor import examine
+from comity.node.maintenance.doctor import run_doctor
 from comity.node.node_dir.config import Config, format_config, read_config, write_config
-from comity.node.node_dir.peer_proxy import connector
+from comity.node.node_dir.peer_proxy import build_peer_connector
 from comity.node.node_dir.private_files import write_file
-from comity.node.run import libp2p_transport
+from comity.node.run import create_libp2p_transport
 from comity.protocol.errors import ConfigError
 from houses import FOUR, found, street
 from proxies import VARIABLES, proxy
@@ -50,7 +50,7 @@ def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def north(nursery: trio.Nursery) -> Site:
     site: Any = await Road("noise", nursery).start("north", echo)
-    await nursery.start(site.transport.receive, guest_key(SEED), echo)
+    await nursery.start(site.transport.serve_invitee, derive_invitee_key(SEED), echo)
     return site
 
 
@@ -60,7 +60,7 @@ def port_of(site: Site) -> int:
 
 def set_to(place: Path, port: int, password: str = PASSWORD) -> TcpConnector:
     write_file(place / "proxy.password", f"{password}\n".encode(), replace=True)
-    return connector(
+    return build_peer_connector(
         place, replace(CONFIG, proxy=f"http://{USER}@127.0.0.1:{port}", proxy_password_file="proxy.password")
     )
 
@@ -70,7 +70,7 @@ async def test_a_proxy_on_another_machine_is_not_asked_for_a_loopback_address(
 ) -> None:
     # The password file is missing, so an attempt through the proxy would fail before it connects.
     config = replace(CONFIG, proxy=f"http://{USER}@proxy.invalid:3128", proxy_password_file="missing")
-    async with await connector(tmp_path, config)("127.0.0.1", port_of(north)) as stream:
+    async with await build_peer_connector(tmp_path, config)("127.0.0.1", port_of(north)) as stream:
         assert b"/multistream/" in await stream.receive_some()
 
 
@@ -84,11 +84,11 @@ async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
         north.transport.set_peers([Peer(south.name, south.key)])
         south.transport.set_peers([north.peer])
         events = south.transport.subscribe()
-        async with visit(SEED, north.key, north.peer.addresses, proxy=way) as ask:
+        async with connect_to_inviter(SEED, north.key, north.peer.addresses, proxy=way) as ask:
             await nursery.start(south.run)
             with trio.fail_after(4 * DEADLINE_S):
                 assert [(await events.receive()).up for _ in range(3)] == [True, False, True]
-            assert await south.ask(north, b"again") == b"again"
+            assert await south.request_cosignature(north, b"again") == b"again"
             assert await ask(b"again", timeout_s=DEADLINE_S) == b"again"
 
 
@@ -97,11 +97,13 @@ async def test_a_refusal_of_the_proxy_is_explained(north: Site, tmp_path: Path) 
         with pytest.raises(ProxyError, match=r"status 403 when connecting to 127.0.0.1:1: the proxy blocks"):
             await set_to(tmp_path, port)("127.0.0.1", 1)
         with pytest.raises(ProxyError, match=r"status 407 .* username and password"):
-            await connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
+            await build_peer_connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
                 "127.0.0.1", port_of(north)
             )
         with pytest.raises(InviteeRequestError, match=r"status 40[17] .* username and password"):
-            async with visit(SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")):
+            async with connect_to_inviter(
+                SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")
+            ):
                 pass
     with pytest.raises(ProxyError, match="is unreachable"):
         await set_to(tmp_path, port)("127.0.0.1", 1)
@@ -153,7 +155,9 @@ async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_f
 ) -> None:
     async def reach(host: str) -> None:
         address = f"/dns4/{host}/tcp/{port_of(north)}"
-        async with visit(SEED, north.key, [address], proxy=connector(tmp_path, CONFIG)):
+        async with connect_to_inviter(
+            SEED, north.key, [address], proxy=build_peer_connector(tmp_path, CONFIG)
+        ):
             pass
 
     trio.socket.set_custom_hostname_resolver(Names())  # type: ignore[arg-type]
@@ -192,7 +196,7 @@ async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_re
     first, second = found(tmp_path, FOUR[:2]).values()
     with tinyproxy(tmp_path) as port:
         async with street() as here:
-            reachable = (await here.start(first, make_transport=libp2p_transport)).ready
+            reachable = (await here.start(first, make_transport=create_libp2p_transport)).ready
             config = replace(
                 read_config(second.config),
                 proxy=f"http://{USER}@127.0.0.1:{port}",
@@ -201,9 +205,9 @@ async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_re
             )
             write_config(second.config, config, replace=True)
             set_to(second.path, port, "not-this-one")
-            house = await here.start(second, make_transport=libp2p_transport)
+            house = await here.start(second, make_transport=create_libp2p_transport)
             status = await house.until(lambda status: "username and password" in json.dumps(status))
-            findings = await trio.to_thread.run_sync(examine, second, SystemClock(), {})
+            findings = await trio.to_thread.run_sync(run_doctor, second, SystemClock(), {})
             assert "username and password" in repr(findings)
             for secret in ("not-this-one", base64.b64encode(f"{USER}:not-this-one".encode()).decode()):
                 assert secret not in repr((status, findings))

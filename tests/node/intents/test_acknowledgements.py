@@ -9,7 +9,7 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines import acknowledgement_index as acknowledged_module
-from comity.attestation.state_machines.acknowledger import acknowledge, acknowledging_members
+from comity.attestation.state_machines.acknowledger import acknowledge_revocations, get_acknowledgment_status
 from comity.node.client.list_filters import ListFilter
 from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state import record_lookup, revocations
@@ -34,7 +34,7 @@ def world():
 @pytest.fixture
 async def nodes(world):
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         yield nodes
 
 
@@ -50,7 +50,7 @@ def row(node: RunningNode, record: SignedRecord) -> object:
     return next(
         (
             each
-            for each in api_listings.revocations(node.core, ListFilter()).rows
+            for each in api_listings.list_revocations(node.core, ListFilter()).rows
             if each["record"] == record.id.hex()
         ),
         None,
@@ -69,9 +69,11 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
     await until(
-        lambda: len(acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
+        lambda: (
+            len(get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
+        )
     )
-    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
     assert (reach.acknowledged, reach.missing) == ((NORTH, INSTITUTE), (SOUTH, BOARD))
     assert (reach.quorum, reach.effective) == (3, False)
     # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
@@ -81,7 +83,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
         await nursery.start(back.run)
         await until(lambda: effective(nodes[NORTH], revocation))
         nursery.cancel_scope.cancel()
-    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
     assert reach.missing == (BOARD,)
 
 
@@ -109,14 +111,14 @@ async def test_each_node_acknowledges_once_also_after_a_restart(autojump_clock, 
         again = nodes[SOUTH].reborn()
         again.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
         await nursery.start(again.run)
-        await until(lambda: again.core.voter.votes(again.core.clock.now()))
+        await until(lambda: again.core.voter.is_ready_to_vote(again.core.clock.now()))
         await again.service.call(lambda: None)
         assert len(said(again)) == 4
         nursery.cancel_scope.cancel()
 
 
 def said(node: RunningNode) -> list[object]:
-    return list(node.core.holdings.state.of_kind("acknowledgement"))
+    return list(node.core.holdings.state.list_by_kind("acknowledgement"))
 
 
 async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_clock, world, nodes):
@@ -131,7 +133,10 @@ async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_cl
     shown = row(nodes[NORTH], foreign)
     assert shown["takes_back"][0]["counts"] is False
     # And the credential is not shown as revoked.
-    assert revocations.state_of(nodes[NORTH].core, held(nodes[NORTH], automation(world, NORTH))) == ""
+    assert (
+        revocations.get_revocation_status(nodes[NORTH].core, held(nodes[NORTH], automation(world, NORTH)))
+        == ""
+    )
 
 
 def held(node: RunningNode, record: SignedRecord) -> VerifiedRecord[Any]:
@@ -146,12 +151,12 @@ async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged
     revocation = world[NORTH].revoke(credential.id)
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     holdings.admit([revocation])
-    assert acknowledge(holdings, author, START) == ()
+    assert acknowledge_revocations(holdings, author, START) == ()
     holdings.admit([credential])
-    (acknowledgement,) = acknowledge(holdings, author, START)
+    (acknowledgement,) = acknowledge_revocations(holdings, author, START)
     assert acknowledgement.header.subject == (revocation.id,)
     holdings.admit([acknowledgement])
-    assert acknowledge(holdings, author, START) == ()
+    assert acknowledge_revocations(holdings, author, START) == ()
 
 
 async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock, world, nodes):
@@ -165,7 +170,7 @@ async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock,
     await until(lambda: effective(nodes[SOUTH], revocation))
     shown = row(nodes[SOUTH], revocation)
     assert shown["takes_back"][0]["counts"] is True
-    assert revocations.state_of(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
+    assert revocations.get_revocation_status(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
 
 
 async def test_many_are_acknowledged_together(autojump_clock) -> None:
@@ -178,7 +183,7 @@ async def test_many_are_acknowledged_together(autojump_clock) -> None:
     about = (automation(world, NORTH).id, other.id)
     for number in range(count):
         holdings.admit([world[NORTH].suspend(about[number % 2], START + 100 + number)])
-    records = acknowledge(holdings, author, START)
+    records = acknowledge_revocations(holdings, author, START)
     assert [len(record.header.subject) for record in records] == [SUBJECTS_MAX, 3]
 
 
@@ -189,14 +194,14 @@ async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest
     credential = world[NORTH].credential("operator/late")
     revocation = world[NORTH].revoke(credential.id)
     holdings.admit([revocation])
-    assert acknowledge(holdings, author, START) == ()
+    assert acknowledge_revocations(holdings, author, START) == ()
     for number in range(50):
         holdings.admit([world[INSTITUTE].revoke(bytes([number]) * 32)])
-        assert acknowledge(holdings, author, START) == ()
+        assert acknowledge_revocations(holdings, author, START) == ()
     assert len(holdings.acknowledged._waiting) == 1 + 8
     # What one member says of records that nobody has does not make this node forget another's word.
     holdings.admit([credential])
-    (said,) = acknowledge(holdings, author, START)
+    (said,) = acknowledge_revocations(holdings, author, START)
     assert said.header.subject == (revocation.id,)
 
 
@@ -206,8 +211,12 @@ async def test_no_more_is_acknowledged_than_is_looked_at(autojump_clock) -> None
     credential = automation(world, NORTH).id
     for number in range(ADVERSE_PER_SUBJECT_MAX + 20):
         holdings.admit([world[NORTH].suspend(credential, START + 100 + number)])
-    named = [subject for record in acknowledge(holdings, author, START) for subject in record.header.subject]
-    assert sorted(named) == [record.id for record in holdings.adverse_about((credential,))]
+    named = [
+        subject
+        for record in acknowledge_revocations(holdings, author, START)
+        for subject in record.header.subject
+    ]
+    assert sorted(named) == [record.id for record in holdings.list_adverse_records((credential,))]
     assert len(named) == ADVERSE_PER_SUBJECT_MAX
 
 
@@ -218,27 +227,31 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clo
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
     await until(lambda: effective(nodes[NORTH], revocation))
-    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
     # The second node may vote, and has said nothing.
     assert reach.missing == (SOUTH,)
     author = world[SOUTH].node_author("n2", second)
     body = Acknowledgement(salt=NO_SALT)
-    await publish(nodes[SOUTH], author.write("acknowledgement", body, START, subject=(revocation.id,)))
-    await until(lambda: acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).missing == ())
+    await publish(
+        nodes[SOUTH], author.create_record("acknowledgement", body, START, subject=(revocation.id,))
+    )
+    await until(
+        lambda: get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START).missing == ()
+    )
 
 
 async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump_clock, world, nodes):
     north = nodes[NORTH]
     answer = await submit(north, world, step("plain/a"))
     await make(north, answer, b"made")
-    target = record_lookup.target_of(north.core, "plain/a", None)
-    (made,) = ancestry.lineage(north.core, target)["actuations"]
+    target = record_lookup.resolve_record_id(north.core, "plain/a", None)
+    (made,) = ancestry.build_lineage(north.core, target)["actuations"]
     assert made["marks"] == []
     foreign = world[SOUTH].revoke(automation(world, NORTH).id)
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(north, foreign)
     await publish(north, revocation)
-    (made,) = ancestry.lineage(north.core, target)["actuations"]
+    (made,) = ancestry.build_lineage(north.core, target)["actuations"]
     # It stands, and says since what; a stranger to the credential marks nothing.
     assert [mark["record"] for mark in made["marks"]] == [revocation.id.hex()]
     assert made["marks"][0]["of"] == automation(world, NORTH).id.hex()
@@ -257,7 +270,7 @@ async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(auto
     await until(lambda: row(institute, revocation) is not None)
     with pytest.raises(RequestRefusedError, match="invalidates the permit") as refused:
         await make(institute, answer, b"used")
-    assert refused.value.code == "adverse_held"
+    assert refused.to_json.code == "adverse_held"
     # It stands all the same: with the mark named, it is permitted again, in a round of a later second.
     with trio.move_on_after(2):
         await trio.sleep_forever()

@@ -29,7 +29,7 @@ async def check(node: RunningNode, version: bytes, *, passed: bool, severity: An
     form = CheckRequest(
         A if node.name != NORTH else "plain/a", version.hex(), "rows_there", passed, severity=severity
     )
-    await node.service.call(lambda: verifications.checked(node.core, form))
+    await node.service.call(lambda: verifications.record_check_result(node.core, form))
 
 
 async def weighed(node: RunningNode, world: World, run: str) -> Any:
@@ -43,7 +43,7 @@ async def weighed(node: RunningNode, world: World, run: str) -> Any:
 
 
 def knows(node: RunningNode, version: bytes, outcome: str, member: str) -> bool:
-    said = node.core.holdings.about(version)
+    said = node.core.holdings.list_by_subject(version)
     return any((each.header.outcome, each.member) == (outcome, member) for each in said)
 
 
@@ -57,7 +57,7 @@ async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None
         await check(north, a, passed=True)
         await south.service.fetch_head(A, "")
         form = VerificationRequest(a.hex(), "passed", checks=[CodedReason("read_by_hand")])
-        await south.service.call(lambda: verifications.verify_version(south.core, form))
+        await south.service.call(lambda: verifications.record_verification(south.core, form))
         await until(lambda: knows(institute, a, "passed", NORTH) and knows(institute, a, "passed", SOUTH))
         after = await weighed(institute, world, "after")
         assert [(term.source, term.ppm) for term in after.terms[1:]] == [(NORTH, 100_000), (SOUTH, 100_000)]
@@ -73,7 +73,7 @@ async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_tha
         unchecked = await asked(institute, world, "plain/b", A)
         assert (unchecked.outcome, [c.code for c in unchecked.causes]) == ("defer", ["check_missing"])
         await check(north, a, passed=True)
-        waiting = institute.core.requester.tracked(bytes.fromhex(unchecked.intent))
+        waiting = institute.core.requester.get_tracked_intent(bytes.fromhex(unchecked.intent))
         assert waiting is not None
         # It goes on by itself, under the same intent.
         await until(lambda: waiting.standing == "permitted")

@@ -64,13 +64,13 @@ async def approver(
 
 
 async def intent(house: RunningHouse, wanted: str) -> Any:
-    return await house.ask(lambda client: client.intent(wanted), "reader")
+    return await house.ask(lambda client: client.get_intent(wanted), "reader")
 
 
 async def heard(house: RunningHouse, record: str) -> None:
     """Wait until a record is held."""
     with trio.fail_after(DEADLINE_S):
-        await house.ask(lambda client: client.record(record), "reader")
+        await house.ask(lambda client: client.get_record(record), "reader")
 
 
 async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, asked):
@@ -108,11 +108,11 @@ async def test_a_held_run_says_who_declined(place, north, south):
         holds=True,
         wait_s=0.3,
     )
-    held = await north.ask(lambda client: client.launch(form))
+    held = await north.ask(lambda client: client.submit_launch(form))
     officer = await approver(south, place, "one")
     words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
     await heard(north, (await run(south, *words)).json["declined"])
-    (standing,) = await north.ask(lambda client: client.standings(RunStatusRequest(["run-1"])))
+    (standing,) = await north.ask(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
     (cause,) = standing.steps["pooled"].declined
     assert standing.standing == "waits"
     assert cause.message.endswith(f'({OFFICER} at {SOUTH}): "too early"')
@@ -133,7 +133,7 @@ async def test_who_declined_may_approve_and_take_it_back(place, north, south, as
     assert "has not declined it" in (await run(south, *words, "--withdraw", status=2)).errors
     await run(south, *words, "--decline", "third", "--yes")
     await run(south, *words, "--yes")
-    decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
+    decided = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
     assert decided.outcome == "execute"
     assert decided.declined == []
     too_late = await run(south, *words, "--decline", "fourth", "--yes", status=2)
@@ -152,7 +152,7 @@ async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
             == "no intent on this node is waiting for an approval that this credential could provide"
         )
         await heard(north, said["declined"])
-    why: Any = await north.ask(partial(NodeClient.why, name=asked.intent), "reader")
+    why: Any = await north.ask(partial(NodeClient.get_explanation, name=asked.intent), "reader")
     assert why["intents"][0]["intent"]["declined"] == []
     assert "declined" not in (await run(north, "waiting")).output
 
@@ -234,12 +234,12 @@ async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, mo
     assert (await intent(south, asked.intent))["declined"] == []
 
     def taken_back() -> SignedRecord:
-        hand = SigningContext.of(south.home.path, None)
-        holder = hand.holder(place / "one.pem", hand.credential(str(officer[3])))
-        return approvals_and_tickets.withdrawal(holder, said.json["approval"])
+        hand = SigningContext.from_directory(south.home.path, None)
+        holder = hand.load_holder_identity(place / "one.pem", hand.load_credential(str(officer[3])))
+        return approvals_and_tickets.sign_withdrawal(holder, said.json["approval"])
 
     back = await trio.to_thread.run_sync(taken_back)
-    await south.ask(lambda client: client.submit_record(back.encoded()), "operator")
+    await south.ask(lambda client: client.submit_record(back.to_bytes()), "operator")
     shown = await intent(south, asked.intent)
     assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
     assert shown["declined"] == []

@@ -36,7 +36,7 @@ WHY = CodedReason(
 
 async def begun(house: RunningHouse) -> tuple[StepResponse, DiscardRequest]:
     answer = await submit(house, step("plain/a"))
-    started = await house.ask(partial(NodeClient.start, form=StartRequest(answer.intent, ASSET)))
+    started = await house.ask(partial(NodeClient.start_output, form=StartRequest(answer.intent, ASSET)))
     digest = sha256(CONTENT).hex()
     return answer, DiscardRequest(
         answer.intent, started.start, ASSET, digest, len(CONTENT), "text/csv", [WHY]
@@ -44,7 +44,7 @@ async def begun(house: RunningHouse) -> tuple[StepResponse, DiscardRequest]:
 
 
 async def discard(house: RunningHouse, form: DiscardRequest) -> Any:
-    return await house.ask(partial(NodeClient.discard, form=form))
+    return await house.ask(partial(NodeClient.record_discard, form=form))
 
 
 @pytest.mark.slow
@@ -52,18 +52,18 @@ async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path)
     async with solo(place) as house:
         answer, form = await begun(house)
         said = await discard(house, form)
-        staged = await house.ask(lambda client: client.record(said.actuation), "reader")
+        staged = await house.ask(lambda client: client.get_record(said.actuation), "reader")
         assert (staged["header"]["outcome"], staged["body"]["content"]["size"]) == ("staged", len(CONTENT))
-        failed = await house.ask(lambda client: client.record(said.verification), "reader")
+        failed = await house.ask(lambda client: client.get_record(said.verification), "reader")
         assert (failed["header"]["outcome"], failed["header"]["subject"]) == ("failed", [said.actuation])
         assert [check["code"] for check in failed["body"]["checks"]] == ["staged_column_not_permitted"]
         # It is nobody's lineage: not read, no head, and the permit is still good for another attempt.
         read = ReadRequest("", ASSET, form.digest, form.size)
-        assert not (await house.ask(partial(NodeClient.read, form=read))).admitted
+        assert not (await house.ask(partial(NodeClient.verify_input, form=read))).admitted
         again = await submit(house, step("plain/a"))
         assert again.intent == answer.intent
         await make(house, again, b"within")
-        lineage = await house.ask(lambda client: client.lineage(ASSET), "reader")
+        lineage = await house.ask(lambda client: client.get_lineage(ASSET), "reader")
         assert said.actuation not in str(lineage)
 
 
@@ -111,5 +111,5 @@ async def test_many_reasons_are_cut_to_what_a_record_names(place: Path) -> None:
         _, form = await begun(house)
         causes = [CodedReason("staged_column_not_permitted", {"number": n}) for n in range(200)]
         said = await discard(house, dataclasses.replace(form, causes=causes))
-        failed = await house.ask(lambda client: client.record(said.verification), "reader")
+        failed = await house.ask(lambda client: client.get_record(said.verification), "reader")
         assert len(failed["body"]["checks"]) == 64

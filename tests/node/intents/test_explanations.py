@@ -9,13 +9,13 @@ import pytest
 from rich.console import Console
 
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
-from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain
-from comity.node.cli.decisions.intent_output import say_explained
+from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain_deferral
+from comity.node.cli.decisions.intent_output import print_dry_run_result
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
-from comity.node.intents.drafting.drafts import draft, is_governed
+from comity.node.intents.drafting.drafts import draft_intent, is_governed
 from memory_network import MemoryNetwork
 from next_epochs import successor
 from nodes import RunningNode, TrioClock, still
@@ -32,8 +32,8 @@ unless { context.approvals.contains("data-protection-officer") };
 def node_of(world: World) -> RunningNode:
     """A node that reaches nobody."""
     node = RunningNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
-    node.core.admit(world.common)
-    node.core.drain()
+    node.core.admit_records(world.common)
+    node.core.drain_outbox()
     return node
 
 
@@ -47,17 +47,17 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
 
     def kept(case: EvaluationContext) -> DeferralExplanation:
         cases.append(case)
-        return explain(case)
+        return explain_deferral(case)
 
-    monkeypatch.setattr(explanations, "explain", kept)
+    monkeypatch.setattr(explanations, "explain_deferral", kept)
     explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
     (case,) = cases
     assert case.intent.body.run.orchestrator == ORCHESTRATOR
-    assert case.intent.id != draft(node.core, step("plain/a"), defaults(world, NORTH)).intent.id
+    assert case.intent.id != draft_intent(node.core, step("plain/a"), defaults(world, NORTH)).intent.id
     for record in (case.intent, case.ask):
         assert node.core.holdings.peek(record.id) is None
-        assert node.store.holds([record.id]) == frozenset()
-    assert node.core.drain() == []
+        assert node.store.find_existing_ids([record.id]) == frozenset()
+    assert node.core.drain_outbox() == []
 
 
 async def test_a_fault_is_explained_as_an_abstention(
@@ -66,7 +66,7 @@ async def test_a_fault_is_explained_as_an_abstention(
     world = World()
     node = node_of(world)
     fault = DeferralExplanation(EvaluationFault("policy_fault", "policy_engine_failed"))
-    monkeypatch.setattr(explanations, "explain", lambda case: fault)
+    monkeypatch.setattr(explanations, "explain_deferral", lambda case: fault)
     answer = explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
     assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
 
@@ -96,14 +96,14 @@ async def test_data_of_a_former_member_stays_governed(autojump_clock: object) ->
     world = World()
     node, reads = node_of(world), replace(step("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
-    node.core.take_epoch(successor(world, START - 1, without=(BOARD,)))
+    node.core.accept_epoch(successor(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.holdings.epoch.members
     assert is_governed(node.core, reads)
     with pytest.raises(
         RequestRefusedError, match=f"no materialization record for {BOARD}/patients"
     ) as refused:
-        draft(node.core, reads, defaults(world, NORTH))
-    assert "writes this asset has left the coalition" in refused.value.hint
+        draft_intent(node.core, reads, defaults(world, NORTH))
+    assert "writes this asset has left the coalition" in refused.to_json.hint
 
 
 def test_what_would_be_withheld_after_an_approval_is_said() -> None:
@@ -118,7 +118,7 @@ def test_what_would_be_withheld_after_an_approval_is_said() -> None:
     assert set(permitted.columns) < set(output.columns)
     out = Console(width=200)
     with out.capture() as said:
-        say_explained(out, answer)
+        print_dry_run_result(out, answer)
     kept = ", ".join(permitted.columns)
     assert (
         f"once these requirements are met, the step would run\n    restrict {NORTH}/released: columns {kept}\n"

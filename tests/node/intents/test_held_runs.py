@@ -29,12 +29,12 @@ from comity.node.client import (
     StepResponse,
     WithdrawalRequest,
 )
-from comity.node.derived_state.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
-from comity.node.derived_state.held_run_signers import signable
+from comity.node.derived_state.held_run_lookup import UNHEARD_S_MAX, HeldRun, list_held_runs
+from comity.node.derived_state.held_run_signers import find_signable_held_run
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.runs.held_run_updates import remember, standing_of
-from comity.node.intents.runs.launches import RefusalBackoff, submit_unit
-from comity.node.notify.notifications import IntentChangeDetector, situation
+from comity.node.intents.runs.held_run_updates import poll_held_run_status, update_held_run
+from comity.node.intents.runs.launches import RefusalBackoff, submit_launched_step
+from comity.node.notify.notifications import IntentChangeDetector, capture_snapshot
 from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_at_scrape
 from comity.protocol.serialization.identifiers import sha256
@@ -63,20 +63,20 @@ def unit(output: str, *inputs: str) -> LaunchStepSpec:
 async def launch(house: RunningHouse, run: str, *steps: LaunchStepSpec, **changes: Any) -> LaunchResponse:
     code = sha256(b"code").hex()
     form = LaunchRequest("dagster", run, "study", code, list(steps), context=CONTEXT, holds=True, wait_s=0.3)
-    return await house.ask(lambda client: client.launch(dataclasses.replace(form, **changes)))
+    return await house.ask(lambda client: client.submit_launch(dataclasses.replace(form, **changes)))
 
 
 async def standing(house: RunningHouse, run: str) -> HeldRunStatus:
-    (said,) = await house.ask(lambda client: client.standings(RunStatusRequest([run])))
+    (said,) = await house.ask(lambda client: client.get_run_statuses(RunStatusRequest([run])))
     return said
 
 
 async def end(house: RunningHouse, run: str) -> list[str]:
-    return (await house.ask(lambda client: client.end_run(AbandonRunRequest(run)))).withdrawn
+    return (await house.ask(lambda client: client.abandon_run(AbandonRunRequest(run)))).withdrawn
 
 
 async def waiting(house: RunningHouse) -> list[Any]:
-    rows: list[Any] = await house.ask(NodeClient.waiting, "reader")
+    rows: list[Any] = await house.ask(NodeClient.list_waiting_intents, "reader")
     return rows
 
 
@@ -115,7 +115,7 @@ async def test_every_held_run_knows_where_its_intent_stands(house):
         said = await standing(house, run)
         assert (said.standing, said.steps["pooled"].intent) == ("waits", first.steps[0].intent)
         assert said.steps["pooled"].votes == {NORTH: "defer"}
-        why: Any = await house.ask(partial(NodeClient.why, name=run), "reader")
+        why: Any = await house.ask(partial(NodeClient.get_explanation, name=run), "reader")
         assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
@@ -127,7 +127,7 @@ async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house)
     assert await end(house, "run-2") == [intent]
     assert await end(house, "run-2") == []
     assert await waiting(house) == []
-    shown: Any = await house.ask(lambda client: client.intent(intent), "reader")
+    shown: Any = await house.ask(lambda client: client.get_intent(intent), "reader")
     assert (shown["standing"], shown["outcome"]) == ("withdrawn", "refuse")
     # Who wants it again asks anew.
     again = await launch(house, "run-1", unit("pooled"))
@@ -236,7 +236,7 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
         assert f"comity approve {asked.steps[0].intent}" in open_.output
         assert await end(north, "run-1") == [asked.steps[0].intent]
         assert await until_waiting(south, 0) == []
-        seen: Any = await south.ask(lambda client: client.intent(asked.steps[0].intent), "reader")
+        seen: Any = await south.ask(lambda client: client.get_intent(asked.steps[0].intent), "reader")
         assert seen["standing"] == "withdrawn"
         # Nor does anybody tell them how to approve it.
         for house in (north, south):
@@ -260,11 +260,11 @@ async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path)
     async with inhabited(homes) as houses:
         north = houses[NORTH]
         assert {row["intent"] for row in await waiting(north)} == {"", kept}
-        shown: Any = await north.ask(lambda client: client.intent(gone), "reader")
+        shown: Any = await north.ask(lambda client: client.get_intent(gone), "reader")
         assert shown["standing"] == "withdrawn"
         stands = [(await standing(north, f"run-{number}")).standing for number in (1, 2, 3, 4)]
         assert stands == ["decided", "waits", "waits", "waits"]
-        assert sorted(await north.ask(NodeClient.held_runs)) == ["run-2", "run-3", "run-4"]
+        assert sorted(await north.ask(NodeClient.list_held_runs)) == ["run-2", "run-3", "run-4"]
 
 
 @pytest.mark.quick
@@ -303,7 +303,7 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
     again = await launch(house, "run-1", unit("plain/a", "patients"), wait_s=10.0)
     assert again.steps[0].outcome == "execute"
     assert await waiting(house) == []
-    assert await house.ask(NodeClient.held_runs) == []
+    assert await house.ask(NodeClient.list_held_runs) == []
 
 
 @pytest.mark.quick
@@ -320,19 +320,19 @@ async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
 def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
     core = still(World(), NORTH)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
-    remember(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer"))])
+    update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer"))])
 
     def heard(ago: int) -> None:
-        (row,) = core.store.runs()
+        (row,) = core.store.list_runs()
         core.store.save_run(dataclasses.replace(row, updated=core.clock.now() - ago))
 
     heard(UNHEARD_S_MAX)
-    assert [held.run for held in held_runs(core)] == ["run-1"]
+    assert [held.run for held in list_held_runs(core)] == ["run-1"]
     heard(UNHEARD_S_MAX + 1)
-    assert held_runs(core) == []
+    assert list_held_runs(core) == []
     # Its queue asks again, so it is there.
-    assert standing_of(core, "run-1") is not None
-    assert [held.run for held in held_runs(core)] == ["run-1"]
+    assert poll_held_run_status(core, "run-1") is not None
+    assert [held.run for held in list_held_runs(core)] == ["run-1"]
 
 
 @pytest.mark.quick
@@ -344,10 +344,10 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
     steps = [unit("plain/a"), dataclasses.replace(unit("plain/b"), purpose="care")]
     for asked, purpose in ((steps[:1], "survival_study"), (steps, "")):
         form = LaunchRequest("dagster", "run-1", "study", sha256(b"code").hex(), asked, holds=True)
-        said = [(each, submit_unit(core, form, each, defaults, RefusalBackoff())) for each in asked]
-        remember(core, form, said)
+        said = [(each, submit_launched_step(core, form, each, defaults, RefusalBackoff())) for each in asked]
+        update_held_run(core, form, said)
         intent = core.holdings.get(bytes.fromhex(said[0][1].intent))
-        assert signable(core, intent, [{"code": "launch_ticket"}], "")["purpose"] == purpose
+        assert find_signable_held_run(core, intent, [{"code": "launch_ticket"}], "")["purpose"] == purpose
 
 
 @pytest.mark.quick
@@ -355,26 +355,29 @@ def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
     core, teller = still(World(), NORTH), IntentChangeDetector()
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     cause = CodedReason("input_without_lineage", message="it is not here")
-    remember(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer", causes=[cause]))])
+    update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer", causes=[cause]))])
 
     def told() -> list[tuple[str, str]]:
-        return [(each.event, each.row["run"]) for each in teller.news(situation(core, teller.told))]
+        return [
+            (each.event, each.row["run"])
+            for each in teller.detect_changes(capture_snapshot(core, teller.reported_intents))
+        ]
 
     assert told() == [("waits", "run-1")]
     assert told() == []
-    core.store.forget_run("run-1")
+    core.store.delete_run("run-1")
     assert told() == []
-    assert teller.told == ()
+    assert teller.reported_intents == ()
 
 
 @pytest.mark.quick
 def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -> None:
     core, intent = still(World(), NORTH), bytes(32)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
-    remember(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
+    update_held_run(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
     for status, stands in (("expired", "unknown"), ("withdrawn", "withdrawn")):
         core.store.save_intent(IntentRow(intent, "run-1", "plain/a", b"", status, b"", updated=1))
-        said = standing_of(core, "run-1")
+        said = poll_held_run_status(core, "run-1")
         assert said is not None
         assert said.standing == stands
 
@@ -398,4 +401,4 @@ def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew(
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
     service = SimpleNamespace(core=core, connected=frozenset, connected_nodes=frozenset, read_to_end={})
-    assert metrics_at_scrape._standing(service, {}).oldest_s == 700
+    assert metrics_at_scrape._snapshot_coalition(service, {}).oldest_s == 700

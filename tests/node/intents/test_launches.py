@@ -50,11 +50,11 @@ def launch(*steps: LaunchStepSpec, **changes: Any) -> LaunchRequest:
 
 
 async def ask(house: RunningHouse, form: LaunchRequest) -> LaunchResponse:
-    return await house.ask(lambda client: client.launch(form))
+    return await house.ask(lambda client: client.submit_launch(form))
 
 
 async def standings(house: RunningHouse, *runs: str) -> list[HeldRunStatus]:
-    return await house.ask(lambda client: client.standings(RunStatusRequest(list(runs))))
+    return await house.ask(lambda client: client.get_run_statuses(RunStatusRequest(list(runs))))
 
 
 def codes(answer: Any) -> list[str]:
@@ -71,8 +71,8 @@ async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
         found = await submit(house, step(name, purpose=purpose))
         assert (found.intent, found.permit) == (asked.intent, asked.permit)
         begin = StartRequest(found.intent, f"{NORTH}/{name}")
-        await house.ask(partial(NodeClient.start, form=begin))
-    intents = await house.ask(lambda client: client.intents(), "reader")
+        await house.ask(partial(NodeClient.start_output, form=begin))
+    intents = await house.ask(lambda client: client.list_intents(), "reader")
     assert len(intents) == 2
 
 
@@ -105,7 +105,7 @@ async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place:
     both = LaunchStepSpec("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
     async with solo(place) as house:
         (said,) = (await ask(house, launch(both, wait_s=0.5))).steps
-        assert (said.outcome, [need.code for need in said.waits_for]) == ("defer", ["approval"])
+        assert (said.outcome, [need.code for need in said.waiting_reasons]) == ("defer", ["approval"])
         again = await submit(house, step("plain/a", step="both", outputs=both.outputs, wait_s=0.5))
         assert (again.intent, again.outcome) == (said.intent, "defer")
 
@@ -149,7 +149,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
         again = await ask(house, launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True))
         assert again.steps[0].intent == first.steps[0].intent
         assert codes(again.steps[0]) == ["forbidden_class", "refused_before"]
-    intents = await house.ask(lambda client: client.intents(), "reader")
+    intents = await house.ask(lambda client: client.list_intents(), "reader")
     assert len(intents) == 1
     # Somebody who starts it is heard, and so is what could not be refused for the same reason.
     by_hand = await ask(house, launch(unit("forbidden/x"), run="by-hand"))
@@ -173,7 +173,7 @@ async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
     made = await ask(house, launch(unit("plain/a")))
     await make(house, made.steps[0], b"a")
     failed = VerificationRequest("plain/a", "failed")
-    await house.ask(lambda client: client.verify_version(failed), "operator")
+    await house.ask(lambda client: client.publish_verification(failed), "operator")
     assert (await tick(2)).intent == first.intent
     await trio.to_thread.run_sync(lambda: comity("credential", "revoke", held, "--home", house.home.path))
     again = await tick(3)
@@ -192,24 +192,26 @@ async def test_what_is_permitted_is_asked_for_each_time(house):
 def test_pauses_between_refusals_double_up_to_an_hour() -> None:
     repeats, now, pauses = RefusalBackoff(), 1_000, list[int]()
     for number in range(9):
-        repeats.note(b"step", bytes([number]), now, b"7")
+        repeats.record_refusal(b"step", bytes([number]), now, b"7")
         # The same refusal, shown again, counts once.
-        repeats.note(b"step", bytes([number]), now + 1, b"7")
-        until = next(s for s in range(now, now + 4_000) if repeats.standing(b"step", s, b"7") is None)
+        repeats.record_refusal(b"step", bytes([number]), now + 1, b"7")
+        until = next(
+            s for s in range(now, now + 4_000) if repeats.get_active_refusal(b"step", s, b"7") is None
+        )
         pauses.append(until - now)
         now = until
     assert pauses == [60, 120, 240, 480, 960, 1920, 3600, 3600, 3600]
-    repeats.note(b"step", b"next", now, b"8")
-    assert repeats.standing(b"step", now + 60, b"8") is None
-    assert repeats.standing(b"step", now + 59, b"8") is not None
+    repeats.record_refusal(b"step", b"next", now, b"8")
+    assert repeats.get_active_refusal(b"step", now + 60, b"8") is None
+    assert repeats.get_active_refusal(b"step", now + 59, b"8") is not None
 
 
 def test_refusals_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REFUSALS_KEPT_MAX", 2)
     repeats = RefusalBackoff()
     for number in range(4):
-        repeats.note(bytes([number]), b"intent", 1_000, b"7")
-    assert [repeats.standing(bytes([n]), 1_001, b"7") is not None for n in range(4)] == [
+        repeats.record_refusal(bytes([number]), b"intent", 1_000, b"7")
+    assert [repeats.get_active_refusal(bytes([n]), 1_001, b"7") is not None for n in range(4)] == [
         False,
         False,
         True,

@@ -9,7 +9,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
-from comity.node.notify.change_polling import NEWEST, stamp
+from comity.node.notify.change_polling import NEWEST, compute_state_digest
 from comity.node.views import api_listings, intents_and_decisions, paging
 from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import Refusal
@@ -28,12 +28,12 @@ LATE = 253_402_300_799
 def refusal(author: Organization, text: str, at: int = START) -> SignedRecord:
     digest = sha256(text.encode())
     body = Refusal(NO_SALT, digest, digest, START, digest, digest, (digest,))
-    return author.node.write("refusal", body, at)
+    return author.node.create_record("refusal", body, at)
 
 
 def revocation(author: Organization, text: str, at: int = START) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason="mistaken")
-    return author.owner.write("revocation", body, at, subject=(sha256(text.encode()),))
+    return author.owner.create_record("revocation", body, at, subject=(sha256(text.encode()),))
 
 
 def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
@@ -46,15 +46,15 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
         for n in range(paging.LISTED_MAX + 9)
         for write in (refusal, revocation)
     ]
-    assert not core.admit([*own, *much]).rejected
+    assert not core.admit_records([*own, *much]).rejected
     return world, core, own
 
 
 def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     world, core, own = flooded()
-    decided = {row["decision"] for row in intents_and_decisions.decisions(core)}
-    shown: Any = page_views.decided(core)["rows"]
-    taken_back = {row["record"] for row in api_listings.revocations(core, ListFilter()).rows}
+    decided = {row["decision"] for row in intents_and_decisions.list_recent_decisions(core)}
+    shown: Any = page_views.build_decided_view(core)["rows"]
+    taken_back = {row["record"] for row in api_listings.list_revocations(core, ListFilter()).rows}
     assert len(shown) == page_views.DECIDED_MAX
     for record in own:
         if record.header.kind == "refusal":
@@ -64,7 +64,7 @@ def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
             assert record.id.hex() in taken_back
 
     # A new record is seen behind those of a year that has not come.
-    before = stamp(core)
-    assert stamp(core) == before
-    core.admit([refusal(world[NORTH], f"new {NEWEST}", START + 1)])
-    assert stamp(core) != before
+    before = compute_state_digest(core)
+    assert compute_state_digest(core) == before
+    core.admit_records([refusal(world[NORTH], f"new {NEWEST}", START + 1)])
+    assert compute_state_digest(core) != before

@@ -10,9 +10,9 @@ import pytest
 
 from comity.node.client import OutputSpec
 from comity.node.client.problems import RequestRefusedError
-from comity.node.derived_state.assets import asset_id
-from comity.node.intents.drafting.drafts import draft
-from comity.node.store.head_names import PREVIEWS, filed_as
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.intents.drafting.drafts import draft_intent
+from comity.node.store.head_names import PREVIEWS, build_head_name
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, OutputPartition
@@ -29,16 +29,16 @@ def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
     world = World()
     with closing(Store(tmp_path / "store.sqlite3")) as store:
         core, given = still(world, INSTITUTE, cast("Any", store)), defaults(world, INSTITUTE)
-        asset = asset_id(core, "plain/a")
-        with store.batch():
+        asset = resolve_asset_id(core, "plain/a")
+        with store.open_batch():
             for name in names[2:]:
-                store.raise_head(Head(core.coalition, asset, name, int(name), sha256(name.encode())))
-            store.raise_head(Head(core.coalition, filed_as(asset, PREVIEWS), "001", 8, bytes(32)))
+                store.advance_head(Head(core.coalition, asset, name, int(name), sha256(name.encode())))
+            store.advance_head(Head(core.coalition, build_head_name(asset, PREVIEWS), "001", 8, bytes(32)))
         store._reader.set_trace_callback(queries.append)
-        intent = decode_body(draft(core, step("plain/a", outputs=outputs), given).intent, Intent)
+        intent = decode_body(draft_intent(core, step("plain/a", outputs=outputs), given).intent, Intent)
         assert 0 < len(queries) < 50
         with pytest.raises(RequestRefusedError, match="partition 'xxx"):
-            draft(core, step("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]), given)
+            draft_intent(core, step("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]), given)
     items = [OutputPartition(generation=1, partition="000"), OutputPartition(generation=9, partition="001")]
     items += [
         OutputPartition(generation=int(name) + 1, partition=name, previous=sha256(name.encode()))

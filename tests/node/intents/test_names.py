@@ -12,8 +12,8 @@ import trio
 from api_calls import solo, step, submit
 from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.problems import RequestRefusedError
-from comity.node.derived_state.record_limits import require_bounds
-from comity.node.messages.escaping import visible
+from comity.node.derived_state.record_limits import require_within_limits
+from comity.node.messages.escaping import escape_invisible
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
@@ -34,13 +34,13 @@ async def test_names_go_into_records_and_come_back(place: Path) -> None:
         (permitted,) = answer.outputs
         assert permitted.columns == COLUMNS
         assert permitted.asset.isascii()
-        assert visible(permitted.asset).endswith(f"/{ASSET}")
-        begun = await house.ask(lambda client: client.start(StartRequest(answer.intent, ASSET)))
+        assert escape_invisible(permitted.asset).endswith(f"/{ASSET}")
+        begun = await house.ask(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
         digest = sha256(b"made").hex()
         made = MaterializationRequest(
             answer.intent, begun.start, ASSET, digest, 4, "text/csv", columns=COLUMNS
         )
-        recorded = (await house.ask(lambda client: client.actuate(made))).actuation
+        recorded = (await house.ask(lambda client: client.record_materialization(made))).actuation
         shown = await house.ask(methodcaller("record", recorded), "reader")
         assert shown["body"]["content"]["columns"] == [name.replace("\n", "_x000A_") for name in COLUMNS]
 
@@ -50,10 +50,10 @@ async def test_names_go_into_records_and_come_back(place: Path) -> None:
 
         # A reason may name the column, too. It is shortened.
         again = await submit(house, step(ASSET, outputs=outputs, run="run-2"))
-        begun = await house.ask(lambda client: client.start(StartRequest(again.intent, ASSET)))
+        begun = await house.ask(lambda client: client.start_output(StartRequest(again.intent, ASSET)))
         why = [CodedReason("staged_column_not_permitted", {"column": COLUMNS[2]})]
         staged = DiscardRequest(again.intent, begun.start, ASSET, digest, 4, "text/csv", why)
-        said = (await house.ask(lambda client: client.discard(staged))).verification
+        said = (await house.ask(lambda client: client.record_discard(staged))).verification
         (reason,) = (await house.ask(methodcaller("record", said), "reader"))["body"]["checks"]
         assert reason["parameters"]["column"] == COLUMNS[2].replace("\n", "_x000A_")[:255]
 
@@ -61,9 +61,9 @@ async def test_names_go_into_records_and_come_back(place: Path) -> None:
 def test_the_first_edition_has_shorter_names_and_says_so() -> None:
     world = World()
     intent = decode_body(world[NORTH].intent("plain/a", columns=[QUESTION.replace("\n", " ") * 7]))
-    require_bounds(intent, Edition.SECOND)
+    require_within_limits(intent, Edition.SECOND)
     with pytest.raises(
         RequestRefusedError, match=r"column name has 294 characters, but .* limit is 255"
     ) as told:
-        require_bounds(intent, Edition.FIRST)
+        require_within_limits(intent, Edition.FIRST)
     assert "comity coalition upgrade" in told.value.hint

@@ -14,21 +14,25 @@ from msgspec.structs import replace
 from rich.console import Console
 
 import stepping
-from comity.node.cli.rules.audit_mode import say_report
+from comity.node.cli.rules.audit_mode import print_audit_mode_report
 from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
-from comity.node.intents.deciding.decisions import submit
+from comity.node.intents.deciding.decisions import submit_step
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.drafting.drafts import is_observed
-from comity.node.intents.runs.audit_mode_counting import DAYS_KEPT, AuditModeCounter, note_alive
-from comity.node.intents.runs.held_run_updates import remember
-from comity.node.intents.runs.launches import RefusalBackoff, standing_of, submit_unit
-from comity.node.views.audit_mode_report import _class_has_holder, report
-from comity.node.views.uses import Period, uses
+from comity.node.intents.drafting.drafts import is_covered_by_audit_mode
+from comity.node.intents.runs.audit_mode_counting import (
+    DAYS_KEPT,
+    AuditModeCounter,
+    record_audit_mode_heartbeat,
+)
+from comity.node.intents.runs.held_run_updates import update_held_run
+from comity.node.intents.runs.launches import RefusalBackoff, get_run_status, submit_launched_step
+from comity.node.views.audit_mode_report import _has_authority_class_holder, build_audit_mode_report
+from comity.node.views.uses import Period, collect_asset_uses
 from comity.protocol.bodies.governance import AuthorityClass, Policy
-from comity.protocol.serialization.identifiers import pattern_matches, sha256
+from comity.protocol.serialization.identifiers import matches_pattern, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock, still
 from world import FOUR, NORTH, RULES, World, policy_body, taxonomy_body
@@ -46,8 +50,8 @@ class Observing:
     def __init__(self, policy: Policy | None = None) -> None:
         world = World(policy=policy)
         node = RunningNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
-        node.core.admit(world.common)
-        node.core.drain()
+        node.core.admit_records(world.common)
+        node.core.drain_outbox()
         self.core, self.observer = node.core, AuditModeCounter()
         self.defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         self.observe(AuditModePatterns((EVERYTHING,)))
@@ -56,11 +60,11 @@ class Observing:
         self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: observed)
 
     def note(self, form: StepRequest, reachable: tuple[str, ...] = FOUR) -> None:
-        self.observer.note(self.core, form, self.defaults, reachable)
-        assert self.core.drain() == []
+        self.observer.record_step(self.core, form, self.defaults, reachable)
+        assert self.core.drain_outbox() == []
 
     def said(self, *fields: str, **filters: Any) -> list[Any]:
-        rows: list[Any] = list(report(self.core, **filters)["observations"])
+        rows: list[Any] = list(build_audit_mode_report(self.core, **filters)["observations"])
         return [tuple(row[name] for name in fields) if len(fields) > 1 else row[fields[0]] for row in rows]
 
 
@@ -102,7 +106,7 @@ async def test_uses_under_observation_are_known_after_its_end(
     ended = seen.core.clock.now()
 
     def unknown(name: str, since: int = 0) -> str:
-        (answer,) = filter(None, uses(seen.core, name, Period(since)))
+        (answer,) = filter(None, collect_asset_uses(seen.core, name, Period(since)))
         return " ".join(answer["unknown"])
 
     assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
@@ -164,7 +168,7 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     ]
     out = Console(width=200, record=True, color_system=None)
     with out.capture() as captured:
-        say_report(out, report(seen.core))
+        print_audit_mode_report(out, build_audit_mode_report(seen.core))
     _, pooled, sources, models_said, seed = captured.get().split("\n\n")
     assert pooled.startswith(f"{NORTH}/pooled\n  defer")
     assert sources.startswith(f"{NORTH}/plain/a, {NORTH}/plain/b\n")
@@ -212,7 +216,7 @@ async def test_assets_without_a_policy_are_counted(autojump_clock: trio.testing.
     seen = Observing()
     for step in (form("scratch"), form("plain/a"), form("notes")):
         seen.note(step)
-    found = report(seen.core)
+    found = build_audit_mode_report(seen.core)
     assert (found["assets"], found["ungoverned"]) == (3, [f"{NORTH}/notes", f"{NORTH}/scratch"])
     assert seen.said("asset") == [f"{NORTH}/plain/a"]
 
@@ -224,7 +228,9 @@ async def test_what_was_judged_under_an_older_policy_is_marked(
     seen.note(form("plain/a"))
     seen.note(form("scratch"))
     assert seen.said("outdated") == [False]
-    monkeypatch.setattr("comity.node.views.audit_mode_report.policy_in_force", lambda _: "another")
+    monkeypatch.setattr(
+        "comity.node.views.audit_mode_report.compute_active_policy_digest", lambda _: "another"
+    )
     assert seen.said("outdated", "advice", "command") == [(True, "", "")]
 
 
@@ -258,7 +264,7 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
 
     def printed(asset: str) -> str:
         with out.capture() as captured:
-            say_report(out, report(seen.core, asset))
+            print_audit_mode_report(out, build_audit_mode_report(seen.core, asset))
         assert all(message in captured.get() for message in seen.said("message", pattern=asset)), (
             captured.get()
         )
@@ -296,19 +302,19 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
     seen.note(form("plain/a"))
     for minutes in (0, 1, 1, 30, 1):
         autojump_clock.jump(60 * minutes)
-        note_alive(seen.core)
-    (gap,) = report(seen.core)["gaps"]
+        record_audit_mode_heartbeat(seen.core)
+    (gap,) = build_audit_mode_report(seen.core)["gaps"]
     assert gap["last"] - gap["first"] == 30 * 60
     # A step that is noted ends such a time, even before the node looks at the clock again.
     autojump_clock.jump(60 * 60)
     seen.note(form("plain/a"))
     noted = seen.core.clock.now()
     autojump_clock.jump(50)
-    note_alive(seen.core)
-    assert max(each["last"] for each in report(seen.core)["gaps"]) == noted
+    record_audit_mode_heartbeat(seen.core)
+    assert max(each["last"] for each in build_audit_mode_report(seen.core)["gaps"]) == noted
     autojump_clock.jump(DAYS_KEPT * DAY)
-    note_alive(seen.core)
-    found = report(seen.core)
+    record_audit_mode_heartbeat(seen.core)
+    found = build_audit_mode_report(seen.core)
     assert (found["observations"], len(found["gaps"])) == ([], 1)
 
 
@@ -375,12 +381,12 @@ async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock)
         (form("check", "released", outputs=[]), True),
         (form("scratch"), False),
     ):
-        assert is_observed(seen.core, step) is expected, step
+        assert is_covered_by_audit_mode(seen.core, step) is expected, step
     # A check that reads enforced assets, too, has only those verified.
-    answer = submit(seen.core, form("check", "released", "patients", outputs=[]), seen.defaults)
+    answer = submit_step(seen.core, form("check", "released", "patients", outputs=[]), seen.defaults)
     assert answer.governed_inputs == [f"{NORTH}/patients"]
     with pytest.raises(RequestRefusedError) as excinfo:
-        submit(seen.core, form("patients", "released"), seen.defaults)
+        submit_step(seen.core, form("patients", "released"), seen.defaults)
     assert "`comity audit-mode end released`" in excinfo.value.hint
 
 
@@ -395,42 +401,65 @@ async def test_a_held_run_is_asked_for_again_once_it_is_under_observation(
 
     def answers() -> list[str]:
         repeats = RefusalBackoff()
-        said = [(each, submit_unit(seen.core, launch, each, seen.defaults, repeats)) for each in units]
-        remember(seen.core, launch, said)
+        said = [
+            (each, submit_launched_step(seen.core, launch, each, seen.defaults, repeats)) for each in units
+        ]
+        update_held_run(seen.core, launch, said)
         return [answer.outcome for _, answer in said]
 
     assert answers() == ["defer", "defer"]
-    assert standing_of(seen.core, "run-1").standing == "waits"
+    assert get_run_status(seen.core, "run-1").standing == "waits"
     seen.observe(AuditModePatterns((f"{NORTH}/pooled",)))
-    assert standing_of(seen.core, "run-1").standing == "ready"
+    assert get_run_status(seen.core, "run-1").standing == "ready"
     assert answers() == ["ungoverned", "defer"]
-    assert standing_of(seen.core, "run-1").standing == "waits"
+    assert get_run_status(seen.core, "run-1").standing == "waits"
 
 
 def test_the_last_pattern_that_matches_counts() -> None:
-    observed = AuditModePatterns().start(EVERYTHING).end("a.example/x/**").start("a.example/x/y")
+    observed = (
+        AuditModePatterns()
+        .with_included(EVERYTHING)
+        .with_excluded("a.example/x/**")
+        .with_included("a.example/x/y")
+    )
     assert observed.patterns == ("*/**", "!a.example/x/**", "a.example/x/y")
     assert [observed.covers(f"a.example/{name}") for name in ("z", "x/z", "x/y")] == [True, False, True]
-    assert observed.words() == "*/**, except a.example/x/**; also a.example/x/y"
-    assert observed.start("a.example/x/**").patterns == ("*/**",)
-    assert observed.end(EVERYTHING) == AuditModePatterns().end("a.example/x") == AuditModePatterns()
+    assert observed.describe() == "*/**, except a.example/x/**; also a.example/x/y"
+    assert observed.with_included("a.example/x/**").patterns == ("*/**",)
+    assert (
+        observed.with_excluded(EVERYTHING)
+        == AuditModePatterns().with_excluded("a.example/x")
+        == AuditModePatterns()
+    )
 
 
 def test_what_is_shown_as_observed_is_what_holds() -> None:
     observed = (
-        AuditModePatterns().start(EVERYTHING).end("a.example/x").end("a.example/y").start("a.example/y")
+        AuditModePatterns()
+        .with_included(EVERYTHING)
+        .with_excluded("a.example/x")
+        .with_excluded("a.example/y")
+        .with_included("a.example/y")
     )
-    assert observed.words() == "*/**, except a.example/x"
-    assert observed.end("a.example/z").start("a.example/x") == AuditModePatterns((EVERYTHING, "!a.example/z"))
-    within = observed.end("a.example/r/**").start("a.example/r/one").end("b.example/x")
-    assert within.words() == (
+    assert observed.describe() == "*/**, except a.example/x"
+    assert observed.with_excluded("a.example/z").with_included("a.example/x") == AuditModePatterns(
+        (EVERYTHING, "!a.example/z")
+    )
+    within = (
+        observed.with_excluded("a.example/r/**").with_included("a.example/r/one").with_excluded("b.example/x")
+    )
+    assert within.describe() == (
         "*/**, except a.example/x, except a.example/r/**, except b.example/x; also a.example/r/one"
     )
     # Files of earlier releases have rules without an effect.
     old = AuditModePatterns((EVERYTHING, "!a.example/x", "a.example/y"))
-    assert old.words() == "*/**, except a.example/x; also a.example/y"
+    assert old.describe() == "*/**, except a.example/x; also a.example/y"
     assert (
-        AuditModePatterns().start("a.example/x").start("a.example/y").end("a.example/x").words()
+        AuditModePatterns()
+        .with_included("a.example/x")
+        .with_included("a.example/y")
+        .with_excluded("a.example/x")
+        .describe()
         == "a.example/y"
     )
 
@@ -445,9 +474,9 @@ def test_the_last_command_for_an_asset_counts() -> None:
     assert not any(map(AuditModePatterns().covers, assets))
     for _ in range(4):
         for before, (pattern, is_start) in itertools.product(tuple(states), commands):
-            observed = before.start(pattern) if is_start else before.end(pattern)
+            observed = before.with_included(pattern) if is_start else before.with_excluded(pattern)
             for asset in assets:
-                expected = is_start if pattern_matches(pattern, asset) else before.covers(asset)
+                expected = is_start if matches_pattern(pattern, asset) else before.covers(asset)
                 assert observed.covers(asset) == expected, (before, pattern, is_start, asset)
             assert not observed.patterns or not observed.patterns[0].startswith("!")
             states.add(observed)
@@ -458,7 +487,7 @@ def test_a_class_has_a_holder_until_the_revocation(held: str) -> None:
     classes = (AuthorityClass("office", 1), AuthorityClass("deputy", 1, within="office"))
     world = World(taxonomy=replace(taxonomy_body(), classes=(*taxonomy_body().classes, *classes)))
     core, credential = still(world, NORTH), world[NORTH].credential("operator/x", classes=(held,))
-    core.admit([credential])
-    assert _class_has_holder(core, "office")
-    core.admit([world[NORTH].revoke(credential.id)])
-    assert not _class_has_holder(core, "office")
+    core.admit_records([credential])
+    assert _has_authority_class_holder(core, "office")
+    core.admit_records([world[NORTH].revoke(credential.id)])
+    assert not _has_authority_class_holder(core, "office")

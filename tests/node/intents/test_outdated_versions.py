@@ -13,8 +13,8 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.drafting.drafts import columns_made, draft, missing_inputs
-from comity.node.views.why import why
+from comity.node.intents.drafting.drafts import collect_output_columns, draft_intent, find_missing_inputs
+from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.serialization.identifiers import sha256
@@ -48,8 +48,10 @@ class Reader:
 
     def learn(self) -> None:
         holdings = self.world[NORTH].holdings
-        self.core.admit([*self.world.common, *(holdings.get(i).record for i in tuple(holdings._execution))])
-        self.core.drain()
+        self.core.admit_records(
+            [*self.world.common, *(holdings.get(i).record for i in tuple(holdings._execution))]
+        )
+        self.core.drain_outbox()
 
     def withhold(self, *columns: str) -> None:
         """All members sign a policy that makes these columns quasi-identifiers."""
@@ -69,15 +71,15 @@ class Reader:
         policy = policy_body(assets=tuple(rules))
         author: SigningIdentity = self.world[NORTH].owner
         record = write_exact(author, "policy", policy)
-        self.core.admit([record])
+        self.core.admit_records([record])
         epoch = successor(self.world, START - 1, policies=(digest_of(policy),))
-        self.core.take_epoch(epoch)
+        self.core.accept_epoch(epoch)
         for organization in self.world.members.values():
             organization.holdings.admit([record])
-            organization.holdings.adopt(epoch)
+            organization.holdings.adopt_epoch(epoch)
 
     def ask(self, form: StepRequest) -> Any:
-        return draft(self.core, form, self.defaults).intent
+        return draft_intent(self.core, form, self.defaults).intent
 
 
 @pytest.mark.parametrize("member", [NORTH, INSTITUTE])
@@ -89,13 +91,13 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
         RequestRefusedError, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
     ) as refused:
         reader.ask(reads())
-    assert refused.value.code == "input_without_lineage"
-    assert (f"Ask {NORTH}" in refused.value.hint) == (member != NORTH)
+    assert refused.to_json.code == "input_without_lineage"
+    assert (f"Ask {NORTH}" in refused.to_json.hint) == (member != NORTH)
     said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR))
     assert (said.outcome, said.causes[0].code) == ("defer", "input_without_lineage")
-    (mark,) = why(reader.core, RELEASED)["marks"]
-    assert (mark["kind"], mark["message"]) == ("epoch", refused.value.message)
-    assert missing_inputs(reader.core, [(RELEASED, "")]) == [(RELEASED, "")]
+    (mark,) = build_why_response(reader.core, RELEASED)["marks"]
+    assert (mark["kind"], mark["message"]) == ("epoch", refused.to_json.message)
+    assert find_missing_inputs(reader.core, [(RELEASED, "")]) == [(RELEASED, "")]
     # The writer makes it again, without the columns.
     clinic = reader.world[NORTH]
     known = [clinic.holdings.get(each) for each in clinic.holdings._execution]
@@ -125,7 +127,7 @@ async def test_a_step_whose_outputs_lack_the_columns_goes_on(autojump_clock: obj
     both = replace(
         reads(columns=["status"]), outputs=[OutputSpec("plain/a", columns=["status"]), OutputSpec("plain/b")]
     )
-    assert columns_made(reader.core, both.outputs) is None
+    assert collect_output_columns(reader.core, both.outputs) is None
     with pytest.raises(RequestRefusedError, match="Affected columns: sex"):
         reader.ask(both)
 

@@ -10,7 +10,7 @@ from comity.node.derived_state import step_responses
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import verifications
 from comity.node.intents.runs import held_run_updates
-from comity.node.intents.runs.held_run_updates import WAITED_FOR_S, withdraw_overtaken
+from comity.node.intents.runs.held_run_updates import WAITED_FOR_S, withdraw_outdated_intents
 from comity.node.store.rows import Head
 from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
@@ -19,11 +19,11 @@ from world import INSTITUTE, START, World
 
 
 async def withdrawn(node: RunningNode) -> list[str]:
-    return [each.hex() for each in await node.service.call(lambda: withdraw_overtaken(node.core))]
+    return [each.hex() for each in await node.service.call(lambda: withdraw_outdated_intents(node.core))]
 
 
 def standing(node: RunningNode, intent: str) -> str:
-    tracked = node.core.requester.tracked(bytes.fromhex(intent))
+    tracked = node.core.requester.get_tracked_intent(bytes.fromhex(intent))
     assert tracked is not None
     return tracked.standing
 
@@ -32,14 +32,14 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
     world = World()
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
-        await until(lambda: len(node.service.connected()) == 3)
+        await until(lambda: len(node.service.get_connected_members()) == 3)
         await make(node, await submit(node, world, step("plain/a", run="run-1")), b"one")
         asked = await submit(node, world, step("pooled", "plain/a", run="run-1"))
         held = await submit(node, world, step("pooled", "plain/a", run="run-2", code=sha256(b"other").hex()))
         form = LaunchRequest(
             "dagster", "run-2", "study", "", [LaunchStepSpec("pooled", [OutputSpec("pooled")])], holds=True
         )
-        held_run_updates.remember(node.core, form, [(form.steps[0], held)])
+        held_run_updates.update_held_run(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
         autojump_clock.jump(WAITED_FOR_S)
         # Somebody runs it again once it is approved.
@@ -49,7 +49,9 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         # A held run is asked for anew by its queue, and a program may still wait for the late one.
         assert await withdrawn(node) == [asked.intent]
         assert standing(node, late.intent) == standing(node, held.intent) == "deferred"
-        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [step_responses.WITHDRAWN]
+        assert decisions.resolve_step_decision(node.core, bytes.fromhex(asked.intent)).causes == [
+            step_responses.WITHDRAWN
+        ]
         assert step_responses.WITHDRAWN.message == "the intent was revoked"
         assert await withdrawn(node) == []
 
@@ -58,13 +60,13 @@ async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> No
     world = World()
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
-        await until(lambda: len(node.service.connected()) == 3)
+        await until(lambda: len(node.service.get_connected_members()) == 3)
         await make(node, await submit(node, world, step("plain/a")), b"one")
         asked = await submit(node, world, step("pooled", "plain/a"))
         autojump_clock.jump(WAITED_FOR_S)
         assert await withdrawn(node) == []
-        made = node.store.heads(f"{INSTITUTE}/plain/a")[0].actuation
-        node.store.raise_head(Head(node.core.coalition, f"{INSTITUTE}/pooled", "", 1, made))
+        made = node.store.list_heads(f"{INSTITUTE}/plain/a")[0].actuation
+        node.store.advance_head(Head(node.core.coalition, f"{INSTITUTE}/pooled", "", 1, made))
         assert await withdrawn(node) == [asked.intent]
 
 
@@ -76,23 +78,25 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock)
     world.tell(brief)
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
-        node.core.admit([brief])
-        await until(lambda: len(node.service.connected()) == 3)
+        node.core.admit_records([brief])
+        await until(lambda: len(node.service.get_connected_members()) == 3)
         asked = await submit(node, world, step("pooled", credential=brief.id.hex()))
         assert standing(node, asked.intent) == "deferred"
         form = LaunchRequest(
             "dagster", "run-1", "study", "", [LaunchStepSpec("pooled", [OutputSpec("pooled")])]
         )
-        held_run_updates.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
-        stands = held_run_updates.standing_of(node.core, "run-1")
+        held_run_updates.update_held_run(
+            node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)]
+        )
+        stands = held_run_updates.poll_held_run_status(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
         autojump_clock.jump(2 * WAITED_FOR_S)
         # Its queue asks for it anew, under what is valid now.
-        stands = held_run_updates.standing_of(node.core, "run-1")
+        stands = held_run_updates.poll_held_run_status(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "ready"
-        node.store.forget_run("run-1")
+        node.store.delete_run("run-1")
         assert await withdrawn(node) == [asked.intent]
 
 
@@ -102,13 +106,13 @@ async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_app
     world = World()
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
-        await until(lambda: len(node.service.connected()) == 3)
+        await until(lambda: len(node.service.get_connected_members()) == 3)
         await make(node, await submit(node, world, step("plain/a")), b"one")
-        read = node.store.heads(f"{INSTITUTE}/plain/a")[0].actuation
+        read = node.store.list_heads(f"{INSTITUTE}/plain/a")[0].actuation
         asked = await submit(node, world, step("pooled", "plain/a"))
         assert standing(node, asked.intent) == "deferred"
         form = CheckRequest("plain/a", read.hex(), "row_count", passed=False)
-        await node.service.call(lambda: verifications.checked(node.core, form))
+        await node.service.call(lambda: verifications.record_check_result(node.core, form))
         await until(lambda: standing(node, asked.intent) == "refused")
-        causes = decisions.answer(node.core, bytes.fromhex(asked.intent)).causes
+        causes = decisions.resolve_step_decision(node.core, bytes.fromhex(asked.intent)).causes
         assert "observation_failed" in {cause.code for cause in causes}

@@ -25,10 +25,10 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.launch_schemas import continuation_of
+from comity.node.client.launch_schemas import compute_continuation_id
 from comity.node.client.step_schemas import StepMeasurement
-from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.node_dir.keystore import create_key, get_public_key_path
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
@@ -58,9 +58,11 @@ def in_partition(form: StepRequest, partition: str) -> StepRequest:
 
 async def make_partition(house: RunningHouse, partition: str, content: bytes) -> str:
     answer = await submit(house, in_partition(step("plain/a", run=f"run-{partition}"), partition))
-    started = await house.ask(lambda client: client.start(StartRequest(answer.intent, ASSET, partition)))
+    started = await house.ask(
+        lambda client: client.start_output(StartRequest(answer.intent, ASSET, partition))
+    )
     form = actuation(answer.intent, started.start, content, partition)
-    return (await house.ask(lambda client: client.actuate(form))).sidecar
+    return (await house.ask(lambda client: client.record_materialization(form))).sidecar
 
 
 def actuation(intent: str, start: str, content: bytes, partition: str = "") -> MaterializationRequest:
@@ -73,18 +75,18 @@ def reading(content: bytes, sidecar: str, partition: str = "") -> ReadRequest:
 
 
 async def read(house: RunningHouse, form: ReadRequest) -> ReadResponse:
-    return await house.ask(lambda client: client.read(form))
+    return await house.ask(lambda client: client.verify_input(form))
 
 
 async def refused_start(house: RunningHouse, intent: str) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.ask(lambda client: client.start(StartRequest(intent, ASSET)))
+        await house.ask(lambda client: client.start_output(StartRequest(intent, ASSET)))
     return caught.value.code
 
 
 async def refused_actuation(house: RunningHouse, form: MaterializationRequest) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.ask(lambda client: client.actuate(form))
+        await house.ask(lambda client: client.record_materialization(form))
     return caught.value.code
 
 
@@ -111,8 +113,10 @@ async def test_a_permit_for_a_second_run(place: Path) -> None:
 async def test_a_start_for_a_second_actuation(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit(north, step("plain/a"))
-        started = await north.ask(lambda client: client.start(StartRequest(answer.intent, ASSET)))
-        await north.ask(lambda client: client.actuate(actuation(answer.intent, started.start, b"one")))
+        started = await north.ask(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
+        await north.ask(
+            lambda client: client.record_materialization(actuation(answer.intent, started.start, b"one"))
+        )
         again = actuation(answer.intent, started.start, b"other")
         assert await refused_actuation(north, again) == "permit_used"
 
@@ -126,7 +130,7 @@ async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(pl
         ]
         begun = step("plain/a", run="run-1", credential=wide.id.hex())
         first = await submit(north, begun)
-        await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
+        await north.ask(lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1")))
         again = dataclasses.replace(begun, run="run-2", resumes=["run-1"], goes_on=["run-1"])
         assert (await submit(north, again)).intent == first.intent
         other = await submit(north, dataclasses.replace(again, credential=narrow.id.hex()))
@@ -138,10 +142,10 @@ async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(pl
 async def test_an_attempt_number_is_used_once(place: Path) -> None:
     async with two(place) as (north, _):
         answer = await submit(north, step("plain/a"))
-        shown = await north.ask(lambda client: client.intent(answer.intent), "reader")
+        shown = await north.ask(lambda client: client.get_intent(answer.intent), "reader")
         form = StartRequest(answer.intent, ASSET)
         attempts = [
-            (await north.ask(lambda client: client.start(form))).attempt
+            (await north.ask(lambda client: client.start_output(form))).attempt
             for _ in range(shown["body"]["attempts_max"])
         ]
         assert attempts == list(range(1, shown["body"]["attempts_max"] + 1))
@@ -152,11 +156,11 @@ async def test_a_start_of_another_node_or_another_run(place: Path) -> None:
     async with two(place) as (north, south):
         theirs = await submit(south, step("plain/a"))
         foreign = await south.ask(
-            lambda client: client.start(StartRequest(theirs.intent, f"{SOUTH}/plain/a"))
+            lambda client: client.start_output(StartRequest(theirs.intent, f"{SOUTH}/plain/a"))
         )
         # Of the same output: another run with other code.
         other = await submit(north, step("plain/a", run="run-b", code=sha256(b"other").hex()))
-        of_other = await north.ask(lambda client: client.start(StartRequest(other.intent, ASSET)))
+        of_other = await north.ask(lambda client: client.start_output(StartRequest(other.intent, ASSET)))
         answer = await submit(north, step("plain/a"))
         for start in (foreign.start, of_other.start):
             form = actuation(answer.intent, start, b"a")
@@ -247,9 +251,11 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 async def with_person(north: RunningHouse, wish: CredentialOptions) -> SigningIdentity:
     path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
-    credential, _ = sign_credential(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
+    credential, _ = sign_credential(
+        hand_of(north.home), dataclasses.replace(wish, public=get_public_key_path(path))
+    )
     await submit_record(north, credential)
-    return hand_of(north.home).holder(path, credential)
+    return hand_of(north.home).load_holder_identity(path, credential)
 
 
 async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
@@ -259,7 +265,7 @@ async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
 
         def signed(for_run: str, assets: str) -> str:
             words = TicketOptions(run=for_run, job="study", assets=(assets,))
-            return base64.b64encode(launch_ticket(holder, words).encoded()).decode()
+            return base64.b64encode(sign_launch_ticket(holder, words).to_bytes()).decode()
 
         async def run(name: str, output: str, ticket: str = signed("run-1", "plain/**")) -> StepResponse:
             return await submit(north, step(output, run=name, ticket=ticket))
@@ -282,8 +288,8 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
     async with two(place) as (north, _):
         wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
         holder = await with_person(north, wish)
-        ticket = launch_ticket(holder, TicketOptions(run="", job="study", assets=("plain/**",)))
-        text = base64.b64encode(ticket.encoded()).decode()
+        ticket = sign_launch_ticket(holder, TicketOptions(run="", job="study", assets=("plain/**",)))
+        text = base64.b64encode(ticket.to_bytes()).decode()
 
         async def run(name: str, output: str) -> StepResponse:
             return await submit(north, step(output, run=name, ticket=text))
@@ -298,17 +304,23 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
 async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit(north, step("plain/a", run="run-1"))
-        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
+        started = await north.ask(
+            lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
+        )
         assert started.attempt == 1
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-2")))
+            await north.ask(
+                lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-2"))
+            )
         assert caught.value.code == "permit_of_another_run"
         # Another run is given an intent of its own, and the same run goes on with its next attempt.
         second = await submit(north, step("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
         again = await submit(north, step("plain/a", run="run-1"))
         assert again.intent == first.intent
-        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
+        started = await north.ask(
+            lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
+        )
         assert started.attempt == 2
 
 
@@ -321,9 +333,11 @@ async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
         for resumes in ([], ["run-1"]):
             taking = StartRequest(first.intent, ASSET, run="run-2", resumes=resumes)
             with pytest.raises(NotPermittedError) as caught:
-                await north.ask(partial(NodeClient.start, form=taking))
+                await north.ask(partial(NodeClient.start_output, form=taking))
             assert caught.value.code == "permit_of_another_run"
-        started = await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
+        started = await north.ask(
+            lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
+        )
         assert started.attempt == 1
 
 
@@ -332,9 +346,11 @@ async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) 
         first = await submit(north, step("plain/a", run="run-1"))
         second = await submit(north, step("plain/a", run="run-2"))
         assert second.intent == first.intent
-        await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-2")))
+        await north.ask(lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-2")))
         with pytest.raises(NotPermittedError) as caught:
-            await north.ask(lambda client: client.start(StartRequest(first.intent, ASSET, run="run-1")))
+            await north.ask(
+                lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
+            )
         assert caught.value.code == "permit_of_another_run"
 
 
@@ -366,12 +382,12 @@ async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> Non
 async def test_only_the_run_that_takes_the_place_of_another_goes_on_for_it(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit(north, step("plain/a", run="run-1"))
-        child = continuation_of("run-1")
+        child = compute_continuation_id("run-1")
         form = dataclasses.replace(step("plain/a", run=child), continues="run-1")
         assert (await submit(north, form)).intent == first.intent
         other = dataclasses.replace(step("plain/b", run=child), continues="run-1")
         made = await submit(north, other)
-        body = (await north.ask(lambda client: client.intent(made.intent), "reader"))["body"]
+        body = (await north.ask(lambda client: client.get_intent(made.intent), "reader"))["body"]
         assert body["run"]["run"] == "run-1"
         for run in ("run-2", "run-1"):
             with pytest.raises(NodeError) as caught:
@@ -398,23 +414,23 @@ async def test_an_approval_of_another_intent(place: Path) -> None:
         shown, other = await waits("run-1"), await waits("run-2")
         assert (shown.outcome, other.outcome) == ("defer", "defer")
         digest = bytes.fromhex(
-            (await north.ask(lambda client: client.record(shown.intent), "reader"))["header"]["body"][
+            (await north.ask(lambda client: client.get_record(shown.intent), "reader"))["header"]["body"][
                 "digest"
             ]
         )
         # It names the other intent, and was shown the first one.
         body = Observation(salt=NO_SALT, claim="approval", shown=digest)
-        replayed = officer.write(
+        replayed = officer.create_record(
             "observation", body, now(), subject=(bytes.fromhex(other.intent),), outcome="approved"
         )
         await submit_record(north, replayed)
-        said = await north.ask(lambda client: client.step(other.intent, 2.0))
+        said = await north.ask(lambda client: client.get_step(other.intent, 2.0))
         assert said.outcome == "defer"
-        genuine = officer.write(
+        genuine = officer.create_record(
             "observation", body, now(), subject=(bytes.fromhex(shown.intent),), outcome="approved"
         )
         await submit_record(north, genuine)
-        decided = await north.ask(lambda client: client.step(shown.intent, 10.0))
+        decided = await north.ask(lambda client: client.get_step(shown.intent, 10.0))
         assert decided.outcome == "execute"
-        said = await north.ask(lambda client: client.step(other.intent, 1.0))
+        said = await north.ask(lambda client: client.get_step(other.intent, 1.0))
         assert said.outcome == "defer"

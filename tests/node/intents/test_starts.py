@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from api_calls import equip, solo, step, submit
-from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import compute_engine_id, compute_vectors_digest
 from comity.node.client import (
     InvalidRequestError,
     MaterializationRequest,
@@ -48,7 +48,7 @@ async def start(
     house: RunningHouse, answer: StepResponse, first: str, *also: str, goes_on: bool = False
 ) -> StartResponse:
     form = StartRequest(answer.intent, "plain/a", first, also=list(also), goes_on=goes_on)
-    return await house.ask(lambda client: client.start(form))
+    return await house.ask(lambda client: client.start_output(form))
 
 
 async def test_partitions_begin_together(place: Path) -> None:
@@ -78,9 +78,9 @@ async def test_partitions_begin_together(place: Path) -> None:
 async def test_members_of_the_first_edition_get_a_start_for_each_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, vectors = engine_id(Edition.FIRST), vectors_digest(Edition.FIRST)
-    monkeypatch.setattr(epoch_signing, "engine_id", lambda _: old)
-    monkeypatch.setattr(epoch_signing, "vectors_digest", lambda _: vectors)
+    old, vectors = compute_engine_id(Edition.FIRST), compute_vectors_digest(Edition.FIRST)
+    monkeypatch.setattr(epoch_signing, "compute_engine_id", lambda _: old)
+    monkeypatch.setattr(epoch_signing, "compute_vectors_digest", lambda _: vectors)
     async with solo(place) as house:
         begun = await start(house, await asked(house), *DAYS)
         assert len({each.start for each in (begun, *begun.also)}) == len(DAYS)
@@ -95,7 +95,7 @@ async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -
         made = MaterializationRequest(
             answer.intent, third.start, "plain/a", digest, 4, "text/csv", partition=DAYS[2]
         )
-        await house.ask(lambda client: client.actuate(made))
+        await house.ask(lambda client: client.record_materialization(made))
         begun = await start(house, answer, *DAYS)
         assert [each.attempt for each in (begun, *begun.also)] == [1, 1]
         with pytest.raises(NotPermittedError) as caught:
@@ -124,7 +124,9 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             for day, each in zip(DAYS, (begun, *begun.also), strict=True)
         ]
         made = await house.ask(
-            lambda client: client.actuate(replace(forms[0], also=[forms[1], forms[1], forms[2]]))
+            lambda client: client.record_materialization(
+                replace(forms[0], also=[forms[1], forms[1], forms[2]])
+            )
         )
         assert len(made.also) == 1
         for form, actuation in zip(forms, (made, *made.also), strict=False):
@@ -135,15 +137,19 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             )
             # The sidecar of a version is whole, and the same as for anybody who asks later.
             read = ReadRequest("", "plain/a", form.digest, 4, form.partition)
-            assert (await house.ask(lambda client, read=read: client.read(read))).sidecar == actuation.sidecar
+            assert (
+                await house.ask(lambda client, read=read: client.verify_input(read))
+            ).sidecar == actuation.sidecar
         with pytest.raises(NotPermittedError) as caught:
-            await house.ask(lambda client: client.actuate(replace(forms[1], also=forms[2:])))
+            await house.ask(lambda client: client.record_materialization(replace(forms[1], also=forms[2:])))
         assert caught.value.code == "permit_used"
-        rest = await house.ask(lambda client: client.actuate(replace(forms[2], also=forms[3:])))
+        rest = await house.ask(
+            lambda client: client.record_materialization(replace(forms[2], also=forms[3:]))
+        )
         assert len(rest.also) == 1
         many = replace(forms[0], also=forms[:1] * (STARTED_TOGETHER_MAX + 1))
         with pytest.raises(InvalidRequestError, match=f"at most {STARTED_TOGETHER_MAX}"):
-            await house.ask(lambda client: client.actuate(many))
+            await house.ask(lambda client: client.record_materialization(many))
 
 
 @pytest.mark.slow
@@ -166,7 +172,9 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
             MaterializationRequest(answer.intent, each.start, "plain/a", digest, 4, "text/csv", day)
             for day, each in zip(days, (begun, *begun.also), strict=True)
         ]
-        made = await house.ask(lambda client: client.actuate(replace(forms[0], also=forms[1:])))
+        made = await house.ask(
+            lambda client: client.record_materialization(replace(forms[0], also=forms[1:]))
+        )
         sidecars = [each.sidecar for each in (made, *made.also)]
         assert [day for day, each in zip(days, sidecars, strict=True) if has_intent(each)] == [
             days[0],
@@ -174,9 +182,11 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
         ]
         # A copy for partners has all that vouches for it.
         release = ReleaseRequest(made.also[0].actuation, EVERYBODY, copying=True)
-        assert has_intent((await house.ask(lambda client: client.releasable(release))).sidecar)
+        assert has_intent((await house.ask(lambda client: client.check_release(release))).sidecar)
     homes[NORTH].store.unlink()
     async with inhabited(homes) as houses:
         for day, sidecar in zip(days, sidecars, strict=True):
             read = ReadRequest("", "plain/a", digest, 4, day, sidecar=sidecar)
-            assert (await houses[NORTH].ask(lambda client, read=read: client.read(read))).admitted, day
+            assert (await houses[NORTH].ask(lambda client, read=read: client.verify_input(read))).admitted, (
+                day
+            )

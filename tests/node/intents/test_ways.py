@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import stepping
-from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import collect_verification_records
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
     CodedReason,
@@ -26,20 +26,26 @@ from comity.node.client.step_schemas import (
     StepResponse,
     VerificationRequest,
 )
-from comity.node.core.heads import standing_heads
-from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
-from comity.node.derived_state.step_responses import way_sentence
+from comity.node.core.heads import list_effective_heads
+from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_intent_state
+from comity.node.derived_state.step_responses import explain_execution_mode_choice
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.drafting.execution_modes import _choice, ways_that_serve
-from comity.node.intents.drafting.purposes import purpose_of
+from comity.node.intents.drafting.execution_modes import _choose_execution_mode, list_allowed_execution_modes
+from comity.node.intents.drafting.purposes import resolve_purpose
 from comity.node.intents.execution import materializations, starts, verifications
-from comity.node.signing.step_options import StepOptions, step_form
+from comity.node.signing.step_options import StepOptions, build_step_request
 from comity.node.views import intents_and_decisions
-from comity.node.views.invalidated_versions import own_wrong
+from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.decision_inputs.execution_modes import APART, WAYS, least_harmful_first, realm_of, way_in
+from comity.protocol.decision_inputs.execution_modes import (
+    APART,
+    WAYS,
+    get_execution_mode,
+    get_mode_environment,
+    sort_modes_by_impact,
+)
 from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
@@ -79,21 +85,23 @@ def defaults(world: World, name: str) -> credentials_and_tickets.StepDefaults:
 
 
 async def asked(node: RunningNode, world: World, step: StepRequest) -> StepResponse:
-    answer = await node.service.call(lambda: decisions.submit(node.core, step, defaults(world, node.name)))
+    answer = await node.service.call(
+        lambda: decisions.submit_step(node.core, step, defaults(world, node.name))
+    )
     intent = bytes.fromhex(answer.intent)
-    await node.service.wait_for(intent, lambda: stepping.settled(node, intent), 30)
-    return await node.service.call(lambda: decisions.answer(node.core, intent))
+    await node.service.wait_for_intent(intent, lambda: stepping.settled(node, intent), 30)
+    return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))
 
 
 async def made(node: RunningNode, answer: StepResponse, content: bytes = b"x") -> bytes:
     (output,) = answer.outputs
     started = await node.service.call(
-        lambda: starts.start(node.core, StartRequest(answer.intent, output.asset))
+        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset))
     )
     said = MaterializationRequest(
         answer.intent, started.start, output.asset, sha256(content).hex(), len(content), "text/csv"
     )
-    done = await node.service.call(lambda: materializations.actuate(node.core, said))
+    done = await node.service.call(lambda: materializations.record_materialization(node.core, said))
     return bytes.fromhex(done.actuation)
 
 
@@ -101,10 +109,10 @@ async def staged(node: RunningNode, world: World, run: str, content: bytes) -> b
     """Make a version of `plain/a` in production."""
     credential = world[NORTH].credentials["automation/main"][1].id
     production = credentials_and_tickets.StepDefaults("survival_study", credential)
-    answer = await node.service.call(decisions.submit, node.core, form("plain/a", run=run), production)
+    answer = await node.service.call(decisions.submit_step, node.core, form("plain/a", run=run), production)
     intent = bytes.fromhex(answer.intent)
-    await until(lambda: decisions.answer(node.core, intent).outcome == "execute")
-    return await made(node, decisions.answer(node.core, intent), content)
+    await until(lambda: decisions.resolve_step_decision(node.core, intent).outcome == "execute")
+    return await made(node, decisions.resolve_step_decision(node.core, intent), content)
 
 
 def tried(answer: Any) -> list[tuple[str, str, bool]]:
@@ -112,7 +120,7 @@ def tried(answer: Any) -> list[tuple[str, str, bool]]:
 
 
 def head(node: RunningNode, asset: str, realm: str = "production") -> bytes | None:
-    heads = standing_heads(node.core, asset, "", realm)
+    heads = list_effective_heads(node.core, asset, "", realm)
     return heads[0].actuation if heads else None
 
 
@@ -172,10 +180,10 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
         north = nodes[NORTH]
         answer = await asked(north, world, form("plain/a"))
         (output,) = answer.outputs
-        started = starts.start(north.core, StartRequest(answer.intent, output.asset))
+        started = starts.record_start(north.core, StartRequest(answer.intent, output.asset))
         digest = sha256(b"x").hex()
         with pytest.raises(RequestRefusedError, match="cannot commit a version"):
-            materializations.actuate(
+            materializations.record_materialization(
                 north.core,
                 MaterializationRequest(answer.intent, started.start, output.asset, digest, 1, "text/csv"),
             )
@@ -189,7 +197,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
             [CodedReason("dry_run")],
             passed=True,
         )
-        said = materializations.discard(north.core, ended)
+        said = materializations.record_discard(north.core, ended)
         staged = north.core.holdings.get(bytes.fromhex(said.actuation))
         verified = north.core.holdings.get(bytes.fromhex(said.verification))
         assert staged is not None
@@ -220,7 +228,9 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump_clock) -> None:
         assert (record.body.generation, record.body.previous) == (4, first)
         assert (head(north, a), head(north, a, "preview/isolated")) == (second, second)
         assert again != apart
-        assert not [r for node in nodes.values() for r in node.core.holdings.state.of_kind("misbehaviour")]
+        assert not [
+            r for node in nodes.values() for r in node.core.holdings.state.list_by_kind("misbehaviour")
+        ]
 
 
 async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other_ways(autojump_clock) -> None:
@@ -245,10 +255,10 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump_cl
         north = nodes[NORTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
         failed = VerificationRequest(apart.hex(), "failed")
-        await north.service.call(lambda: verifications.verify_version(north.core, failed))
-        await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
+        await north.service.call(lambda: verifications.record_verification(north.core, failed))
+        await until(lambda: [each.newest for each in list_own_invalidated_versions(north.core)] == [True])
         await staged(north, world, "2", b"x")
-        assert [each.newest for each in own_wrong(north.core)] == [False]
+        assert [each.newest for each in list_own_invalidated_versions(north.core)] == [False]
 
 
 @pytest.mark.slow
@@ -259,7 +269,9 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump_clock) 
         apart = await made(north, await asked(north, world, form("plain/a")))
         await south.service.fetch_head(f"{NORTH}/plain/a", "")
         assert south.core.holdings.get(apart) is None, "it is told to nobody"
-        await south.service.call(lambda: south.core.admit(certificate_records(north.core.holdings, apart)))
+        await south.service.call(
+            lambda: south.core.admit_records(collect_verification_records(north.core.holdings, apart))
+        )
         assert south.core.holdings.get(apart) is not None
         assert head(south, f"{NORTH}/plain/a") is None
         tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(apart,)))
@@ -281,7 +293,7 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump_cloc
             ' when { resource.realm == "preview/dry_run" };'
         )
         said = world[NORTH].owner_policy(1, rules=rules)
-        await north.service.call(lambda: north.core.admit([said]))
+        await north.service.call(lambda: north.core.admit_records([said]))
         again = await asked(north, world, form("plain/b", "plain/a"))
         assert (again.intent, again.way, again.ways) == (first.intent, "dry_run", first.ways)
         other = await asked(north, world, form("plain/b", "plain/a", run="2"))
@@ -295,21 +307,23 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> No
     ticket = world[NORTH].ticket("automation/apart", ("plain/a",))
     async with running(world) as nodes:
         north = nodes[NORTH]
-        step = dataclasses.replace(form("plain/a"), ticket=base64.b64encode(ticket.encoded()).decode())
+        step = dataclasses.replace(form("plain/a"), ticket=base64.b64encode(ticket.to_bytes()).decode())
         first = await asked(north, world, step)
         assert [way for way, _, _ in tried(first)] == ["dry_run", "isolated", "staged"]
         assert first.ways[0].causes[0].message
         assert first.way_reason == "it is the lowest-impact execution mode that would be permitted"
-        again = await north.service.call(lambda: decisions.submit(north.core, step, defaults(world, NORTH)))
+        again = await north.service.call(
+            lambda: decisions.submit_step(north.core, step, defaults(world, NORTH))
+        )
         assert (again.intent, again.ways, again.way_reason) == (first.intent, first.ways, first.way_reason)
-        shown = intents_and_decisions.intent(north.core, bytes.fromhex(first.intent))
+        shown = intents_and_decisions.build_intent_details(north.core, bytes.fromhex(first.intent))
         assert [each["way"] for each in shown["ways"]] == ["dry_run", "isolated", "staged"]
         await north.stop()
         reborn = north.reborn()
-        reborn.core.resume()
-        later = decisions.answer(reborn.core, bytes.fromhex(first.intent))
+        reborn.core.resume_intents()
+        later = decisions.resolve_step_decision(reborn.core, bytes.fromhex(first.intent))
         assert (later.way, later.ways) == ("isolated", first.ways)
-        past = reborn.core.requester.tracked(bytes.fromhex(first.intent))
+        past = reborn.core.requester.get_tracked_intent(bytes.fromhex(first.intent))
         assert past is not None
         assert ticket.id in {record.id for record in past.offered}
 
@@ -317,8 +331,10 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> No
 def test_rows_of_earlier_releases_are_read() -> None:
     ways = [ExecutionModePrediction("staged", "confirm", chosen=True)]
     listed = msgspec.json.encode(ways)
-    assert decode_state(bytes(32) + listed) == IntentState(ways=ways)
-    assert decode_state(b"t" * 32 + b'{"ways":%b}' % listed) == IntentState(b"t" * 32, ways, together=True)
+    assert decode_intent_state(bytes(32) + listed) == IntentState(ways=ways)
+    assert decode_intent_state(b"t" * 32 + b'{"ways":%b}' % listed) == IntentState(
+        b"t" * 32, ways, together=True
+    )
 
 
 @pytest.mark.parametrize("together", [False, True])
@@ -333,9 +349,9 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
         ],
     ):
         for declined in ({}, {SOUTH: "clock"}):
-            kept = decode_state(IntentState(ticket, ways, together, declined).encoded())
+            kept = decode_intent_state(IntentState(ticket, ways, together, declined).encode())
             assert (kept.ticket, kept.together, kept.declined) == (ticket, together, declined)
-        found = decode_state(IntentState(ticket, ways, together).encoded())
+        found = decode_intent_state(IntentState(ticket, ways, together).encode())
         assert [(each.way, each.outcome, each.chosen) for each in found.ways] == [
             (each.way, each.outcome, each.chosen) for each in ways
         ]
@@ -361,8 +377,8 @@ def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     """Of these the last is the one that is taken."""
     ways = [ExecutionModePrediction(way, each) for way, each in zip(WAYS, outcomes, strict=False)]
     ways[-1:] = [dataclasses.replace(each, chosen=True) for each in ways[-1:]]
-    assert reason in way_sentence(ways)
-    assert bool(reason) == bool(way_sentence(ways))
+    assert reason in explain_execution_mode_choice(ways)
+    assert bool(reason) == bool(explain_execution_mode_choice(ways))
 
 
 async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_store(autojump_clock) -> None:
@@ -376,7 +392,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
     core = still(world, NORTH)
 
     def explained(**words: Any) -> Any:
-        step = step_form(None, StepOptions(("plain/a",), **words))
+        step = build_step_request(None, StepOptions(("plain/a",), **words))
         return explain_step(core, step, defaults(world, NORTH), frozenset(FOUR))
 
     said = explained()
@@ -403,7 +419,7 @@ async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_cl
     world = world_of("dry_run", "isolated")
     core = still(world, NORTH)
     with pytest.raises(RequestRefusedError) as caught:
-        decisions.submit(core, form("plain/a", isolates=False), defaults(world, NORTH))
+        decisions.submit_step(core, form("plain/a", isolates=False), defaults(world, NORTH))
     assert caught.value.code == "way_not_possible"
     assert "dry_run, isolated" in caught.value.message
 
@@ -411,7 +427,7 @@ async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_cl
 def test_of_several_policies_each_has_to_name_a_way() -> None:
     world = world_of("dry_run", "isolated", "staged")
     core = still(world, NORTH)
-    governance: Any = core.holdings.governance()
+    governance: Any = core.holdings.get_governance()
     (one,) = governance.bundles
     for ways, wanted in (
         (("staged", "isolated"), ("isolated", "staged")),
@@ -420,7 +436,7 @@ def test_of_several_policies_each_has_to_name_a_way() -> None:
         policy = msgspec.structs.replace(one.policy, purposes=(Purpose("care", ways=ways),))
         both = (one, dataclasses.replace(one, policy=policy))
         core.holdings._governance = dataclasses.replace(governance, bundles=both)
-        assert ways_that_serve(core, form("plain/a"), defaults(world, NORTH)) == wanted
+        assert list_allowed_execution_modes(core, form("plain/a"), defaults(world, NORTH)) == wanted
 
 
 def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None:
@@ -433,8 +449,8 @@ def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None
 @pytest.mark.slow
 @given(st.lists(st.sampled_from((*WAYS, "of_a_later_version"))))
 def test_ways_have_one_order(named: list[str]) -> None:
-    ordered = least_harmful_first(named)
-    assert ordered == least_harmful_first(reversed(named))
+    ordered = sort_modes_by_impact(named)
+    assert ordered == sort_modes_by_impact(reversed(named))
     assert set(ordered) == set(named) & set(WAYS)
     assert [WAYS.index(way) for way in ordered] == sorted(WAYS.index(way) for way in ordered)
 
@@ -445,11 +461,11 @@ OUTCOMES: st.SearchStrategy[Any] = st.sampled_from(["execute", "restrict", "conf
 @pytest.mark.slow
 @given(st.lists(st.sampled_from(WAYS), min_size=1, unique=True), st.data())
 def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.DataObject) -> None:
-    ordered = least_harmful_first(ways)
+    ordered = sort_modes_by_impact(ways)
     outcomes: dict[Any, ExecutionModePrediction] = {
         way: ExecutionModePrediction(way, data.draw(OUTCOMES)) for way in ordered
     }
-    chosen = _choice(ordered, outcomes)
+    chosen = _choose_execution_mode(ordered, outcomes)
     goes = [way for way in ordered if outcomes[way].outcome in ("execute", "restrict")]
     waits = [way for way in ordered if outcomes[way].outcome == "confirm"]
     assert chosen == (goes or waits or [ordered[-1]])[0]
@@ -457,10 +473,10 @@ def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.Dat
 
 def test_every_way_has_its_realm_and_back() -> None:
     for way in WAYS:
-        realm = realm_of(way)
+        realm = get_mode_environment(way)
         assert (realm is None) == (way == "staged")
-        assert way_in(realm or "production") == way
-    assert way_in("preview/dev") == "staged"
+        assert get_execution_mode(realm or "production") == way
+    assert get_execution_mode("preview/dev") == "staged"
 
 
 def test_a_step_without_a_purpose_has_the_only_one_that_the_policies_name() -> None:
@@ -468,5 +484,9 @@ def test_a_step_without_a_purpose_has_the_only_one_that_the_policies_name() -> N
         bundle = SimpleNamespace(policy=SimpleNamespace(purposes=[Purpose(name) for name in names]))
         return SimpleNamespace(policies=(bundle, bundle))
 
-    assert [purpose_of(core(*names), "") for names in ((), ("care",), ("care", "study"))] == ["", "care", ""]
-    assert purpose_of(core("care"), "study") == "study"
+    assert [resolve_purpose(core(*names), "") for names in ((), ("care",), ("care", "study"))] == [
+        "",
+        "care",
+        "",
+    ]
+    assert resolve_purpose(core("care"), "study") == "study"

@@ -10,11 +10,11 @@ import trio
 from comity.gossip.no_peers import NullTransport
 from comity.node.client import NodeClient
 from comity.node.client.local_node import OUTSIDE, LocalNode
-from comity.node.coalition.coalition_file import read_coalition
-from comity.node.local_node.project_rules import bring_into_force
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.local_node.project_rules import apply_project_policy
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import read_home_contents, run_node
+from comity.node.run import read_node_directory, run_node
 from comity.protocol.errors import ConfigError
 from houses import short_folder
 from waiting import Wait
@@ -40,46 +40,46 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalNode]:
     with short_folder() as place:
         monkeypatch.setenv("XDG_STATE_HOME", str(place))
         found = LocalNode(place / "project", ruled=True)
-        found.rules.mkdir(parents=True)
-        found.state.mkdir(parents=True)
-        (found.rules / "policy.toml").write_text(POLICY)
-        (found.rules / "policy.cedar").write_text('@id("all") permit(principal, action, resource);')
+        found.rules_dir.mkdir(parents=True)
+        found.state_dir.mkdir(parents=True)
+        (found.rules_dir / "policy.toml").write_text(POLICY)
+        (found.rules_dir / "policy.cedar").write_text('@id("all") permit(principal, action, resource);')
         yield found
 
 
 def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNode) -> None:
-    bring_into_force(node)
+    apply_project_policy(node)
     config = read_config(NodeDirectory(node.home).config)
     assert (config.member, config.purpose) == ("clinic.example", "survival_study")
-    (policy,) = read_coalition(NodeDirectory(node.home).coalition).of_kind("policy")
+    (policy,) = read_coalition_file(NodeDirectory(node.home).coalition).get_records_by_kind("policy")
     assert b"clinic.example/**" in policy.body_bytes
     assert b"*/**" not in policy.body_bytes.replace(b"clinic.example/**", b"")
     assert OUTSIDE.encode() not in policy.body_bytes
 
 
 def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: LocalNode) -> None:
-    bring_into_force(node)
+    apply_project_policy(node)
     held = NodeDirectory(node.home).coalition.read_bytes()
-    (node.rules / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
     with pytest.raises(ConfigError, match=r"policy\.toml:4: .*did you mean data_class"):
-        bring_into_force(node)
+        apply_project_policy(node)
     assert NodeDirectory(node.home).coalition.read_bytes() == held
-    assert node.digest_in_force() != node.rules_digest()
-    (node.rules / "policy.toml").write_text(POLICY.replace("health", "private"))
-    bring_into_force(node)
-    assert len(read_coalition(NodeDirectory(node.home).coalition).epochs) == 2
-    assert node.digest_in_force() == node.rules_digest()
-    (node.rules / "policy.toml").write_text(POLICY.replace("clinic", "other"))
+    assert node.read_active_digest() != node.compute_rules_digest()
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("health", "private"))
+    apply_project_policy(node)
+    assert len(read_coalition_file(NodeDirectory(node.home).coalition).epochs) == 2
+    assert node.read_active_digest() == node.compute_rules_digest()
+    (node.rules_dir / "policy.toml").write_text(POLICY.replace("clinic", "other"))
     with pytest.raises(
         ConfigError, match=r"from clinic\.example to other\.example\. To start over .*, delete"
     ):
-        bring_into_force(node)
+        apply_project_policy(node)
 
 
 @pytest.mark.slow
 async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
-    bring_into_force(node)
-    contents, asked = read_home_contents(NodeDirectory(node.home)), trio.Event()
+    apply_project_policy(node)
+    contents, asked = read_node_directory(NodeDirectory(node.home)), trio.Event()
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         await run_node(
@@ -95,11 +95,12 @@ async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(run)
             client = NodeClient(
-                NodeDirectory(node.home).socket, NodeDirectory(node.home).token("reader").read_text().strip()
+                NodeDirectory(node.home).socket,
+                NodeDirectory(node.home).get_token_path("reader").read_text().strip(),
             )
             began, wait = trio.current_time(), Wait(20)
             while trio.current_time() < began + 2 * IDLE_S:
                 await wait.let_run()
-                await trio.to_thread.run_sync(client.status)
+                await trio.to_thread.run_sync(client.get_status)
             assert not asked.is_set()
             await asked.wait()

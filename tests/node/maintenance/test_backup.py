@@ -43,7 +43,7 @@ def made() -> Iterator[tuple[NodeDirectory, Path]]:
 
 
 def restored(file: Path, place: Path, home: NodeDirectory, status: int = 0) -> Any:
-    key = home.key("organization")
+    key = home.get_key_path("organization")
     return comity(
         "node", "restore", file, place / "new", "--organization-key", key, "--json", status=status
     ).json
@@ -55,9 +55,15 @@ def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], 
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     restored(file, place, home)
     comity("config", "check", "--home", place / "new")
-    assert NodeDirectory(place / "new").key("node").read_bytes() != home.key("node").read_bytes()
-    assert NodeDirectory(place / "new").key("transport").read_bytes() == home.key("transport").read_bytes()
-    assert not NodeDirectory(place / "new").key("organization").exists()
+    assert (
+        NodeDirectory(place / "new").get_key_path("node").read_bytes()
+        != home.get_key_path("node").read_bytes()
+    )
+    assert (
+        NodeDirectory(place / "new").get_key_path("transport").read_bytes()
+        == home.get_key_path("transport").read_bytes()
+    )
+    assert not NodeDirectory(place / "new").get_key_path("organization").exists()
     assert NodeDirectory(place / "new").observed.read_bytes() == home.observed.read_bytes()
     assert [path.name for path in place.iterdir()] == ["new"]
 
@@ -65,7 +71,7 @@ def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], 
 def test_no_key_that_signs_and_no_token_is_in_a_backup(made: tuple[NodeDirectory, Path]) -> None:
     home, file = made
     data = file.read_bytes()
-    secrets = [home.key("node"), home.key("organization"), *home.tokens.iterdir()]
+    secrets = [home.get_key_path("node"), home.get_key_path("organization"), *home.tokens.iterdir()]
     for secret in secrets:
         assert secret.read_bytes().strip() not in data
 
@@ -141,7 +147,7 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
 ) -> None:
     """A key or a token that somebody knows already would be certified, or let in."""
     home, file = made
-    known = create_key(place / "known.pem").public
+    known = create_key(place / "known.pem").public_key
     settings = replace(read_config(home.config), notify_secret_file=where.format(place))
     data = (place / "known.pem").read_bytes()
     entries = [e for e in entries_of(file) if e.name != "node.toml"]
@@ -152,8 +158,8 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
     restored(place / "hostile", place, home)
     new = NodeDirectory(place / "new")
     assert {path.name for path in place.iterdir()} == {"hostile", "known.pem", "known.pub.json", "new"}
-    assert load_key(new.key("node")).public != known
-    assert new.token("operator").read_bytes() != data
+    assert load_key(new.get_key_path("node")).public_key != known
+    assert new.get_token_path("operator").read_bytes() != data
     assert (new.path / read_config(new.config).notify_secret_file).read_bytes() == data
 
 
@@ -174,7 +180,7 @@ def test_a_backup_has_the_indexes_and_can_always_be_restored(
     made: tuple[NodeDirectory, Path], place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
-    index, data = home.subject_index(bytes(32)), bytes(backups.FILE_BYTES_MAX + 1)
+    index, data = home.get_subject_index_path(bytes(32)), bytes(backups.FILE_BYTES_MAX + 1)
     index.parent.mkdir()
     for path in (index.with_suffix(".part"), index.with_stem("a copy")):
         path.touch()
@@ -237,7 +243,7 @@ def test_an_own_empty_folder_is_filled_without_writing_beside_it(
 
 def copied_at(home: NodeDirectory) -> int:
     with closing(Store(home.store)) as store:
-        return store.copied
+        return store.copied_at
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.maintenance.config_check import check_home
+from comity.node.maintenance.config_check import check_node_directory
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 from command_line import Said, comity
@@ -135,7 +135,7 @@ def test_a_mistake_in_a_file(place: Path, name: str, old: str, new: str, key: st
     file = place / "north" / name
     line = spoil(file, old, new)
     with pytest.raises(ConfigError) as caught:
-        check_home(NodeDirectory(place / "north"))
+        check_node_directory(NodeDirectory(place / "north"))
     assert str(caught.value).startswith(f"{file}:{line}: {key}: ")
     assert problem in str(caught.value)
 

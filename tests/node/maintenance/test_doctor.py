@@ -22,15 +22,15 @@ from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
 from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.coalition.coalition_file import read_coalition, write_coalition
+from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.maintenance import doctor_machine, doctor_node_dir
-from comity.node.maintenance.doctor import examine
+from comity.node.maintenance.doctor import run_doctor
 from comity.node.maintenance.doctor_findings import CHECKS, DoctorContext, DoctorFinding
-from comity.node.maintenance.doctor_node import epoch, quorum
+from comity.node.maintenance.doctor_node import check_epoch, check_quorum
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory, write_observed
+from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory, write_audit_mode_file
 from comity.node.signing.credentials import sign_revocation
-from comity.node.signing.owner_records import owner_policy_record
+from comity.node.signing.owner_records import sign_owner_policy
 from comity.node.store.queries import Store
 from comity.protocol.decision_inputs.editions import Edition
 from command_line import comity, problem_of
@@ -48,7 +48,7 @@ def home(place: Path) -> NodeDirectory:
 
 
 def looked(home: NodeDirectory, *, later: int = 0, **environment: str) -> list[DoctorFinding]:
-    return examine(home, ManualClock(int(time.time()) + later), environment)
+    return run_doctor(home, ManualClock(int(time.time()) + later), environment)
 
 
 def of(findings: list[DoctorFinding], check: str) -> list[DoctorFinding]:
@@ -96,7 +96,7 @@ def test_a_sound_home_has_nothing_wrong(home: NodeDirectory) -> None:
 
 def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
     with_store = Store(home.store)
-    with_store.put(read_coalition(home.coalition).epochs, durable=True)
+    with_store.put(read_coalition_file(home.coalition).epochs, durable=True)
     with_store.close()
     everything = {p: (p.read_bytes(), p.stat().st_mtime_ns) for p in home.path.rglob("*") if p.is_file()}
     comity("node", "doctor", "--home", home.path)
@@ -108,7 +108,7 @@ def test_nothing_is_changed_by_looking(home: NodeDirectory) -> None:
 @pytest.mark.slow
 def test_a_store_that_a_crash_left_open_is_not_touched(home: NodeDirectory, place: Path) -> None:
     store = Store(home.store)
-    store.put(read_coalition(home.coalition).epochs, durable=True)
+    store.put(read_coalition_file(home.coalition).epochs, durable=True)
     crashed = NodeDirectory(place / "crashed")
     shutil.copytree(home.path, crashed.path, symlinks=True)
     store.close()
@@ -157,9 +157,9 @@ def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
 
 
 def without_certificate(home: NodeDirectory) -> None:
-    file = read_coalition(home.coalition)
+    file = read_coalition_file(home.coalition)
     records = tuple(record for record in file.records if record.header.kind != "node_certificate")
-    write_coalition(home.coalition, replace(file, records=records))
+    write_coalition_file(home.coalition, replace(file, records=records))
 
 
 def with_foreign_card(home: NodeDirectory) -> None:
@@ -214,20 +214,20 @@ FAULTS: list[tuple[str, Callable[[NodeDirectory], object], str, str]] = [
     ("settings", lambda home: home.config.write_text("membr = 'x'\n"), "membr", "comity config check"),
     (
         "keys",
-        lambda home: home.key(NODE_KEY).chmod(0o644),
+        lambda home: home.get_key_path(NODE_KEY).chmod(0o644),
         "readable or writable by other users",
         "chmod 600",
     ),
     (
         "keys",
-        lambda home: home.key(NODE_KEY).write_text("no key"),
+        lambda home: home.get_key_path(NODE_KEY).write_text("no key"),
         "not a private key",
         "comity key lost node",
     ),
-    ("tokens", lambda home: home.token("reader").unlink(), "could not be read", "comity node start"),
+    ("tokens", lambda home: home.get_token_path("reader").unlink(), "could not be read", "comity node start"),
     (
         "tokens",
-        lambda home: home.token("bridge").chmod(0o644),
+        lambda home: home.get_token_path("bridge").chmod(0o644),
         "readable or writable by other users",
         "chmod -R go=",
     ),
@@ -308,8 +308,8 @@ def test_a_release_whose_engine_is_not_accepted(home: NodeDirectory, monkeypatch
 
 def test_packages_that_are_missing_or_others(home: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     versions: dict[str, str | None] = {"libp2p": "0.9.0", "cedarpy": "4.13.0", "hypercorn": None}
-    real = doctor_machine._version
-    monkeypatch.setattr(doctor_machine, "_version", lambda name: versions.get(name, real(name)))
+    real = doctor_machine._get_installed_version
+    monkeypatch.setattr(doctor_machine, "_get_installed_version", lambda name: versions.get(name, real(name)))
     found_here = {finding.about: finding.sentence for finding in of(looked(home), "packages")}
     assert found_here["libp2p"] == "Version 0.9.0 is installed, but Comity requires 0.8.1."
     assert (
@@ -392,12 +392,12 @@ def test_policies_that_name_nobody(place: Path) -> None:
 @pytest.mark.slow
 def test_an_organization_key_in_the_home_is_warned_of(home: NodeDirectory) -> None:
     assert the(looked(home), "organization_key").verdict == "warning"
-    home.key("organization").rename(home.path.parent / "organization.pem")
+    home.get_key_path("organization").rename(home.path.parent / "organization.pem")
     assert the(looked(home), "organization_key").verdict == "ok"
 
 
 def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -> None:
-    write_observed(home, AuditModePatterns((EVERYTHING,)))
+    write_audit_mode_file(home, AuditModePatterns((EVERYTHING,)))
     found = the(looked(home), "observation")
     assert (found.verdict, found.command) == ("warning", "comity audit-mode report")
     assert "*/**" in found.sentence
@@ -406,7 +406,7 @@ def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -
 @pytest.mark.slow
 def test_a_closed_store_of_another_epoch_than_the_file(home: NodeDirectory) -> None:
     store = Store(home.store)
-    store.put(read_coalition(home.coalition).epochs, durable=True)
+    store.put(read_coalition_file(home.coalition).epochs, durable=True)
     store.close()
     assert the(looked(home), "epoch").sentence == "The coalition file and the store are both at epoch 0."
     sql(home.store, "UPDATE records SET number = 3 WHERE kind = 'epoch'")
@@ -439,23 +439,23 @@ def answers(**changes: Any) -> dict[str, Any]:
 
 
 def test_a_node_of_another_epoch_or_coalition(home: NodeDirectory) -> None:
-    file = read_coalition(home.coalition)
+    file = read_coalition_file(home.coalition)
     assert file.coalition is not None
     here = file.coalition.hex()
     told = DoctorContext(home, SystemClock(), {}, file=file, answers=answers(coalition="ab" * 32))
-    assert next(iter(epoch(told))).verdict == "wrong"
+    assert next(iter(check_epoch(told))).verdict == "wrong"
     told.answers = answers(coalition=here, epoch=1)
-    assert next(iter(epoch(told))).verdict == "warning"
+    assert next(iter(check_epoch(told))).verdict == "warning"
     told.answers = answers(coalition=here)
-    assert next(iter(epoch(told))).verdict == "wrong"
+    assert next(iter(check_epoch(told))).verdict == "wrong"
     told.answers["coalition"]["epoch_id"] = file.epochs[-1].id.hex()
-    assert next(iter(epoch(told))).verdict == "ok"
+    assert next(iter(check_epoch(told))).verdict == "ok"
     told.answers = answers(quorum_reachable=False, reachable=0)
-    assert next(iter(quorum(told))).verdict == "wrong"
+    assert next(iter(check_quorum(told))).verdict == "wrong"
     told.answers = answers(quorum_reachable=False)
-    assert "some members' votes are not valid" in next(iter(quorum(told))).sentence
+    assert "some members' votes are not valid" in next(iter(check_quorum(told))).sentence
     told.answers = answers(quorum_reachable=False, members=[])
-    assert "is not a member" in next(iter(quorum(told))).sentence
+    assert "is not a member" in next(iter(check_quorum(told))).sentence
 
 
 def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
@@ -465,7 +465,7 @@ def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
     named = place / "a b; touch $(basename owned)"
     home.path.rename(named)
     moved = NodeDirectory(named)
-    moved.key(NODE_KEY).chmod(0o644)
+    moved.get_key_path(NODE_KEY).chmod(0o644)
     finding = the(looked(moved), "keys")
     assert finding.command.startswith("chmod 600 ")
     subprocess.run(["/bin/sh", "-c", finding.command], check=True, cwd=place)
@@ -476,12 +476,12 @@ def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
 def test_members_that_decline_because_of_the_clock(home: NodeDirectory) -> None:
     now = int(time.time())
     told = DoctorContext(home, ManualClock(now), {}, answers=answers(now=now))
-    assert next(iter(doctor_machine.clock(told))).verdict == "ok"
+    assert next(iter(doctor_machine.check_clock(told))).verdict == "ok"
     told.answers["waiting"] = [{"votes": {SOUTH: "clock", NORTH: "execute"}}]
-    finding = next(iter(doctor_machine.clock(told)))
+    finding = next(iter(doctor_machine.check_clock(told)))
     assert (finding.verdict, finding.sentence[: len(SOUTH)]) == ("warning", SOUTH)
     told.answers = answers(now=now - 60)
-    assert next(iter(doctor_machine.clock(told))).verdict == "wrong"
+    assert next(iter(doctor_machine.check_clock(told))).verdict == "wrong"
 
 
 @pytest.mark.parametrize(("said", "verdict"), [(-6, "wrong"), (0, "ok"), (30, "ok"), (36, "wrong")])
@@ -491,7 +491,7 @@ def test_a_slow_answer_is_no_wrong_clock(home: NodeDirectory, said: int, verdict
     told = DoctorContext(
         home, ManualClock(now + 30), {}, answers=answers(now=now + said), asked=(now, now + 30)
     )
-    assert next(iter(doctor_machine.clock(told))).verdict == verdict
+    assert next(iter(doctor_machine.check_clock(told))).verdict == verdict
 
 
 def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDirectory) -> None:
@@ -499,9 +499,13 @@ def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: NodeDire
     with_store(home, b"half of a page")
     told = DoctorContext(home, SystemClock(), {}, config=read_config(home.config), is_up=True)
     with socket.create_server(("127.0.0.1", int(read_config(home.config).listen.rpartition("/")[2]))):
-        findings = [*doctor_machine.port(told), *doctor_machine.store(told), *epoch(told)]
+        findings = [
+            *doctor_machine.check_ports(told),
+            *doctor_machine.check_store_file(told),
+            *check_epoch(told),
+        ]
     assert {finding.verdict for finding in findings} <= {"ok", "not tried"}
-    assert told.start.startswith("stop the node, then run: comity node start")
+    assert told.start_command.startswith("stop the node, then run: comity node start")
 
 
 @pytest.mark.slow
@@ -548,10 +552,10 @@ async def test_credentials_that_are_missing_and_consents_that_name_nothing(place
         # The preview of a pull request is made to end.
         await run(house, "preview", "start", "pr-11", "--class", "data-steward")
         assert (await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))).verdict == "ok"
-        author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
-        record = owner_policy_record(author, ["helth=live", "released=standing:3"], None)
+        author = hand_of(house.home).load_organization_identity(None, bytes.fromhex(house.ready.coalition))
+        record = sign_owner_policy(author, ["helth=live", "released=standing:3"], None)
         await submit_record(house, record)
-        listed = await house.ask(NodeClient.owner_policies, "reader")
+        listed = await house.ask(NodeClient.list_owner_policies, "reader")
         assert [row["member"] for row in listed] == [NORTH]
         said = await trio.to_thread.run_sync(lambda: of(looked(house.home), "owner_policy"))
         assert [finding.verdict for finding in said] == ["warning"]
@@ -583,7 +587,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
 async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
     async with inhabited(found(place, SOLO)) as houses:
         home = houses[NORTH].home
-        home.token("reader").write_text("x" * 43 + "\n")
+        home.get_token_path("reader").write_text("x" * 43 + "\n")
         finding = await trio.to_thread.run_sync(lambda: the(looked(home), "node"))
         assert (finding.verdict, finding.command) == ("wrong", "comity cause token_wrong")
 
@@ -592,7 +596,7 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
     """The node that runs would not know them."""
     async with inhabited(found(place, SOLO)) as houses:
         home = houses[NORTH].home
-        home.token("reader").unlink()
+        home.get_token_path("reader").unlink()
         home.process_lock.touch(0o600)
         before = contents(home.path)
         errors = (await run(houses[NORTH], "node", "start", status=2)).errors
@@ -614,14 +618,14 @@ def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeyp
 
 
 def test_a_damaged_ballot_key_is_named(home: NodeDirectory) -> None:
-    home.key("ballot-1").touch(0o600)
-    assert the(looked(home), "keys").command.startswith(f"mv {home.key('ballot-1')} ")
+    home.get_key_path("ballot-1").touch(0o600)
+    assert the(looked(home), "keys").command.startswith(f"mv {home.get_key_path('ballot-1')} ")
 
 
 def test_folders_that_cannot_be_read_are_quoted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     examined = DoctorContext(NodeDirectory(place / "a b"), SystemClock(), {})
-    findings = doctor_machine.disk(examined)
+    findings = doctor_machine.check_disk_space(examined)
     examined.home.path.mkdir()
     monkeypatch.setattr(os, "access", lambda *_: False)
-    findings += doctor_node_dir.home(examined)
+    findings += doctor_node_dir.check_directory_access(examined)
     assert [finding.command.endswith("/a b'") for finding in findings] == [True, True]

@@ -10,7 +10,7 @@ import pytest
 
 from comity.node.clock import SystemClock
 from comity.node.maintenance.doctor_findings import DoctorContext
-from comity.node.maintenance.doctor_web_ui import page
+from comity.node.maintenance.doctor_web_ui import check_web_ui
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
 from proxies import proxy, secure, serving, through
@@ -28,7 +28,7 @@ NOT_NAMED = {
 def finding(place: Path, **settings: str) -> tuple[str, str]:
     config = Config(member=NORTH, node=f"spiffe://{NORTH}/node/n1", **settings)
     examined = DoctorContext(NodeDirectory(place), SystemClock(), {}, config=config, answers={"status": {}})
-    (found,) = page(examined)
+    (found,) = check_web_ui(examined)
     return found.verdict, found.sentence
 
 

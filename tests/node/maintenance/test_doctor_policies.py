@@ -11,7 +11,7 @@ from api_calls import SOLO
 from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import DecisionTrialResponse, OutdatedAsset
 from comity.node.clock import SystemClock
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.maintenance import doctor_node
 from comity.node.maintenance.doctor_findings import DoctorContext
 from houses import found
@@ -23,11 +23,13 @@ def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pyt
         0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")]
     )
     node = SimpleNamespace(try_decisions=lambda _: answer, within=lambda _: node)
-    monkeypatch.setattr(NodeClient, "of_home", lambda *_: node)
+    monkeypatch.setattr(NodeClient, "from_directory", lambda *_: node)
     home = found(place, SOLO)[NORTH]
-    told = DoctorContext(home, SystemClock(), {}, file=read_coalition(home.coalition), answers={"status": {}})
-    assert doctor_node.outdated in doctor_node.CHECKS
-    made, copied = doctor_node.outdated(told)
+    told = DoctorContext(
+        home, SystemClock(), {}, file=read_coalition_file(home.coalition), answers={"status": {}}
+    )
+    assert doctor_node.check_assets_under_old_policy in doctor_node.CHECKS
+    made, copied = doctor_node.check_assets_under_old_policy(told)
     assert "contains columns that the active policy withholds: name" in made.sentence
     assert made.command == "dagster asset materialize -f definitions.py --select visits"
     assert copied.sentence.startswith(

@@ -16,15 +16,15 @@ import pytest
 
 from api_calls import SOLO
 from comity.node.clock import SystemClock
-from comity.node.maintenance.config_check import check_home
-from comity.node.maintenance.doctor import examine
+from comity.node.maintenance.config_check import check_node_directory
+from comity.node.maintenance.doctor import run_doctor
 from comity.node.maintenance.doctor_findings import DoctorContext, DoctorFinding
-from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers
-from comity.node.node_dir.address import host_and_port
+from comity.node.maintenance.doctor_workers import PROCESSES, check_user_separation, check_workers
+from comity.node.node_dir.address import split_host_port
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.worker_certificates import server_files
-from comity.node.node_dir.worker_tokens import issue, list_tokens
+from comity.node.node_dir.worker_certificates import ensure_server_certificate_files
+from comity.node.node_dir.worker_tokens import issue_worker_token, list_tokens
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import found
@@ -47,42 +47,42 @@ def settle(home: NodeDirectory, **settings: Any) -> None:
 
 def looked(home: NodeDirectory) -> dict[str, DoctorFinding]:
     examined = DoctorContext(home, SystemClock(), {}, entered=True, config=read_config(home.config))
-    return {finding.about: finding for finding in workers(examined)}
+    return {finding.about: finding for finding in check_workers(examined)}
 
 
 def test_what_ends_or_does_not_fit_is_named(home: NodeDirectory) -> None:
     assert looked(home)[""].verdict == "ok"
     now = int(time.time())
-    issue(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
-    issue(home, "errand", ("*/**",), "production", now - 2 * DAY_S, now - DAY_S)
-    issue(home, "over", ("*/**",), "production", now - 30 * DAY_S, now - DAY_S)
-    issue(home, "later", ("*/**",), "production", now, now + 90 * DAY_S)
-    findings = {row.about: row for row in examine(home, SystemClock(), {}) if row.check == "workers"}
+    issue_worker_token(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
+    issue_worker_token(home, "errand", ("*/**",), "production", now - 2 * DAY_S, now - DAY_S)
+    issue_worker_token(home, "over", ("*/**",), "production", now - 30 * DAY_S, now - DAY_S)
+    issue_worker_token(home, "later", ("*/**",), "production", now, now + 90 * DAY_S)
+    findings = {row.about: row for row in run_doctor(home, SystemClock(), {}) if row.check == "workers"}
     assert findings.keys() == {"over", "soon"}
     assert findings["over"].sentence.startswith("The token for worker over expired on")
     assert findings["soon"].command.startswith("comity renew ")
     # A certificate that the node had made long ago, and a port that somebody else has.
-    server_files(home, read_config(home.config), now - 80 * DAY_S)
+    ensure_server_certificate_files(home, read_config(home.config), now - 80 * DAY_S)
     assert "The node renews it automatically" in looked(home)["certificate"].sentence
-    server_files(home, read_config(home.config), now)
+    ensure_server_certificate_files(home, read_config(home.config), now)
     assert "certificate" not in looked(home)
     settle(home, workers_listen="192.0.2.1:8411")
     assert looked(home)["port"].verdict == "wrong"
 
 
 def test_a_certificate_of_the_organization_is_checked(home: NodeDirectory) -> None:
-    certificate, key = server_files(home, read_config(home.config), int(time.time()))
+    certificate, key = ensure_server_certificate_files(home, read_config(home.config), int(time.time()))
     own = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
     with pytest.raises(ConfigError, match="must be set together"):
         settle(home, **own)
     settle(
         home, **own, workers_ca_file=str(home.worker_authority), workers_names=("node.example", "localhost")
     )
-    assert "is not valid for node.example" in check_home(home).warnings[0]
+    assert "is not valid for node.example" in check_node_directory(home).warnings[0]
     assert looked(home)["certificate"].verdict == "wrong"
     settle(home, workers_key_file=str(home.config))
     with pytest.raises(ConfigError, match="as a PEM certificate and its private key"):
-        check_home(home)
+        check_node_directory(home)
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def test_dagster_as_the_nodes_user_is_a_warning(
     home: NodeDirectory, dagster: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.maintenance.doctor_workers.SHOWN_MAX", 1_000)
-    (finding,) = separation(DoctorContext(home, SystemClock(), {}, entered=True))
+    (finding,) = check_user_separation(DoctorContext(home, SystemClock(), {}, entered=True))
     assert finding.verdict == "warning"
     assert str(dagster) in finding.sentence
     assert os.getuid() == home.path.stat().st_uid
@@ -114,14 +114,14 @@ def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: NodeDirect
     assert names[-1].startswith("# The node is not listening on 127.0.0.1:")
     said = comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
     assert "asset relased was not found in any active policy; did you mean released?" in said.errors
-    with socket.create_server(host_and_port(read_config(home.config).workers_listen)):
+    with socket.create_server(split_host_port(read_config(home.config).workers_listen)):
         assert (
             "not listening" not in comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
         )
 
 
 def test_a_token_with_invalid_utf8_is_damaged(home: NodeDirectory) -> None:
-    issue(home, "etl", (), "production", 1, 2)
-    home.worker("etl").write_bytes(b'{"name": "\xff"}')
+    issue_worker_token(home, "etl", (), "production", 1, 2)
+    home.get_worker_token_path("etl").write_bytes(b'{"name": "\xff"}')
     with pytest.raises(ConfigError, match="Delete it"):
         list_tokens(home)

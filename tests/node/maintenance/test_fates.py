@@ -18,10 +18,10 @@ import command_line
 import warehouse_clinic
 from agents import agent, serving
 from comity.node.clock import SystemClock
-from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory, SubPath
-from comity.node.offline_signing import stopped_node
-from comity.node.retention_rules import FILES, TABLES, fate_of
+from comity.node.offline_signing import open_stopped_node
+from comity.node.retention_rules import FILES, TABLES, find_file_retention_rule
 from comity.node.store.queries import Store
 from home_contents import files_in, tables_in, without_fate
 from older_stores import sql
@@ -69,7 +69,7 @@ class Contents:
     def check(self, later: Contents, event: str) -> set[str]:
         """Fail if something has changed that stays. Returns the names of all that has changed."""
         files, tables = self.changed(later)
-        assert [name for name in files if getattr(fate_of(name), event) == "stays"] == []
+        assert [name for name in files if getattr(find_file_retention_rule(name), event) == "stays"] == []
         assert [name for name in tables if getattr(TABLES[name], event) == "stays"] == []
         return files | tables
 
@@ -119,7 +119,7 @@ def used() -> Iterator[Used]:
         backup(north)
         north.comity("key", "share", "study", "--coalition", "study", "--out", here.place / "study.key")
         north.comity("observe", "start", "watched")
-        north.bridge.partner_assets()
+        north.bridge.list_partner_assets()
         withdraw()
         make("cohort", pd.DataFrame({"name": ["Ada", "Ada", PERSON]}), **own)
         copy("cohort", "groups", **own)
@@ -131,7 +131,7 @@ def used() -> Iterator[Used]:
         before, holders = Contents.of(north.home), holding(north.home)
 
         withdraw(PERSON)
-        eventually(lambda: len(north.bridge.out_of_date("store")) == 2)
+        eventually(lambda: len(north.bridge.list_out_of_date_versions("store")) == 2)
         north.comity("node", "prune", "--out-of-date", north.home / "data", "--yes")
         eventually(lambda: PERSON not in north.says("withheld", "groups", "--coalition", "home"))
         after, left = Contents.of(north.home), holding(north.home)
@@ -166,7 +166,7 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
         for home in (NodeDirectory(Path()), NodeDirectory(Path(), "0" * 32))
     }
     for name in names | files_in(used.home).keys():
-        fates = [file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.names)]
+        fates = [file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.path_patterns)]
         assert (name, len(fates)) == (name, 1)
 
     home = used.copy(place)
@@ -184,7 +184,7 @@ def test_a_withdrawal_erases_every_value_of_the_person(used: Used) -> None:
     files, tables = used.before.changed(used.after)
     # The new version of the list has an index.
     gone = {name for name in files if name in used.before.files}
-    assert {fate_of(name).withdrawal for name in gone} == {"changes", "erased"}
+    assert {find_file_retention_rule(name).withdrawal for name in gone} == {"changes", "erased"}
     # A running node goes on with its logs, and reads its partner's feed.
     running = {"facts", "checkpoints", "witnessed", "cosigned", "cursors", "verified_marks", "observations"}
     assert tables - running == {name for name, table in TABLES.items() if table.withdrawal != "stays"}
@@ -196,7 +196,7 @@ def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
     before = Contents.of(home)
     with tarfile.open(file) as archive:
         held = set(archive.getnames()) - {"backup.json"}
-    assert held == {name for name in before.files if fate_of(name).backup != "left out"}
+    assert held == {name for name in before.files if find_file_retention_rule(name).backup != "left out"}
     assert {"given-away", "subjects", "agents.sqlite3"} < {name.partition("/")[0] for name in held}
 
     command_line.comity(
@@ -205,7 +205,7 @@ def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
     after = Contents.of(restored)
     files, tables = before.changed(after)
     for name in before.files:
-        fate = fate_of(name)
+        fate = find_file_retention_rule(name)
         if fate.restore == "returns" and fate.backup != "database":
             assert name not in files
         if fate.restore in ("lost", "changes"):
@@ -213,15 +213,15 @@ def test_a_backup_and_its_restore(used: Used, place: Path) -> None:
     assert not any(after.files.get(name) == data for name, data in before.files.items() if "tokens/r" in name)
     assert [name for name in tables if TABLES[name].restore == "returns"] == []
     with closing(Store(NodeDirectory(restored).store)) as store:
-        assert store.copied
+        assert store.copied_at
 
 
 def test_a_pruning(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
-    for coalition in NodeDirectory(home).coalitions():
+    for coalition in NodeDirectory(home).list_coalitions():
         with open_store(coalition.store) as store:
-            carry_out(store, plan(store, SystemClock().now() + 60), bool)
+            execute_pruning_plan(store, plan_pruning(store, SystemClock().now() + 60), bool)
     changed = before.check(Contents.of(home), "pruning")
     assert {"records", "subjects", "once", "outputs", "intents"} < changed
 
@@ -230,7 +230,7 @@ def test_a_new_key(used: Used, place: Path) -> None:
     home = used.copy(place)
     before = Contents.of(home)
     command_line.comity("key", "renew", "--home", home)
-    with stopped_node(NodeDirectory(home)):
+    with open_stopped_node(NodeDirectory(home)):
         pass
     changed = before.check(Contents.of(home), "new_key")
     assert {"keys/node.pem", "card.toml", "coalition.toml"} < changed
@@ -238,7 +238,7 @@ def test_a_new_key(used: Used, place: Path) -> None:
 
 def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path) -> None:
     home = used.copy(place)
-    NodeDirectory(home).coalitions()[1].coalition.unlink()
+    NodeDirectory(home).list_coalitions()[1].coalition.unlink()
     refused = command_line.comity("node", "backup", place / "backup", "--home", home, status=2)
     assert ("would lose that coalition's rules" in refused.errors, (place / "backup").exists()) == (
         True,

@@ -11,15 +11,15 @@ import pytest
 from audited import run
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import parse_roots
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.epoch_signing import certify, epoch_of
-from comity.node.coalition.file_verification import require_joinable, verified
-from comity.node.coalition.next_epoch_drafts import ballot_key_of, draft_successor
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file, write_coalition_file
+from comity.node.coalition.epoch_signing import decode_epoch, sign_node_certificate
+from comity.node.coalition.file_verification import require_joinable, verify_coalition_file
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch, get_ballot_key
 from comity.node.maintenance.coalition_file_sync import (
     GovernanceRecords,
-    bring_up_to_date,
-    continued,
-    keep_coalition,
+    merge_governance_records,
+    save_coalition,
+    update_coalition_files,
 )
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
@@ -34,9 +34,9 @@ NOW = int(time.time())
 
 def grown(homes: dict[str, NodeDirectory], newcomer: NodeDirectory) -> CoalitionFile:
     """The next epoch with one more member, signed by all."""
-    held = read_coalition(homes[NORTH].coalition)
-    author = hand_of(homes[NORTH]).organization(None, held.coalition)
-    file = draft_successor(held, author, NOW, cards=[card_of(newcomer)])
+    held = read_coalition_file(homes[NORTH].coalition)
+    author = hand_of(homes[NORTH]).load_organization_identity(None, held.coalition)
+    file = draft_next_epoch(held, author, NOW, cards=[card_of(newcomer)])
     for home in (*homes.values(), newcomer):
         file = sign(file, home)
     return file
@@ -45,8 +45,8 @@ def grown(homes: dict[str, NodeDirectory], newcomer: NodeDirectory) -> Coalition
 def learned_from(file: CoalitionFile) -> GovernanceRecords:
     return GovernanceRecords(
         file.epochs,
-        (*file.of_kind("taxonomy"), *file.of_kind("policy")),
-        file.of_kind("node_certificate"),
+        (*file.get_records_by_kind("taxonomy"), *file.get_records_by_kind("policy")),
+        file.get_records_by_kind("node_certificate"),
     )
 
 
@@ -56,7 +56,7 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
     homes = found(place, (NORTH, SOUTH))
     newcomer = make_member(place, UNI, listen="127.0.0.1:4001")
     file = place / "next.toml"
-    write_coalition(file, grown(homes, newcomer))
+    write_coalition_file(file, grown(homes, newcomer))
     async with inhabited(homes) as houses:
         await run(houses[NORTH], "coalition", "join", file, "--json")
         await houses[SOUTH].until(lambda status: status["epoch"] == 1)
@@ -65,9 +65,9 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
             await wait.let_run()
     assert homes[SOUTH].roots.read_text() == homes[NORTH].roots.read_text()
     for number in (0, 1):
-        pinned = parse_roots(homes[SOUTH].roots_of(number).read_text())
+        pinned = parse_roots(homes[SOUTH].get_epoch_roots_path(number).read_text())
         assert pinned.epoch_number == number
-        assert pinned == parse_roots(homes[NORTH].roots_of(number).read_text())
+        assert pinned == parse_roots(homes[NORTH].get_epoch_roots_path(number).read_text())
     said = comity("coalition", "show", "--home", homes[SOUTH].path, "--json").json
     assert (said["epoch"], [member["member"] for member in said["members"]]) == (1, [NORTH, SOUTH, UNI])
 
@@ -75,26 +75,26 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
 def test_a_file_is_continued_by_what_a_node_learned(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     newcomer = make_member(place, UNI)
-    held = read_coalition(homes[SOUTH].coalition)
+    held = read_coalition_file(homes[SOUTH].coalition)
     newer = grown(homes, newcomer)
-    got = continued(held, learned_from(newer))
+    got = merge_governance_records(held, learned_from(newer))
     assert got.epochs == newer.epochs
-    assert verified(got)[1].complete
+    assert verify_coalition_file(got)[1].is_complete
     require_joinable(got, card_of(homes[SOUTH]), int(time.time()))
     require_joinable(got, card_of(newcomer), int(time.time()))
     # Again, with nothing new; and a node that knows less than the file takes nothing away.
-    assert continued(got, learned_from(newer)) == got
-    assert continued(newer, learned_from(held)) == newer
+    assert merge_governance_records(got, learned_from(newer)) == got
+    assert merge_governance_records(newer, learned_from(held)) == newer
 
 
 @pytest.mark.slow
 def test_a_draft_that_others_finished_is_a_draft_no_more(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     newer = grown(homes, make_member(place, UNI))
-    held = read_coalition(homes[SOUTH].coalition)
+    held = read_coalition_file(homes[SOUTH].coalition)
     open_draft = replace(held, members=newer.members, draft=newer.epochs[1])
-    assert continued(open_draft, learned_from(newer)).draft is None
-    assert continued(open_draft, learned_from(held)) == open_draft
+    assert merge_governance_records(open_draft, learned_from(newer)).draft is None
+    assert merge_governance_records(open_draft, learned_from(held)) == open_draft
 
 
 @pytest.mark.slow
@@ -103,21 +103,23 @@ def test_a_nodes_many_certificates_do_not_fill_the_file(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     newcomer = make_member(place, UNI)
     newer = grown(homes, newcomer)
-    author = hand_of(newcomer).organization(None, newer.coalition)
+    author = hand_of(newcomer).load_organization_identity(None, newer.coalition)
     card = card_of(newcomer)
     more = [
-        certify(author, replace(card, node=f"spiffe://{UNI}/node/x{index}"), NOW, days=1, number=number)
+        sign_node_certificate(
+            author, replace(card, node=f"spiffe://{UNI}/node/x{index}"), NOW, days=1, number=number
+        )
         for index in range(80)
         for number in (1, 2)
     ]
     learned = learned_from(newer)
-    got = continued(
-        read_coalition(homes[SOUTH].coalition),
+    got = merge_governance_records(
+        read_coalition_file(homes[SOUTH].coalition),
         replace(learned, certificates=(*learned.certificates, *more)),
     )
     entry = next(entry for entry in got.members if entry.id == UNI)
     assert len(entry.nodes) == 64
-    written = [r for r in got.of_kind("node_certificate") if r.header.member == UNI]
+    written = [r for r in got.get_records_by_kind("node_certificate") if r.header.member == UNI]
     assert len(written) == 64
     assert {r.header.number for r in written if r.header.name != card.node} == {2}
 
@@ -125,20 +127,22 @@ def test_a_nodes_many_certificates_do_not_fill_the_file(place: Path) -> None:
 def test_ballots_begin_with_the_present_keys_of_nodes(place: Path) -> None:
     """A node has a new key after a restore. The files of the other members had its key of before."""
     homes, now = found(place), int(time.time())
-    held = read_coalition(homes[NORTH].coalition)
-    card = replace(card_of(homes[SOUTH]), node_key=SigningKey.from_seed(b"n" * 32).public)
-    author = hand_of(homes[SOUTH]).organization(None, held.coalition)
-    renewed = certify(author, card, now + 600, days=9, number=2)
+    held = read_coalition_file(homes[NORTH].coalition)
+    card = replace(card_of(homes[SOUTH]), node_key=SigningKey.from_seed(b"n" * 32).public_key)
+    author = hand_of(homes[SOUTH]).load_organization_identity(None, held.coalition)
+    renewed = sign_node_certificate(author, card, now + 600, days=9, number=2)
     # A key that the organization has dropped certifies nothing.
     stolen = replace(author, signer=SigningKey.from_seed(b"s" * 32))
-    other = certify(stolen, card_of(homes[SOUTH]), now + 900, days=9, number=3)
+    other = sign_node_certificate(stolen, card_of(homes[SOUTH]), now + 900, days=9, number=3)
     learned = learned_from(held)
-    got = continued(held, replace(learned, certificates=(*learned.certificates, renewed, other)))
-    assert continued(got, learned) == got
-    author = hand_of(homes[NORTH]).organization(None, got.coalition)
-    drafted = draft_successor(got, author, now, ballots=True)
+    got = merge_governance_records(
+        held, replace(learned, certificates=(*learned.certificates, renewed, other))
+    )
+    assert merge_governance_records(got, learned) == got
+    author = hand_of(homes[NORTH]).load_organization_identity(None, got.coalition)
+    drafted = draft_next_epoch(got, author, now, ballots=True)
     assert drafted.draft is not None
-    assert ballot_key_of(epoch_of(drafted.draft), SOUTH) == card.node_key
+    assert get_ballot_key(decode_epoch(drafted.draft), SOUTH) == card.node_key
 
 
 def test_another_chain_changes_no_home(place: Path) -> None:
@@ -147,7 +151,7 @@ def test_another_chain_changes_no_home(place: Path) -> None:
     home = homes[NORTH]
     before = home.coalition.read_bytes()
     with pytest.raises(ConfigError, match="Epoch 0 on the node differs"):
-        bring_up_to_date(home, learned_from(read_coalition(others[NORTH].coalition)))
+        update_coalition_files(home, learned_from(read_coalition_file(others[NORTH].coalition)))
     assert home.coalition.read_bytes() == before
 
 
@@ -156,19 +160,19 @@ def test_what_is_new_is_written_once(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     home = homes[SOUTH]
     newer = grown(homes, make_member(place, UNI))
-    keep_coalition(home, read_coalition(home.coalition))
-    before = home.roots_of(0).stat()
-    assert bring_up_to_date(home, learned_from(newer))
-    assert not bring_up_to_date(home, learned_from(newer))
-    after = home.roots_of(0).stat()
+    save_coalition(home, read_coalition_file(home.coalition))
+    before = home.get_epoch_roots_path(0).stat()
+    assert update_coalition_files(home, learned_from(newer))
+    assert not update_coalition_files(home, learned_from(newer))
+    after = home.get_epoch_roots_path(0).stat()
     # Reading the file may change its time of access.
     assert (after.st_ino, after.st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
-    assert home.roots_of(1).read_text() == home.roots.read_text()
+    assert home.get_epoch_roots_path(1).read_text() == home.roots.read_text()
 
 
 def test_a_home_that_cannot_be_written_says_so(place: Path) -> None:
     homes = found(place, (NORTH,))
     home = homes[NORTH]
-    home.roots_of(0).parent.write_text("in the way")
+    home.get_epoch_roots_path(0).parent.write_text("in the way")
     with pytest.raises(ConfigError, match="roots could not be created"):
-        keep_coalition(home, read_coalition(home.coalition))
+        save_coalition(home, read_coalition_file(home.coalition))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from comity.node.coalition.cards import read_card
-from comity.node.maintenance.own_address import listen_for, set_address
+from comity.node.maintenance.own_address import derive_listen_address, set_address
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
@@ -39,7 +39,7 @@ def kept(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
     ],
 )
 def test_a_node_listens_where_its_address_needs_it(given: list[str], listen: str) -> None:
-    assert listen_for(given) == listen
+    assert derive_listen_address(given) == listen
 
 
 def test_init_keeps_the_address(home: NodeDirectory) -> None:

@@ -11,12 +11,12 @@ import pytest
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.state_machines.releases import release
+from comity.attestation.state_machines.releases import sign_copy_record
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.pruning_plan import PruningPlan, carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import PruningPlan, execute_pruning_plan, open_store, plan_pruning
 from comity.node.store.queries import Store
-from comity.node.store.snapshot import require_sound
-from comity.node.views.uses import Period, uses
+from comity.node.store.snapshot import check_store_integrity
+from comity.node.views.uses import Period, collect_asset_uses
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
@@ -45,7 +45,7 @@ class Past:
         with closing(Store(file)) as store:
             core = still(self.world, NORTH, store)
             held = self.world[NORTH].holdings
-            core.admit([record.record for record in held._execution.values()], own=True)
+            core.admit_records([record.record for record in held._execution.values()], own=True)
             self.before = self.bundles(core)
 
     def _made(self, asset: str, *, reads: bool) -> list[SignedRecord]:
@@ -66,16 +66,16 @@ class Past:
     def bundles(self, core: CoalitionCore) -> list[bytes]:
         """The proofs of what has to stay: the newest version of each asset, and the version before."""
         kept = (*self.chained, *self.fresh[-2:])
-        return [export_bundle((made.id,), core.holdings).encoded() for made in kept]
+        return [export_bundle((made.id,), core.holdings).to_bytes() for made in kept]
 
     def plan(self, before: int = ALL) -> PruningPlan:
         with open_store(self.file) as store:
-            return plan(store, before)
+            return plan_pruning(store, before)
 
     def prune(self) -> PruningPlan:
         with open_store(self.file) as store:
-            planned = plan(store, ALL)
-            assert carry_out(store, planned, self.signed.append)
+            planned = plan_pruning(store, ALL)
+            assert execute_pruning_plan(store, planned, self.signed.append)
         return planned
 
 
@@ -98,13 +98,15 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
         core = still(past.world, NORTH, store)
         old = core.holdings.get(past.fresh[1].id)
         assert old is not None
-        core.admit([release(north.node, old, SOUTH, START)], own=True)
-        core.admit([record.record for record in north.holdings._execution.values()], own=True)
+        core.admit_records([sign_copy_record(north.node, old, SOUTH, START)], own=True)
+        core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
     assert past.prune().decisions
     for table in ("outputs", "versions", "inputs"):
         assert sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
     with closing(Store(past.file)) as store:
-        answer = next(filter(None, uses(still(past.world, NORTH, store), "plain/fresh", Period())))
+        answer = next(
+            filter(None, collect_asset_uses(still(past.world, NORTH, store), "plain/fresh", Period()))
+        )
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
     assert (copy["to"], copy["generation"]) == (SOUTH, 2)
@@ -113,7 +115,9 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
 
 def kinds(past: Past) -> dict[str, int]:
     with closing(Store(past.file)) as store:
-        return {kind: len(store.of_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")}
+        return {
+            kind: len(store.find_by_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")
+        }
 
 
 def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> None:
@@ -130,7 +134,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
         "permit": made - gone,
         "actuation": made,
     }
-    require_sound(past.file)
+    check_store_integrity(past.file)
     assert past.file.stat().st_size < size
     with closing(Store(past.file)) as store:
         core = still(past.world, NORTH, store)
@@ -142,7 +146,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
             )
         # A slot is filled only once, also where nothing else is left of the version in it.
         first = past.fresh[0]
-        assert core.holdings.promoted_in((NORTH, f"{NORTH}/plain/fresh", "", 1)) == {first.id}
+        assert core.holdings.get_committed_version_ids((NORTH, f"{NORTH}/plain/fresh", "", 1)) == {first.id}
     assert past.plan().records == 0
 
 
@@ -152,16 +156,16 @@ def test_what_newer_records_rest_on_stays(past: Past) -> None:
 
 def test_numbers_go_on_after_the_last_one(past: Past) -> None:
     with closing(Store(past.file)) as store:
-        size = store.own_log_size(past.world.genesis.id, "execution")
+        size = store.get_own_log_size(past.world.genesis.id, "execution")
     past.prune()
     with closing(Store(past.file)) as store:
-        assert store.own_log_size(past.world.genesis.id, "execution") == size
+        assert store.get_own_log_size(past.world.genesis.id, "execution") == size
 
 
 @pytest.mark.parametrize("removed", [1, 7])
 def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int) -> None:
     with open_store(past.file) as store:
-        planned = plan(store, ALL)
+        planned = plan_pruning(store, ALL)
         store.remove(planned.rows[:removed])
     with closing(Store(past.file)) as store:
         assert past.bundles(still(past.world, NORTH, store)) == past.before

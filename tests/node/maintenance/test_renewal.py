@@ -15,21 +15,21 @@ import trio
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.coalition.epoch_signing import certify
+from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.maintenance.lost_keys import replace_key
-from comity.node.node_dir.keystore import create_key, load_key, load_public
+from comity.node.node_dir.keystore import create_key, load_key, load_public_key
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import read_home_contents
-from comity.node.signing.context import credential_body, now
+from comity.node.run import read_node_directory
+from comity.node.signing.context import decode_credential_body, now
 from comity.node.store.queries import Store
 from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
-from comity.protocol.serialization.envelope import SignedRecord, assemble
+from comity.protocol.serialization.envelope import SignedRecord, assemble_record
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_folder
 from waiting import Wait
@@ -66,8 +66,8 @@ def credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) 
         not_before=now() - DAY_S,
         not_after=now() + DAY_S,
     )
-    author = hand.organization(None, hand.coalition_id())
-    record = author.write("credential", body, now(), name=body.subject, number=1)
+    author = hand.load_organization_identity(None, hand.read_coalition_id())
+    record = author.create_record("credential", body, now(), name=body.subject, number=1)
     keep(home, [record])
     return record
 
@@ -96,7 +96,7 @@ def renewed(home: NodeDirectory, key: Path, *words: object, status: int = 0) -> 
 
 
 def key_of(letter: bytes) -> PublicKey:
-    return SigningKey.from_seed(letter * 32).public
+    return SigningKey.from_seed(letter * 32).public_key
 
 
 @pytest.mark.slow
@@ -117,21 +117,21 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
 def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(north, homes) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
     hand, card = hand_of(north), read_card(north.card)
-    thief = hand.organization(None, hand.coalition_id())
+    thief = hand.load_organization_identity(None, hand.read_coalition_id())
     stolen = replace(
         card, node=f"spiffe://{NORTH}/node/n9", node_key=key_of(b"t"), transport_key=key_of(b"u").value
     )
-    thiefs = certify(thief, stolen, now(), days=3_650, number=1)
+    thiefs = sign_node_certificate(thief, stolen, now(), days=3_650, number=1)
     key = rekeyed(homes)
 
     def nodes() -> set[str]:
         """As whoever has the file of the home knows them."""
-        file = hand.coalition()
+        file = hand.read_coalition_file()
         holdings = RecordSet(ENGINES)
         for epoch in file.epochs:
-            holdings.adopt(epoch)
+            holdings.adopt_epoch(epoch)
         holdings.admit([*(each for each in file.records if each.header.kind != "epoch"), thiefs])
-        return set(nodes_of_members(holdings, now())[NORTH])
+        return set(get_node_certificates_by_member(holdings, now())[NORTH])
 
     # Until the organization has certified its node anew, nobody could be told of that otherwise.
     assert nodes() == {card.node, stolen.node}
@@ -153,7 +153,7 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
         await houses[NORTH].until(lambda status: status["epoch"] == 1)
         wait = Wait(DEADLINE_S)
-        while read_card(north.card).organization_key != load_key(key).public:
+        while read_card(north.card).organization_key != load_key(key).public_key:
             await wait.let_run()
         assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
         found = await trio.to_thread.run_sync(finding, north, "certificate")
@@ -165,7 +165,7 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
 
 
 async def own_problem(house: RunningHouse) -> str:
-    said = await house.ask(lambda client: client.status(), "reader")
+    said = await house.ask(lambda client: client.get_status(), "reader")
     return next(str(member["problem"]) for member in said["members"] if member["self"])
 
 
@@ -197,11 +197,11 @@ def test_signing_a_credential_again_leaves_a_certified_node_its_key(north, homes
     held = credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     assert renewed(north, key)["new_key"]
-    before, kept = read_card(north.card), north.ballot_keys()
+    before, kept = read_card(north.card), north.list_ballot_key_paths()
     done = renewed(north, key, "--again", held.id.hex())
     assert (len(done["again"]), done["new_key"]) == (1, False)
-    assert (read_card(north.card), north.ballot_keys()) == (before, kept)
-    assert load_public(north.keys / "node.pub.json") == before.node_key
+    assert (read_card(north.card), north.list_ballot_key_paths()) == (before, kept)
+    assert load_public_key(north.keys / "node.pub.json") == before.node_key
 
 
 @pytest.mark.slow
@@ -212,45 +212,47 @@ def test_what_was_signed_again_is_so_once(north, homes) -> None:
         done = renewed(north, key, "--again", "all")
         assert len(done["again"]) == times
         # A node does this when it starts.
-        keep(north, hand_of(north).coalition().records)
+        keep(north, hand_of(north).read_coalition_file().records)
 
 
 @pytest.mark.slow
 def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(north, homes) -> None:
-    held = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
+    held = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     key = rekeyed(homes)
     renewed(north, key)
     renewed(north, key, "--again", held.id.hex())
-    (again,) = hand_of(north).coalition().of_kind("credential")
-    assert credential_body(again).key == load_public(north.keys / "node.pub.json")
+    (again,) = hand_of(north).read_coalition_file().get_records_by_kind("credential")
+    assert decode_credential_body(again).key == load_public_key(north.keys / "node.pub.json")
 
 
 def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(north) -> None:
-    credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
+    credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     renewed(north, north.key("organization"))
     (again,) = renewed(north, north.key("organization"))["again"]
-    found = {each.id.hex(): each for each in hand_of(north).coalition().of_kind("credential")}
-    assert credential_body(found[again["record"]]).key == load_public(north.keys / "node.pub.json")
+    found = {
+        each.id.hex(): each for each in hand_of(north).read_coalition_file().get_records_by_kind("credential")
+    }
+    assert decode_credential_body(found[again["record"]]).key == load_public_key(north.keys / "node.pub.json")
 
 
 def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(north) -> None:
-    left = create_key(north.key("node.next")).public
+    left = create_key(north.key("node.next")).public_key
     (north.keys / "node.next.pub.json").unlink()
     renewed(north, north.key("organization"))
-    assert load_public(north.keys / "node.pub.json") == left
+    assert load_public_key(north.keys / "node.pub.json") == left
     assert not list(north.keys.glob("*next*"))
 
 
 def test_a_forged_record_in_the_store_is_not_signed(north) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
-    genuine = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
+    genuine = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
-    forged = assemble(encode(header), genuine.body_bytes, genuine.signatures)
+    forged = assemble_record(encode(header), genuine.body_bytes, genuine.signatures)
     keep(north, [forged])
     (again,) = renewed(north, north.key("organization"))["again"]
-    (record,) = hand_of(north).coalition().of_kind("credential")
+    (record,) = hand_of(north).read_coalition_file().get_records_by_kind("credential")
     assert record.id.hex() == again["record"]
-    assert credential_body(record).previous == genuine.id
+    assert decode_credential_body(record).previous == genuine.id
 
 
 def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> None:
@@ -275,18 +277,18 @@ def test_a_key_that_a_draft_names_for_ballots_is_kept_however_often_it_is_renewe
         homes = found(place, FOUR)
         north, file = homes[NORTH], place / "ballots.toml"
         comity("coalition", "upgrade", "--ballots", "--home", north.path, "--out", file)
-        named = load_public(north.keys / "node.pub.json")
+        named = load_public_key(north.keys / "node.pub.json")
         for _ in range(2):
             comity("key", "renew", "--home", north.path)
         for name in FOUR:
             comity("coalition", "sign", file, "--yes", "--home", homes[name].path)
         comity("coalition", "join", file, "--home", north.path)
-        signers = {SigningKey.from_seed(seed).public for seed in read_home_contents(north).ballot_seeds}
+        signers = {SigningKey.from_seed(seed).public_key for seed in read_node_directory(north).ballot_seeds}
         assert named in signers
         assert len(signers) == 2
 
         assert finding(north, "membership")["verdict"] == "ok"
-        for kept in north.ballot_keys():
+        for kept in north.list_ballot_key_paths():
             kept.unlink()
         # The organization has certified the present key since the draft.
         assert finding(north, "membership")["verdict"] == "ok"

@@ -14,8 +14,14 @@ from typer.testing import CliRunner
 
 from comity.node.cli.app import app
 from comity.node.messages import catalog as cause_pages
-from comity.node.messages.catalog import FAMILIES, CatalogEntry, near, page_for, pages
-from comity.node.messages.reason_text import example_of
+from comity.node.messages.catalog import (
+    FAMILIES,
+    CatalogEntry,
+    find_catalog_entry,
+    load_catalog,
+    suggest_similar_codes,
+)
+from comity.node.messages.reason_text import format_example_lines
 from command_line import comity, problem_of
 from manual.reference import causes
 from manual.reference.causes import IN_TEXT, MET, SPEC, TITLES, spec_text, specification
@@ -24,7 +30,7 @@ DIALECT = re.compile(r"\b(promoted|actuation|extent|bound|realm)s?\b(?!`)")
 
 
 def every_page() -> list[CatalogEntry]:
-    return [page for listed in pages().values() for page in listed]
+    return [page for listed in load_catalog().values() for page in listed]
 
 
 def test_the_docs_are_made_from_the_texts() -> None:
@@ -45,7 +51,7 @@ def test_every_code_has_an_anchor_and_rules_name_the_others() -> None:
     """Messages and pages of earlier releases link to the anchors."""
     met = [code for codes in MET.values() for code in codes]
     written = causes.page()
-    assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == met + sorted({*pages()} - {*met})
+    assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == met + sorted({*load_catalog()} - {*met})
     prose = re.sub(r"^\|.*$", "", SPEC.read_text(encoding="utf-8"), flags=re.MULTILINE)
     assert [code for code in IN_TEXT - {"input"} if f"`{code}" not in prose] == []
 
@@ -65,21 +71,21 @@ def test_only_causes_change_an_outcome() -> None:
 
 def test_an_example_fills_its_sentence() -> None:
     for page in every_page():
-        lines = example_of(page)
+        lines = format_example_lines(page)
         assert bool(lines) == (page.family in ("cause", "need"))
         for line in lines:
             assert "{" not in line, line
             assert not line.startswith((f"because {page.code} (", f"needs {page.code} (")), line
-    expired = page_for("credential_expired")
+    expired = find_catalog_entry("credential_expired")
     assert expired is not None
-    assert example_of(expired) == (
+    assert format_example_lines(expired) == (
         "because the credential for spiffe://institute.example/agent/fitter has expired",
     )
 
 
 def test_what_is_related_is_a_code_and_another_one() -> None:
     assert {
-        (page.code, other) for page in every_page() for other in page.related if other not in pages()
+        (page.code, other) for page in every_page() for other in page.related if other not in load_catalog()
     } == set()
     assert [page.code for page in every_page() if page.code in page.related] == []
 
@@ -152,14 +158,14 @@ def test_a_code_is_explained_without_a_node() -> None:
 def test_an_unknown_code_names_the_nearest() -> None:
     shown = comity("cause", "owner_silant", status=1)
     assert "owner_silent" in shown.errors
-    assert near("silent")[0] == "owner_silent"
+    assert suggest_similar_codes("silent")[0] == "owner_silent"
     wrong = comity("cause", "owner_silant", "--json", status=1).json
     assert wrong["error"]["code"] == "not_found"
 
 
 def test_all_codes_are_listed() -> None:
     listed = comity("cause", "--json").json
-    assert {each["code"] for each in listed} == set(pages())
+    assert {each["code"] for each in listed} == set(load_catalog())
     assert "owner_silent" in comity("cause").output
 
 

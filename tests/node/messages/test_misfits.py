@@ -13,9 +13,9 @@ from comity.node.api import operations
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import OutputSpec, StepRequest
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.intents.drafting.drafts import case_of, draft
-from comity.node.messages.validation_errors import misfit
-from comity.node.signing.credentials import CredentialOptions, _body
+from comity.node.intents.drafting.drafts import build_draft_evaluation_context, draft_intent
+from comity.node.messages.validation_errors import describe_validation_error
+from comity.node.signing.credentials import CredentialOptions, _build_credential_body
 from comity.protocol.bodies.execution import Content
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.serialization.encoding import decode, encode
@@ -58,15 +58,15 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
 def test_people_read_which_part_does_not_fit_and_why(form: Any, value: Any, said: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(json.dumps(value), type=form)
-    assert misfit(caught.value, value) == said
+    assert describe_validation_error(caught.value, value) == said
 
 
 def test_the_form_of_a_record_is_no_word_for_people() -> None:
     data = encode(msgspec.structs.replace(Content(b"\0" * 32, 1, "text/csv"), columns=("", "a")))
     with pytest.raises(DecodeError, match=r"\$\.columns\[0\]") as caught:
         decode(data, Content, 1_000)
-    assert misfit(caught.value) == "entry 1 of columns: must not be empty"
-    assert misfit(ValueError("it is too late")) == "it is too late"
+    assert describe_validation_error(caught.value) == "entry 1 of columns: must not be empty"
+    assert describe_validation_error(ValueError("it is too late")) == "it is too late"
 
 
 async def test_a_request_is_refused_in_these_words() -> None:
@@ -77,7 +77,7 @@ async def test_a_request_is_refused_in_these_words() -> None:
     with pytest.raises(
         RequestRefusedError, match=r"^columns in entry 1 of outputs \(released\): expected a list"
     ):
-        await operations._body(request, StepRequest)
+        await operations._parse_json_body(request, StepRequest)
 
 
 def test_an_intent_is_refused_in_these_words() -> None:
@@ -87,10 +87,10 @@ def test_an_intent_is_refused_in_these_words() -> None:
     with pytest.raises(
         RequestRefusedError, match=r"^media_type in entry 1 of classes: must have at most 255"
     ):
-        case_of(core, draft(core, form, StepDefaults("care", credential)))
+        build_draft_evaluation_context(core, draft_intent(core, form, StepDefaults("care", credential)))
 
 
 def test_a_credential_is_refused_in_these_words() -> None:
     wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
     with pytest.raises(ConfigError, match="entry 1 of classes: contains invalid characters"):
-        _body(NORTH, wish, ["**"], key("a").public, None)
+        _build_credential_body(NORTH, wish, ["**"], key("a").public_key, None)

@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 from comity.node.client.step_schemas import CodedReason
-from comity.node.messages.catalog import page_for, pages
-from comity.node.messages.coded_reasons import cause_form
+from comity.node.messages.catalog import find_catalog_entry, load_catalog
+from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.messages.reason_text import (
-    cause_sentence,
-    deed_for,
-    need_sentence,
-    obligation_sentence,
-    spelled,
-    with_columns,
+    describe_cause_with_columns,
+    describe_reason,
+    format_cause,
+    format_need,
+    format_obligation,
+    format_remedy,
 )
-from comity.node.messages.remedies import completed
+from comity.node.messages.remedies import fill_command_placeholders
 from comity.protocol.bodies.outcome import Cause
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -52,7 +52,7 @@ def test_every_finding_has_a_sentence_with_its_parameters() -> None:
     found = list(findings())
     assert len(found) > 40
     for code, _, given in found:
-        page = page_for(code, "cause")
+        page = find_catalog_entry(code, "cause")
         assert page is not None, code
         assert page.sentence, code
         assert fields(page.sentence) <= given, code
@@ -62,7 +62,7 @@ def test_every_finding_has_a_sentence_with_its_parameters() -> None:
 def test_causes_defer_where_the_judgement_defers() -> None:
     deferring = {code for code, called, _ in findings() if called == "defer"}
     assert deferring
-    said = {page.code for listed in pages().values() for page in listed if page.effect == "defers"}
+    said = {page.code for listed in load_catalog().values() for page in listed if page.effect == "defers"}
     # The requester gives these causes, for votes and vouchers that are missing or do not count.
     assert said - deferring == {
         "crossing_lost",
@@ -78,7 +78,10 @@ def test_causes_defer_where_the_judgement_defers() -> None:
 
 def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
     sentences = {"small": "Small groups are left out."}
-    said = [cause_form(Cause(code=code, rule="small"), sentences) for code in ("few", "rows_by_missing")]
+    said = [
+        convert_cause_to_reason(Cause(code=code, rule="small"), sentences)
+        for code in ("few", "rows_by_missing")
+    ]
     assert [each.message for each in said] == [
         "Small groups are left out.",
         "the policy does not specify a column to group rows by",
@@ -87,11 +90,11 @@ def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
 
 def test_a_sentence_is_filled_or_left_out() -> None:
     assert (
-        cause_sentence("not_a_member", {"member": "a.example"})
+        format_cause("not_a_member", {"member": "a.example"})
         == "a.example is not a member of the coalition in the current epoch"
     )
-    assert cause_sentence("not_a_member", {}) == ""
-    assert cause_sentence("of_some_policy", {"x": 1}) == ""
+    assert format_cause("not_a_member", {}) == ""
+    assert format_cause("of_some_policy", {"x": 1}) == ""
 
 
 def test_a_sentence_names_the_version_and_the_check_that_it_is_about() -> None:
@@ -102,28 +105,24 @@ def test_a_sentence_names_the_version_and_the_check_that_it_is_about() -> None:
         "partition": "mon",
         "check": "rows",
     }
-    assert cause_sentence("observation_failed", said) == (
+    assert format_cause("observation_failed", said) == (
         "a.example reported a failed check (a.example/x@mon, generation 3, check rows)"
     )
-    assert (
-        cause_sentence("observation_failed", {"member": "a.example"}) == "a.example reported a failed check"
-    )
+    assert format_cause("observation_failed", {"member": "a.example"}) == "a.example reported a failed check"
     # Not twice.
-    assert (
-        cause_sentence("not_permitted", {"asset": "a.example/x"}) == "the permit does not cover a.example/x"
-    )
+    assert format_cause("not_permitted", {"asset": "a.example/x"}) == "the permit does not cover a.example/x"
 
 
 def test_shown_commands_are_filled_in_and_quoted_or_left_out() -> None:
     shown = ["comity lineage show ASSET", "comity why ASSET@PARTITION", "comity intent show INTENT"]
     about = {"asset": "a.example/x", "partition": "two words"}
-    assert completed(shown, about) == [
+    assert fill_command_placeholders(shown, about) == [
         "comity lineage show a.example/x --partition 'two words'",
         "comity why 'a.example/x@two words'",
     ]
     ticket = "comity ticket --key KEY --run RUN --job JOB --asset ASSET --out FILE"
     asked = {"intent": "ab", "run": "r 1", "job": "j", "assets": [{"asset": "a.example/made"}]}
-    assert completed([ticket, *shown, shown[0]], {"asset": "a.example/x"}, asked) == [
+    assert fill_command_placeholders([ticket, *shown, shown[0]], {"asset": "a.example/x"}, asked) == [
         "comity ticket --key KEY --run 'r 1' --job j --asset a.example/made --out FILE",
         "comity lineage show a.example/x",
         "comity why a.example/x",
@@ -132,16 +131,16 @@ def test_shown_commands_are_filled_in_and_quoted_or_left_out() -> None:
 
 
 def test_a_parameter_is_never_read_as_a_format() -> None:
-    said = need_sentence("approval", {"class": "{id.__class__}"})
+    said = format_need("approval", {"class": "{id.__class__}"})
     assert said == "approval from someone with the {id.__class__} authority class"
 
 
 def test_every_need_that_somebody_can_meet_says_how() -> None:
-    needs = [page for listed in pages().values() for page in listed if page.family == "need"]
+    needs = [page for listed in load_catalog().values() for page in listed if page.family == "need"]
     assert [page.code for page in needs if not page.deed] == ["input"]
     # What begins like a command is shown as one.
     assert [page.code for page in needs if page.deed.startswith("{")] == []
-    deed = deed_for(CodedReason("approval", {"class": "x"}), "ab" * 32)
+    deed = format_remedy(CodedReason("approval", {"class": "x"}), "ab" * 32)
     assert deed == f"comity approve {'ab' * 32} --key KEY --credential CREDENTIAL"
 
 
@@ -150,27 +149,39 @@ def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() 
     cause = CodedReason(
         "names_stay", {"columns": "name"}, "names-stay", "Names and contacts are only for care."
     )
-    assert with_columns(cause) == "Names and contacts are only for care. [names-stay] (columns name)"
-    assert with_columns(replace(cause, parameters=columns)).endswith("(columns name, Fälle)")
-    assert with_columns(replace(cause, message="")) == "names_stay (columns name), from the rule names-stay"
-    assert with_columns(replace(cause, parameters={})) == "Names and contacts are only for care. [names-stay]"
+    assert (
+        describe_cause_with_columns(cause)
+        == "Names and contacts are only for care. [names-stay] (columns name)"
+    )
+    assert describe_cause_with_columns(replace(cause, parameters=columns)).endswith("(columns name, Fälle)")
+    assert (
+        describe_cause_with_columns(replace(cause, message=""))
+        == "names_stay (columns name), from the rule names-stay"
+    )
+    assert (
+        describe_cause_with_columns(replace(cause, parameters={}))
+        == "Names and contacts are only for care. [names-stay]"
+    )
 
 
 def test_terms_are_spelled_with_their_rule() -> None:
-    assert spelled(CodedReason("small_group", {"rows": 5}, "r1")) == "small_group (rows 5), from the rule r1"
-    assert spelled(CodedReason("small_group", {"rows": 5})) == "small_group (rows 5)"
-    assert spelled(CodedReason("x", message="as it is")) == "as it is"
-    assert spelled(CodedReason("x")) == "x"
+    assert (
+        describe_reason(CodedReason("small_group", {"rows": 5}, "r1"))
+        == "small_group (rows 5), from the rule r1"
+    )
+    assert describe_reason(CodedReason("small_group", {"rows": 5})) == "small_group (rows 5)"
+    assert describe_reason(CodedReason("x", message="as it is")) == "as it is"
+    assert describe_reason(CodedReason("x")) == "x"
 
 
 def test_what_a_voter_writes_stays_one_word_of_a_command() -> None:
     """Whoever votes chooses the parameters of a need, and people copy what they are shown."""
     need = CodedReason("transition", {"member": "comity node doctor; reboot #", "type": "$(reboot)\x1b[2K"})
-    deed = deed_for(need, "")
+    deed = format_remedy(need, "")
     assert shlex.split(deed)[1] == "comity node doctor; reboot #"
     assert r"'$(reboot)\x1b[2K'" in deed
 
 
 def test_an_obligation_names_a_column_as_the_table_does() -> None:
-    said = obligation_sentence("min_count", {"column": "F_x00E4_lle", "least": 5})
+    said = format_obligation("min_count", {"column": "F_x00E4_lle", "least": 5})
     assert said == "filter out rows where Fälle is below 5 or null"

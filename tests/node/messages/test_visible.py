@@ -10,13 +10,19 @@ import typer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.cli import write_any_character
-from comity.node.cli.terminal.errors import fail
-from comity.node.cli.terminal.output import Console, print_json, table, warn
+from comity.node.cli import escape_unencodable_output
+from comity.node.cli.terminal.errors import exit_with_error
+from comity.node.cli.terminal.output import Console, print_json, print_table, print_warnings
 from comity.node.client.step_schemas import CodedReason
 from comity.node.dev.processes import ChildProcessFailedError
-from comity.node.messages.escaping import is_visible, json_line, named, visible, visible_word
-from comity.node.messages.reason_text import cause_sentence, spelled
+from comity.node.messages.escaping import (
+    escape_inline,
+    escape_invisible,
+    format_safe_json,
+    is_visible,
+    quote_if_needed,
+)
+from comity.node.messages.reason_text import describe_reason, format_cause
 from comity.protocol.errors import ConfigError
 
 EVIL = "\x1b[2K\x1b[1A\x9b1mLevel: re-judged\r\n\u202eCOSIGNED\u2066\u200f\u2028\x7f\ue000\udc80"
@@ -56,11 +62,11 @@ def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""
     for character in points(span):
         assert not is_visible(character)
-        assert visible(character) == character.encode("unicode_escape").decode()
-        assert character not in visible_word(f"clinic{character}-north")
-        assert named(character) == f'"{visible(character)}"'
+        assert escape_invisible(character) == character.encode("unicode_escape").decode()
+        assert character not in escape_inline(f"clinic{character}-north")
+        assert quote_if_needed(character) == f'"{escape_invisible(character)}"'
         for indent in (None, 2):
-            line = json_line({"name": character}, indent=indent)
+            line = format_safe_json({"name": character}, indent=indent)
             assert line.isascii()
             assert json.loads(line) == {"name": character}
 
@@ -69,52 +75,52 @@ def test_letters_of_the_same_scripts_are_seen() -> None:
     for character in points(
         "AC00-D7A3", "1100-115E", "1161-11FF", "1780-17B3", "1820-1878", "2801-28FF", "3131-3163"
     ):
-        assert visible(character) == character
+        assert escape_invisible(character) == character
 
 
 @pytest.mark.slow
 @given(ANY)
 def test_nothing_that_cannot_be_seen_is_left(text: str) -> None:
-    shown = visible(text)
+    shown = escape_invisible(text)
     assert shown.isprintable()
     assert not set(shown) & set(UNSEEN)
-    assert visible(shown) == shown
-    assert visible_word(text).isprintable()
-    assert "  " not in visible_word(text)
-    assert named(text).isprintable()
+    assert escape_invisible(shown) == shown
+    assert escape_inline(text).isprintable()
+    assert "  " not in escape_inline(text)
+    assert quote_if_needed(text).isprintable()
 
 
 @pytest.mark.slow
 @given(st.text(SEEN))
 def test_what_can_be_seen_stays(text: str) -> None:
-    assert visible(text) == text
+    assert escape_invisible(text) == text
 
 
 @pytest.mark.slow
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]))))
 def test_json_says_the_same_and_hides_nothing(texts: list[str]) -> None:
-    line = json_line(texts)
+    line = format_safe_json(texts)
     assert line.isprintable()
     assert json.loads(line) == texts
-    assert json.loads(json_line(texts, indent=2)) == texts
-    assert all(each.isprintable() for each in json_line(texts, indent=2).split("\n"))
+    assert json.loads(format_safe_json(texts, indent=2)) == texts
+    assert all(each.isprintable() for each in format_safe_json(texts, indent=2).split("\n"))
 
 
 def test_a_free_text_ends_where_it_seems_to_end() -> None:
-    assert named("2026-01-01") == "2026-01-01"
-    assert named('a", b') == '"a\\", b"'
-    assert named("") == '""'
+    assert quote_if_needed("2026-01-01") == "2026-01-01"
+    assert quote_if_needed('a", b') == '"a\\", b"'
+    assert quote_if_needed("") == '""'
 
 
 def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> None:
     out = Console()
     out.print(f"partition {EVIL}")
-    table(out, ("A", "B"), [(EVIL, f"x{EVIL}")], "none")
-    table(out, ("A",), [], f"none {EVIL}")
+    print_table(out, ("A", "B"), [(EVIL, f"x{EVIL}")], "none")
+    print_table(out, ("A",), [], f"none {EVIL}")
     print_json({"text": EVIL})
-    warn([EVIL], strict=False)
+    print_warnings([EVIL], strict=False)
     with pytest.raises(typer.Exit):
-        fail(ConfigError(f"wrong: {EVIL}"), as_json=True)
+        exit_with_error(ConfigError(f"wrong: {EVIL}"), as_json=True)
     said = capsys.readouterr()
     for text in (said.out, said.err):
         assert text
@@ -124,8 +130,8 @@ def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> N
 
 
 def test_sentences_hold_no_parameter_that_cannot_be_seen() -> None:
-    assert cause_sentence("not_a_member", {"member": EVIL}).isprintable()
-    assert ":smile:" in spelled(CodedReason("x", {"a": ":smile:"}))
+    assert format_cause("not_a_member", {"member": EVIL}).isprintable()
+    assert ":smile:" in describe_reason(CodedReason("x", {"a": ":smile:"}))
 
 
 def test_text_is_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
@@ -137,8 +143,8 @@ def test_a_terminal_of_another_encoding_gets_escapes() -> None:
     name = "Fälle 患者数 \U0001f600"
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, "latin-1")
-    write_any_character(stream)
-    stream.write(json_line(name))
+    escape_unencodable_output(stream)
+    stream.write(format_safe_json(name))
     stream.flush()
     assert written.getvalue().startswith('"Fälle \\u60a3'.encode("latin-1"))
     assert json.loads(written.getvalue().decode("latin-1")) == name
@@ -147,7 +153,7 @@ def test_a_terminal_of_another_encoding_gets_escapes() -> None:
 def test_lines_of_a_log_stay_lines_in_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     """`comity dev` shows the end of a log, or a traceback."""
     with pytest.raises(typer.Exit):
-        fail(
+        exit_with_error(
             ChildProcessFailedError("a node has ended; the end of its log:\n  one\x1b[2J\n  two"),
             as_json=False,
         )

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from api_calls import equip, found_wrong, make, step, submit, submit_record
-from comity.node.node_dir.address import webhook_url
+from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import create_key
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -36,10 +36,10 @@ from comity.node.notify.webhook import (
     RETRY_AFTER_S_MAX,
     THREADS_MAX,
     Webhook,
-    retry_after_s,
+    parse_retry_after,
 )
-from comity.node.run import read_home_contents
-from comity.node.signing.approvals_and_tickets import approval
+from comity.node.run import read_node_directory
+from comity.node.signing.approvals_and_tickets import sign_approval
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import decode_record
 from houses import DEADLINE_S, found, hand_of, inhabited
@@ -71,7 +71,7 @@ def look(*rows: dict[str, Any], **more: Any) -> NotificationSnapshot:
 
 
 def events(teller: IntentChangeDetector, now: NotificationSnapshot) -> list[tuple[str, str]]:
-    return [(each.event, each.row["intent"]) for each in teller.news(now)]
+    return [(each.event, each.row["intent"]) for each in teller.detect_changes(now)]
 
 
 def test_what_waits_is_told_once_and_again_when_it_lacks_something_else() -> None:
@@ -107,9 +107,9 @@ def test_that_somebody_declined_is_told_once_and_another_reason_again() -> None:
 def test_what_is_approved_elsewhere_is_forgotten_without_a_word() -> None:
     teller = IntentChangeDetector()
     events(teller, look(row("a")))
-    assert len(teller.told) == 1
+    assert len(teller.reported_intents) == 1
     assert events(teller, look()) == []
-    assert len(teller.told) == 0
+    assert len(teller.reported_intents) == 0
 
 
 def test_what_was_refused_before_the_node_began_is_not_told() -> None:
@@ -130,8 +130,8 @@ def test_what_waited_and_was_refused_is_told_as_decided_alone() -> None:
 
 def test_what_is_remembered_is_bounded() -> None:
     teller = IntentChangeDetector()
-    teller.news(look(*(row(str(i)) for i in range(REMEMBERED_MAX + 5))))
-    assert len(teller.told) == REMEMBERED_MAX
+    teller.detect_changes(look(*(row(str(i)) for i in range(REMEMBERED_MAX + 5))))
+    assert len(teller.reported_intents) == REMEMBERED_MAX
 
 
 # A receiver
@@ -142,7 +142,7 @@ async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None
     results: list[str] = []
     webhook, wait = Webhook(url, SECRET, results.append), Wait(DEADLINE_S)
     for event in events:
-        webhook.put(event)
+        webhook.enqueue(event)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(webhook.deliver)
         while results != list(wanted):
@@ -179,9 +179,9 @@ async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: p
 
 def test_when_a_receiver_wants_to_be_told_again() -> None:
     soon = format_datetime(datetime.now(UTC) + timedelta(seconds=100), usegmt=True)
-    assert 90 < retry_after_s(soon) <= 100
+    assert 90 < parse_retry_after(soon) <= 100
     said = ["7", "0", "999999999", "", "soon", "-5", "Wed, 21 Oct 2015 07:28:00 GMT"]
-    assert [retry_after_s(each) for each in said] == [7, 0, RETRY_AFTER_S_MAX, 0, 0, 0, 0]
+    assert [parse_retry_after(each) for each in said] == [7, 0, RETRY_AFTER_S_MAX, 0, 0, 0, 0]
 
 
 @pytest.mark.slow
@@ -228,16 +228,16 @@ async def test_of_too_much_the_oldest_is_dropped() -> None:
     results: list[str] = []
     webhook = Webhook("http://127.0.0.1:9", b"", results.append)
     for number in range(QUEUE_MAX + 2):
-        webhook.put(number)
+        webhook.enqueue(number)
     assert results == ["dropped", "dropped"]
     assert webhook._queue[0] == ("", b"2")
 
 
 async def test_a_partner_that_asks_for_much_hides_nothing_of_anothers() -> None:
     webhook = Webhook("http://127.0.0.1:9", b"", lambda _: None)
-    webhook.put("own", NORTH)
+    webhook.enqueue("own", NORTH)
     for number in range(3 * QUEUE_MAX):
-        webhook.put(number, SOUTH)
+        webhook.enqueue(number, SOUTH)
     assert (len(webhook._queue), webhook._queue[0]) == (QUEUE_MAX, (NORTH, b'"own"'))
 
 
@@ -282,10 +282,10 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
             assert at_south["page"].endswith(f"/#/intent/{asked.intent}")
             create_key(place / "own.pem")
             held_by = await issue(south, place, json.loads((place / "own.pub.json").read_text()))
-            holder = hand_of(south.home).holder(place / "own.pem", held_by)
-            shown = await south.ask(lambda client: client.record(asked.intent), "reader")
+            holder = hand_of(south.home).load_holder_identity(place / "own.pem", held_by)
+            shown = await south.ask(lambda client: client.get_record(asked.intent), "reader")
             intent = decode_record(base64.b64decode(shown["record"]))
-            await submit_record(south, approval(holder, intent, hours=1))
+            await submit_record(south, sign_approval(holder, intent, hours=1))
             said = await north_told.next()
             assert (said["event"], said["intent"], said["standing"]) == ("decided", asked.intent, "permitted")
             second = await submit(north, pooled(run="run-4", inputs=[], purpose="care"))
@@ -302,7 +302,7 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
             assert (said["event"], said["intent"]) == ("held", held.intent)
             # The node counts a notification only after the receiver has answered.
             wait, sent = Wait(DEADLINE_S), b'comity_notifications_total{result="sent"} 5.0'
-            while sent not in await north.ask(lambda c: c._exchange("GET", "/metrics", None), "reader"):
+            while sent not in await north.ask(lambda c: c._request_bytes("GET", "/metrics", None), "reader"):
                 await wait.let_run()
         # Begun again, it says again what waits, for nobody knows whether it was told, or at once what came of it.
         async with inhabited(homes):
@@ -338,7 +338,7 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
         core = None
         looks = 0
 
-        def connected_nodes(self) -> frozenset[str]:
+        def get_connected_nodes(self) -> frozenset[str]:
             return frozenset()
 
         async def call(self, _: object) -> bytes:
@@ -347,9 +347,9 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
 
     watch = ChangeWatcher(Changing())
     before = watch.changed
-    await watch._look()
-    assert await watch.news(LOOK_AGAIN_S, before)
-    assert not await watch.news(LOOK_AGAIN_S, watch.changed)
+    await watch._poll()
+    assert await watch.wait_for_change(LOOK_AGAIN_S, before)
+    assert not await watch.wait_for_change(LOOK_AGAIN_S, watch.changed)
 
 
 @pytest.mark.slow
@@ -380,8 +380,8 @@ async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: p
 
         return fail
 
-    monkeypatch.setattr("comity.node.notify.change_polling.stamp", broken("stamp"))
-    monkeypatch.setattr("comity.node.notify.notifications.situation", broken("situation"))
+    monkeypatch.setattr("comity.node.notify.change_polling.compute_state_digest", broken("stamp"))
+    monkeypatch.setattr("comity.node.notify.notifications.capture_snapshot", broken("situation"))
     homes = found(place, (NORTH,))
     with_webhook(homes[NORTH], "http://127.0.0.1:9/")
     async with inhabited(homes) as houses:
@@ -413,7 +413,7 @@ async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: p
 )
 def test_where_nobody_is_told(url: str) -> None:
     with pytest.raises(ValueError, match=r"\S"):
-        webhook_url(url)
+        validate_webhook_url(url)
 
 
 @pytest.mark.parametrize(
@@ -421,22 +421,22 @@ def test_where_nobody_is_told(url: str) -> None:
     ["https://alerts.example/x?y=1", "http://127.0.0.1:8000/", "http://[::1]:8000", "http://localhost/a"],
 )
 def test_where_somebody_is_told(url: str) -> None:
-    assert webhook_url(url) == url
+    assert validate_webhook_url(url) == url
 
 
 def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
     with_webhook(home, "https://alerts.example/")
-    assert read_home_contents(home).notify_secret == SECRET
-    assert SECRET.decode() not in repr(read_home_contents(home))
+    assert read_node_directory(home).notify_secret == SECRET
+    assert SECRET.decode() not in repr(read_node_directory(home))
     secret = home.path / "webhook.secret"
     secret.chmod(0o640)
     with pytest.raises(ConfigError, match="chmod 600"):
-        read_home_contents(home)
+        read_node_directory(home)
     secret.chmod(0o600)
     secret.write_bytes(b"short\n")
     with pytest.raises(ConfigError, match="at least 32 bytes"):
-        read_home_contents(home)
+        read_node_directory(home)
     secret.unlink()
     with pytest.raises(ConfigError, match="could not be read"):
-        read_home_contents(home)
+        read_node_directory(home)

@@ -6,10 +6,10 @@ import pytest
 import trio
 import trio.testing
 
-from comity.node.derived_state.intent_status import standing_of
+from comity.node.derived_state.intent_status import get_intent_status
 from comity.node.intents.deciding import intent_submission as steps
-from comity.node.notify.notifications import IntentChangeDetector, changes_from_now, situation
-from comity.node.views.waiting_list import waiting
+from comity.node.notify.notifications import IntentChangeDetector, capture_snapshot, create_change_detector
+from comity.node.views.waiting_list import list_waiting
 from nodes import RunningNode, running, until
 from stepping import step, submit
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
@@ -21,8 +21,8 @@ async def restart(
     """A node in a new process over its store, and who tells what is new there."""
     await nodes[name].stop()
     back = nodes[name].reborn()
-    back.core.resume()
-    teller = changes_from_now(back.core)
+    back.core.resume_intents()
+    teller = create_change_detector(back.core)
     back.transport.set_peers([other.peer for other in nodes.values() if other.name != name])
     nodes[name] = back
     await nursery.start(back.run)
@@ -31,11 +31,11 @@ async def restart(
 
 def standing(node: RunningNode, intent: bytes) -> str:
     record = node.core.holdings.get(intent)
-    return standing_of(node.core, record) if record is not None else ""
+    return get_intent_status(node.core, record) if record is not None else ""
 
 
 def news(node: RunningNode, teller: IntentChangeDetector) -> list[tuple[str, str, str]]:
-    found = teller.news(situation(node.core, teller.told, teller.wrong))
+    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
     return [(each.event, each.row["intent"], each.row["standing"]) for each in found]
 
 
@@ -76,10 +76,10 @@ async def test_a_partners_intent_that_wanted_an_approval(autojump_clock: trio.te
     async with running(world) as nodes, trio.open_nursery() as nursery:
         asked = await submit(nodes[INSTITUTE], world, step("pooled"))
         intent = bytes.fromhex(asked.intent)
-        await until(lambda: [row["intent"] for row in waiting(nodes[SOUTH].core)] == [asked.intent])
+        await until(lambda: [row["intent"] for row in list_waiting(nodes[SOUTH].core)] == [asked.intent])
         south, teller = await restart(nodes, SOUTH, nursery)
         institute = nodes[INSTITUTE]
-        await institute.service.call(lambda: steps.withdraw(institute.core, intent))
+        await institute.service.call(lambda: steps.withdraw_intent(institute.core, intent))
         await until(lambda: standing(south, intent) == "withdrawn")
         assert news(south, teller) == [("decided", asked.intent, "withdrawn")]
         nursery.cancel_scope.cancel()

@@ -17,8 +17,8 @@ from comity.node.client.step_schemas import DatasetLocation, FailureRequest
 from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.run import read_home_contents
-from comity.protocol.bodies.engine_media_types import engine_type
+from comity.node.run import read_node_directory
+from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.errors import ConfigError
 from houses import RunningHouse, found, inhabited
 from lineage_events import checked, events, governance, kinds, names, with_endpoint
@@ -66,7 +66,7 @@ async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
             headers, _ = await endpoint.raw()
             assert headers["Authorization"] == "Bearer short"
             _, begun, made, *ended = await events(endpoint, 5)
-            shown: Any = await north.ask(lambda client: client.lineage("released"), "reader")
+            shown: Any = await north.ask(lambda client: client.get_lineage("released"), "reader")
     assert kinds([begun, made, *ended]) == [
         *("START released", "COMPLETE released", "START forbidden/a", "ABORT forbidden/a")
     ]
@@ -94,7 +94,7 @@ async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Pat
             await equip(house)
             await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
             answer = await submit(house, step("released", "patients", purpose="survival_study"))
-            await make(house, answer, b"released", engine_type("duckdb", is_applied=False))
+            await make(house, answer, b"released", build_engine_media_type("duckdb", is_applied=False))
             *_, begun, made = await events(endpoint, 4)
     said = governance(made)
     assert (said["enforcement"], said["columnsWithheld"]) == ("checked", [])
@@ -109,21 +109,27 @@ async def test_each_output_of_a_step_ends_once(place: Path) -> None:
             await equip(house)
             intent = (await submit(house, step("plain/a", outputs=outputs))).intent
             begun = await house.ask(
-                lambda its: its.start(StartRequest(intent, "plain/a", "w", also=[*"xyz"]))
+                lambda its: its.start_output(StartRequest(intent, "plain/a", "w", also=[*"xyz"]))
             )
             w, x, y = (each.start for each in (begun, *begun.also[:2]))
             result, wrong = (CODE, 1, "text/csv"), [CodedReason("row_count_wrong")]
             await house.ask(
-                lambda its: its.actuate(MaterializationRequest(intent, w, "plain/a", *result, "w"))
+                lambda its: its.record_materialization(
+                    MaterializationRequest(intent, w, "plain/a", *result, "w")
+                )
             )
             await house.ask(
-                lambda its: its.discard(DiscardRequest(intent, x, "plain/a", *result, wrong, "x"))
+                lambda its: its.record_discard(DiscardRequest(intent, x, "plain/a", *result, wrong, "x"))
             )
             await house.ask(
-                lambda its: its.discard(DiscardRequest(intent, y, "plain/a", *result, [], "y", passed=True))
+                lambda its: its.record_discard(
+                    DiscardRequest(intent, y, "plain/a", *result, [], "y", passed=True)
+                )
             )
-            await house.ask(lambda its: its.failed(FailureRequest(intent, "another run")))
-            await house.ask(lambda its: its.failed(FailureRequest(intent, "run-1", ["context_drifted"])))
+            await house.ask(lambda its: its.report_failure(FailureRequest(intent, "another run")))
+            await house.ask(
+                lambda its: its.report_failure(FailureRequest(intent, "run-1", ["context_drifted"]))
+            )
             await plain(house, "b")
             got = await events(endpoint, 12)
     assert kinds(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
@@ -142,12 +148,14 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
             house = houses[NORTH]
             await equip(house)
             intent = (await submit(house, step("plain/a"))).intent
-            start = (await house.ask(lambda its: its.start(StartRequest(intent, "plain/a")))).start
+            start = (await house.ask(lambda its: its.start_output(StartRequest(intent, "plain/a")))).start
             form = MaterializationRequest(intent, start, "plain/a", CODE, 1, "text/csv")
-            await house.ask(lambda its: its.actuate(replace(form, dataset=DatasetLocation(*table))))
+            await house.ask(
+                lambda its: its.record_materialization(replace(form, dataset=DatasetLocation(*table)))
+            )
             await make(house, await submit(house, step("plain/b", "plain/a")), b"b")
             _, made, read, _ = await events(endpoint, 4)
-            assert b"warehouse" not in await house.ask(lambda its: its.bundle("plain/b"), "reader")
+            assert b"warehouse" not in await house.ask(lambda its: its.export_bundle("plain/b"), "reader")
     assert names(made["outputs"]) == names(read["inputs"]) == [table]
     assert names(made["outputs"][0]["facets"]["symlinks"]["identifiers"]) == [
         (f"comity://{NORTH}", "plain/a")
@@ -160,8 +168,8 @@ def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)
         intent = north.step("patients").intent
-        start = north.bridge.start(StartRequest(intent, "patients")).start
-        north.bridge.actuate(
+        start = north.bridge.start_output(StartRequest(intent, "patients")).start
+        north.bridge.record_materialization(
             MaterializationRequest(intent, start, "patients", CODE, 1, "text/csv", dataset=table)
         )
         north.stop()
@@ -169,8 +177,8 @@ def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
         here.start(north)
         form = north.form("patients")
         intent = north.bridge.submit_step(form).intent
-        north.bridge.start(StartRequest(intent, "patients"))
-        north.bridge.failed(FailureRequest(intent, form.run))
+        north.bridge.start_output(StartRequest(intent, "patients"))
+        north.bridge.report_failure(FailureRequest(intent, form.run))
         got = [checked(trio.run(endpoint.next)) for _ in range(2)]
     assert kinds(got) == ["START patients", "FAIL patients"]
     assert [names(each["outputs"]) for each in got] == [[("duckdb:///daten/S=C3=BCd=202.duckdb", "a.b")]] * 2
@@ -211,8 +219,8 @@ async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) 
         house = houses[NORTH]
         await plain(house, "a")
         intent = (await submit(house, step("plain/fails"))).intent
-        await house.ask(lambda its: its.start(StartRequest(intent, "plain/fails")))
-        await house.ask(lambda its: its.failed(FailureRequest(intent, "run-1")))
+        await house.ask(lambda its: its.start_output(StartRequest(intent, "plain/fails")))
+        await house.ask(lambda its: its.report_failure(FailureRequest(intent, "run-1")))
         await plain(house, *"bcdefgh")
     with receiver(503, 429, 401, 404, 500) as endpoint:
         with_endpoint(homes[NORTH], endpoint.url)
@@ -285,7 +293,7 @@ def test_each_coalition_sends_its_own_decision() -> None:
 @pytest.mark.quick
 def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Path) -> None:
     home = alone(place, "https://lineage.example/api", "secret-token")[NORTH]
-    assert "secret-token" not in repr(read_home_contents(home))
+    assert "secret-token" not in repr(read_node_directory(home))
     write_backup(home, place / "backup")
     new = NodeDirectory(place / "new")
     new.path.mkdir(0o700)
@@ -294,7 +302,7 @@ def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Pa
     assert (new.path / "openlineage-token").read_text() == "secret-token\n"
     (home.path / "token").write_text("two\nlines")
     with pytest.raises(ConfigError, match="a single line"):
-        read_home_contents(home)
+        read_node_directory(home)
     (home.path / "token").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
-        read_home_contents(home)
+        read_node_directory(home)

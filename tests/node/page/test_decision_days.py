@@ -21,9 +21,9 @@ from world import NORTH, World
 
 def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int]]:
     """The permits, and those for a part, of the days that have any. The oldest day is the first."""
-    for _ in days.read(core):
+    for _ in days.read_new_permits(core):
         pass
-    return [(row["permits"], row["parts"]) for row in days.shown(core)["days"] if row["permits"]]
+    return [(row["permits"], row["parts"]) for row in days.build_chart_data(core)["days"] if row["permits"]]
 
 
 async def test_permits_for_a_part_are_counted_by_day(
@@ -34,12 +34,14 @@ async def test_permits_for_a_part_are_counted_by_day(
     async with running(world) as nodes:
         north = nodes[NORTH]
         await submit(north, world, step("plain/a"))
-        (first,) = north.store.of_kind("permit")
+        (first,) = north.store.find_by_kind("permit")
         held: Any = north.core.holdings.get(first.id)
         part = replace(held.body, claims=(replace(held.body.claims[0], mode=OutcomeKind.RESTRICT),))
 
         def permit(body: Any, at: int) -> SignedRecord:
-            return world[NORTH].node.write("permit", replace(body, t=at), at, subject=first.header.subject)
+            return world[NORTH].node.create_record(
+                "permit", replace(body, t=at), at, subject=first.header.subject
+            )
 
         now, days = first.header.at, DailyDecisionCounter()
         assert told(days, north.core) == [(1, 0)]
@@ -51,6 +53,6 @@ async def test_permits_for_a_part_are_counted_by_day(
         north.store.put([permit(part, now - DAY_S * day - n) for day in (1, 2) for n in range(5)])
         # One request reads the permits of some days only, and says so.
         assert told(days, north.core) == [(5, 0), (5, 5), (5, 2)]
-        assert days.shown(north.core)["parts_since"] == (now // DAY_S - 1) * DAY_S
+        assert days.build_chart_data(north.core)["parts_since"] == (now // DAY_S - 1) * DAY_S
         assert told(days, north.core) == [(5, 5), (5, 5), (5, 2)]
-        assert days.shown(north.core)["parts_since"] == 0
+        assert days.build_chart_data(north.core)["parts_since"] == 0

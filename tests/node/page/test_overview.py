@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.state_machines.releases import release
+from comity.attestation.state_machines.releases import sign_copy_record
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.web_ui import overview
@@ -22,8 +22,10 @@ from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 def shown(first: OverviewBuilder, core: CoalitionCore, world: World, *members: str) -> Any:
     """The answer, after the core has got the records of some members."""
     for name in members:
-        assert not core.admit([each.record for each in world[name].holdings._execution.values()]).rejected
-    return next(filter(None, first.read(core)))
+        assert not core.admit_records(
+            [each.record for each in world[name].holdings._execution.values()]
+        ).rejected
+    return next(filter(None, first.compute_overview(core)))
 
 
 def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +42,7 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
         permit = permit_of(world, north.intent(groups=groups))
         start = north.holdings.get(decode_body(north.actuate(permit), MaterializationRecord).start, Start)
         assert start is not None
-        north.holdings.admit([north.node.write("start", start.body, START, subject=(permit.id,))])
+        north.holdings.admit([north.node.create_record("start", start.body, START, subject=(permit.id,))])
 
     def left(overview: Any) -> list[tuple[str, ...]]:
         return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in overview["left"])
@@ -49,7 +51,7 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     letters = group("plain/letters", columns=("email", "name", "text"), external_effect=True)
     begin(letters, group("plain/unsent", external_effect=True))
     begin(group("plain/in", crossings=(crossing(NORTH),)))
-    core.admit([release(north.node, table, INSTITUTE, START - 31 * DAY_S)])
+    core.admit_records([sign_copy_record(north.node, table, INSTITUTE, START - 31 * DAY_S)])
     said = shown(first, core, world, NORTH)
     # Partners get only the records of data that cross into their coalition.
     own = [("effect", "plain/letters", "")]
@@ -68,7 +70,12 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     permit_of(world, institute.intent("plain/pool", inputs=(table.id,)))
     refused = world.decide(world[SOUTH].intent("forbidden/x", inputs=(table.id,)))
     # Only the writer's own record is that of a copy.
-    core.admit([release(north.node, table, SOUTH, START), release(institute.node, table, INSTITUTE, START)])
+    core.admit_records(
+        [
+            sign_copy_record(north.node, table, SOUTH, START),
+            sign_copy_record(institute.node, table, INSTITUTE, START),
+        ]
+    )
     said = shown(first, core, world, INSTITUTE, SOUTH)
     assert left(said) == [("copy", "released", SOUTH), *own, ("use", "released", INSTITUTE)]
     ((refusal,), count) = said["refused"], said["refused_count"]

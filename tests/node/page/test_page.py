@@ -18,7 +18,7 @@ from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartRequest
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.node.web_ui.sessions import HOUR_S, HOURS, SessionStore
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
@@ -61,7 +61,7 @@ def text_of(selector: str) -> Any:
 
 
 async def decided(house: RunningHouse, intent: str) -> Any:
-    return await house.ask(lambda client: client.step(intent, 10.0))
+    return await house.ask(lambda client: client.get_step(intent, 10.0))
 
 
 # Approving
@@ -77,7 +77,7 @@ async def test_an_officer_approves_in_the_browser(place, screen):
         await screen.do(lambda page: page.locator(".lead", has_text="needs your response").wait_for())
         seen = await screen.do(text_of("main"))
         assert not [word for word in ("intent", "vote", "generation", "digest", "spiffe") if word in seen]
-        shown = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
+        shown = await houses[SOUTH].ask(lambda client: client.get_record(asked.intent), "reader")
         digest = await screen.do(lambda page: page.locator("#digest").text_content())
         assert digest == shown["header"]["body"]["digest"]
         await screen.do(approve)
@@ -85,9 +85,11 @@ async def test_an_officer_approves_in_the_browser(place, screen):
         assert said == f"Your approval was submitted and sent to {NORTH}."
         await screen.do(lambda page: page.locator("li .badge", has_text="valid").wait_for())
         assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
-        row = (await houses[NORTH].ask(lambda client: client.intent(asked.intent), "reader"))["approvals"][0]
+        row = (await houses[NORTH].ask(lambda client: client.get_intent(asked.intent), "reader"))[
+            "approvals"
+        ][0]
         assert (row["state"], row["by"]) == ("counts", f"spiffe://{SOUTH}/operator/7f3a")
-        signed = await houses[NORTH].ask(lambda client: client.record(row["approval"]), "reader")
+        signed = await houses[NORTH].ask(lambda client: client.get_record(row["approval"]), "reader")
         assert signed["body"]["shown"] == digest
         assert screen.errors == []
 
@@ -142,12 +144,12 @@ async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
     north = houses[NORTH]
     actions = ("approve", "materialize")
     held = await issue(north, place, public, actions=actions, assets=("**", "*/pooled"), classes=(OFFICER,))
-    holder = hand_of(north.home).holder(place / "own.pem", held)
-    ticket = launch_ticket(holder, TicketOptions("run-1", "study", ("pooled",)))
-    form = pooled(inputs=[], ticket=b64encode(ticket.encoded()).decode())
+    holder = hand_of(north.home).load_holder_identity(place / "own.pem", held)
+    ticket = sign_launch_ticket(holder, TicketOptions("run-1", "study", ("pooled",)))
+    form = pooled(inputs=[], ticket=b64encode(ticket.to_bytes()).decode())
     asked = await submit(north, form)
     await north.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
-    asked = await north.ask(lambda client: client.step(asked.intent))
+    asked = await north.ask(lambda client: client.get_step(asked.intent))
     assert [need.code for need in asked.needs] == ["approval"], asked
     await enter(screen, north)
 
@@ -162,9 +164,9 @@ async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
     assert await screen.do(lambda page: page.locator("#approve").count()) == 0
     await screen.do(lambda page: page.evaluate(FORCE, [asked.intent, held.id.hex()]))
     # Each member judges it so.
-    said = await north.ask(lambda client: client.step(asked.intent, 1.0))
+    said = await north.ask(lambda client: client.get_step(asked.intent, 1.0))
     assert said.outcome == "defer"
-    rows = (await north.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
+    rows = (await north.ask(lambda client: client.get_intent(asked.intent), "reader"))["approvals"]
     assert [(row["state"], row["reason"]) for row in rows] == [("does not count", "own_intent")]
 
     def why(page: Page) -> str:
@@ -214,9 +216,11 @@ async def test_who_is_not_entitled_is_told_why(place, screen, houses):
     await issue(south, place, public, actions=("materialize",), subject="operator/3")
     await shown("does not include approve in its actions")
     taken = await issue(south, place, public, subject="operator/4")
-    organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
+    organization = hand_of(south.home).load_organization_identity(None, bytes.fromhex(south.ready.coalition))
     body = Revocation(salt=NO_SALT, reason="withdrawn")
-    await submit_record(south, organization.write("revocation", body, int(time.time()), subject=(taken.id,)))
+    await submit_record(
+        south, organization.create_record("revocation", body, int(time.time()), subject=(taken.id,))
+    )
     await shown("your credential, or one that it was delegated from, was revoked")
 
 
@@ -243,8 +247,8 @@ async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
         await screen.do(lambda page: page.locator("button", has_text="Withdraw").click())
         await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
         assert await screen.do(text_of("#given + ul .badge")) == "withdrawn"
-        (approved,) = (await south.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
-        (taken,) = await south.ask(lambda client: client.revocations(), "reader")
+        (approved,) = (await south.ask(lambda client: client.get_intent(asked.intent), "reader"))["approvals"]
+        (taken,) = await south.ask(lambda client: client.list_revocations(), "reader")
         assert began <= approved["at"] <= taken["at"]
         # Somebody is wanted again, and may be the same.
         await screen.do(lambda page: page.locator("#approve").wait_for())
@@ -252,21 +256,21 @@ async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
         public = json.loads((place / "steward.pub.json").read_text())
         held = await issue(south, place, public, classes=("data-steward",), subject="operator/2")
         await _approve(south, place / "steward.pem", held, asked.intent)
-        said = await north.ask(lambda client: client.step(asked.intent, 2.0))
+        said = await north.ask(lambda client: client.get_step(asked.intent, 2.0))
         wait = Wait(DEADLINE_S)
         while [need.parameters.get("class") for need in said.needs] != [OFFICER]:
             await wait.let_run(said)
-            said = await north.ask(lambda client: client.step(asked.intent))
+            said = await north.ask(lambda client: client.get_step(asked.intent))
         assert said.outcome == "defer"
 
 
 async def _approve(house: RunningHouse, key: Path, held: Any, intent: str, **changes: Any) -> Any:
     """Approve with a key in a file, as `comity approve` does."""
     hand = hand_of(house.home)
-    asked = await house.ask(lambda client: client.record(intent), "reader")
+    asked = await house.ask(lambda client: client.get_record(intent), "reader")
     digest = bytes.fromhex(asked["header"]["body"]["digest"])
     body = Observation(salt=NO_SALT, claim="approval", shown=digest, **changes)
-    record = hand.holder(key, held).write(
+    record = hand.load_holder_identity(key, held).create_record(
         "observation",
         body,
         int(time.time()) - 100,
@@ -284,7 +288,7 @@ async def _begin(house: RunningHouse) -> str:
             again = await submit(house, pooled(wait_s=10.0))
             try:
                 form = StartRequest(again.intent, again.outputs[0].asset)
-                await house.ask(lambda client: client.start(form))  # noqa: B023  # it is over before the next one
+                await house.ask(lambda client: client.start_output(form))  # noqa: B023  # it is over before the next one
             except NotPermittedError as exc:
                 if exc.code != "adverse_held":
                     raise
@@ -303,13 +307,15 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
     await screen.do(lambda page: go(page, "Your key"))
     await screen.do(lambda page: page.locator("button", has_text="Withdraw").click())
     await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
-    rows = await south.ask(lambda client: client.revocations(), "reader")
-    await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
+    rows = await south.ask(lambda client: client.list_revocations(), "reader")
+    await north.ask(lambda client: client.get_record(rows[0]["record"]), "reader")
     with pytest.raises(NotPermittedError) as refused:
-        await north.ask(lambda client: client.start(StartRequest(answer.intent, answer.outputs[0].asset)))
-    assert refused.value.code == "adverse_held"
+        await north.ask(
+            lambda client: client.start_output(StartRequest(answer.intent, answer.outputs[0].asset))
+        )
+    assert refused.to_json.code == "adverse_held"
     for house in (north, south):
-        (each,) = (await house.ask(lambda client: client.why(asked.intent), "reader"))["intents"]
+        (each,) = (await house.ask(lambda client: client.get_explanation(asked.intent), "reader"))["intents"]
         assert (each["intent"]["standing"], each["intent"]["stopped"]) == ("permitted", True)
     text = (await run(north, "why", asked.intent)).output
     assert "the permit can no longer be used" in text
@@ -321,7 +327,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
     assert "relied on is no longer valid" in await screen.do(text_of(".who"))
     await screen.do(approve)
     assert await _begin(north) == asked.intent
-    assert not (await north.ask(lambda client: client.intent(asked.intent), "reader"))["stopped"]
+    assert not (await north.ask(lambda client: client.get_intent(asked.intent), "reader"))["stopped"]
 
 
 async def test_an_approval_that_has_ended_is_asked_for_again(place, screen, houses):
@@ -343,7 +349,7 @@ async def test_an_approval_that_has_ended_is_asked_for_again(place, screen, hous
 
     await screen.do(look)
     assert await screen.do(text_of("#given + ul .badge")) == "expired"
-    said = await north.ask(lambda client: client.step(asked.intent, 1.0))
+    said = await north.ask(lambda client: client.get_step(asked.intent, 1.0))
     assert said.outcome == "defer"
     await screen.do(approve)
     assert (await decided(north, asked.intent)).outcome == "execute"
@@ -394,7 +400,7 @@ async def test_who_only_looks_hands_in_nothing(place, screen, houses):
     await screen.do(lambda page: look_at(page, asked.intent))
     assert "Your session is read-only." in await screen.do(text_of("#reads"))
     assert await screen.do(lambda page: page.locator("main button").count()) == 0
-    said = await houses[SOUTH].ask(lambda client: client.intent(asked.intent), "reader")
+    said = await houses[SOUTH].ask(lambda client: client.get_intent(asked.intent), "reader")
     assert said["approvals"] == []
 
 
@@ -439,7 +445,7 @@ async def test_a_browser_that_cannot_keep_a_key_says_so(lacks, screen, alone):
 
 
 async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
-    made = await alone.ask(lambda client: client.page_link(), "operator")
+    made = await alone.ask(lambda client: client.create_web_ui_link(), "operator")
 
     def opened(page: Page) -> str | None:
         page.add_init_script("Object.defineProperty(window, 'isSecureContext', { value: false })")
@@ -501,7 +507,7 @@ async def test_a_session_ends_between_two_requests(place, screen, houses):
 async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Browsers) -> None:
     with at.screen() as first, at.screen() as second:
         async with pair(place) as houses:
-            made = await houses[SOUTH].ask(lambda client: client.page_link(), "reader")
+            made = await houses[SOUTH].ask(lambda client: client.create_web_ui_link(), "reader")
             await first.do(lambda page: page.goto(made["link"]))
             await first.do(lambda page: page.locator("h1", has_text="Overview").wait_for())
             # The code is no more in the address, nor in the history.
@@ -529,7 +535,9 @@ async def test_the_end_of_a_session_leaves_a_newer_one(place, monkeypatch, scree
     async with pair(place) as houses:
 
         async def link() -> str:
-            return str((await houses[SOUTH].ask(lambda client: client.page_link(), "operator"))["link"])
+            return str(
+                (await houses[SOUTH].ask(lambda client: client.create_web_ui_link(), "operator"))["link"]
+            )
 
         second = await screen.tab()
         links = [await link() for _ in range(3)]

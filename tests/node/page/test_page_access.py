@@ -62,67 +62,72 @@ def sessions(hours: int = HOURS) -> tuple[SessionStore, Times]:
 
 def test_a_code_lets_in_once_and_not_for_long() -> None:
     held, times = sessions()
-    code = held.code("operator")
-    assert held.enter("secret 7") is None
-    session = held.enter(code)
+    code = held.create_login_code("operator")
+    assert held.redeem_login_code("secret 7") is None
+    session = held.redeem_login_code(code)
     assert session is not None
     assert session.role == "operator"
-    assert held.enter(code) is None
-    late = held.code("reader")
+    assert held.redeem_login_code(code) is None
+    late = held.create_login_code("reader")
     times.now += CODE_S
-    assert held.enter(late) is None
+    assert held.redeem_login_code(late) is None
 
 
 @pytest.mark.parametrize("hours", [HOURS, 7 * 24])
 def test_a_session_needs_both_secrets_and_ends(hours: int) -> None:
     held, times = sessions(hours)
-    session = held.enter(held.code("reader"))
+    session = held.redeem_login_code(held.create_login_code("reader"))
     assert session is not None
     assert held.find(session.cookie, session.key) is session
     assert held.find(session.cookie, "") is None
     assert held.find(session.cookie, session.cookie) is None
     assert held.find(session.key, session.key) is None
     times.now += hours * HOUR_S - 1
-    assert held.left(session) == 1.0
+    assert held.get_seconds_left(session) == 1.0
     times.now += 1
     assert held.find(session.cookie, session.key) is None
-    assert held.left(session) == 0.0
+    assert held.get_seconds_left(session) == 0.0
 
 
 def test_codes_and_sessions_are_bounded() -> None:
     held, _ = sessions()
-    codes = [held.code("reader") for _ in range(CODES_MAX + 1)]
-    assert held.enter(codes[0]) is None
-    assert held.enter(codes[1]) is not None
-    opened: list[Any] = [held.enter(held.code("reader")) for _ in range(SESSIONS_MAX + 1)]
-    assert held.left(opened[0]) == 0.0
-    assert held.left(opened[1]) > 0
-    held.leave(opened[1])
+    codes = [held.create_login_code("reader") for _ in range(CODES_MAX + 1)]
+    assert held.redeem_login_code(codes[0]) is None
+    assert held.redeem_login_code(codes[1]) is not None
+    opened: list[Any] = [
+        held.redeem_login_code(held.create_login_code("reader")) for _ in range(SESSIONS_MAX + 1)
+    ]
+    assert held.get_seconds_left(opened[0]) == 0.0
+    assert held.get_seconds_left(opened[1]) > 0
+    held.close_session(opened[1])
     assert held.find(opened[1].cookie, opened[1].key) is None
 
 
 def test_who_only_looks_ends_no_session_of_an_operator() -> None:
     held, _ = sessions()
-    session, code = held.enter(held.code("operator")), held.code("operator")
+    session, code = (
+        held.redeem_login_code(held.create_login_code("operator")),
+        held.create_login_code("operator"),
+    )
     assert session is not None
     for _ in range(SESSIONS_MAX + 1):
-        held.enter(held.code("reader"))
+        held.redeem_login_code(held.create_login_code("reader"))
     for _ in range(CODES_MAX + 1):
-        held.code("reader")
-    assert held.left(session) > 0
-    assert held.enter(code) is not None
+        held.create_login_code("reader")
+    assert held.get_seconds_left(session) > 0
+    assert held.redeem_login_code(code) is not None
 
 
 def test_streams_are_bounded() -> None:
     watch = ChangeWatcher(None)  # nothing is looked at here
-    held = [watch.watching() for _ in range(STREAMS_MAX)]
+    held = [watch.subscribe() for _ in range(STREAMS_MAX)]
     for stream in held:
-        watch.require_place()
+        watch.require_stream_capacity()
         stream.__enter__()
     with pytest.raises(RequestRefusedError, match="already open in"):
-        watch.require_place()
+        watch.require_stream_capacity()
     held[0].__exit__(None, None, None)
-    watch.require_place()
+    watch.require_stream_capacity()
 
 
 class FedWatch(ChangeWatcher):
@@ -197,7 +202,7 @@ class Visitor:
 
 async def visit(house: RunningHouse, role: WebUiRole = "operator") -> Visitor:
     """Come in."""
-    link = str((await house.ask(lambda client: client.page_link(), role))["link"])
+    link = str((await house.ask(lambda client: client.create_web_ui_link(), role))["link"])
     address, _, code = link.partition("#code=")
     visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
     status, said, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
@@ -258,7 +263,7 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
     (port,) = free_ports(1)
     with_page(home, f"127.0.0.1:{port}", page_address=public, page_session_hours=168)
     async with inhabited({NORTH: home}) as houses:
-        link = str((await houses[NORTH].ask(lambda client: client.page_link(), "operator"))["link"])
+        link = str((await houses[NORTH].ask(lambda client: client.create_web_ui_link(), "operator"))["link"])
         address, _, code = link.partition("#code=")
         assert address == f"{public}/"
         here = Visitor(port)
@@ -302,7 +307,7 @@ async def test_without_a_session_nothing_is_shown(alone):
     assert said[0] == 401
     assert await visitor.refusal("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
     # The tokens of the local API open nothing here, and the page's document is nowhere.
-    token = alone.home.token("operator").read_text().strip()
+    token = alone.home.get_token_path("operator").read_text().strip()
     stranger = Visitor(visitor.port, headers={"Authorization": f"Bearer {token}"})
     assert (await off(lambda: stranger.ask("GET", "/api/people")))[0] == 401
     for path in ("/openapi.json", "/docs", "/files/../page.py", "/files/page.py", "/v1/status"):
@@ -313,7 +318,7 @@ async def test_without_a_session_nothing_is_shown(alone):
 
 @pytest.mark.slow
 async def test_every_answer_tells_the_browser_what_it_may_do(alone):
-    link = str((await alone.ask(lambda client: client.page_link(), "operator"))["link"])
+    link = str((await alone.ask(lambda client: client.create_web_ui_link(), "operator"))["link"])
     address, _, code = link.partition("#code=")
     visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
     _, _, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
@@ -365,14 +370,16 @@ async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(alone)
 @pytest.mark.slow
 async def test_only_what_a_person_signs_is_taken(houses):
     visitor = await visit(houses[SOUTH])
-    genesis = await houses[SOUTH].ask(lambda client: client.record(client.coalition()["epoch_id"]), "reader")
+    genesis = await houses[SOUTH].ask(
+        lambda client: client.get_record(client.get_coalition()["epoch_id"]), "reader"
+    )
     form = {"record": genesis["record"]}
     assert await visitor.refusal("POST", "/api/records", form) == (422, "kind_not_taken")
     reader = await visit(houses[SOUTH], "reader")
     assert await reader.refusal("POST", "/api/records", form) == (403, "role_forbidden")
     # A record whose signature is not that of its key is refused as everywhere.
     asked = await submit(houses[NORTH], pooled(inputs=[], purpose="care"))
-    intent = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
+    intent = await houses[SOUTH].ask(lambda client: client.get_record(asked.intent), "reader")
     broken = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
     assert await visitor.refusal("POST", "/api/records", {"record": broken}) == (422, "record_unreadable")
 
@@ -476,7 +483,7 @@ async def test_a_page_of_another_origin_gets_nothing(place: Path, at: Browsers) 
                 assert framed.startswith("chrome-error:")
                 # They came, with the cookie, and were refused before anything was looked at.
                 text = await houses[SOUTH].ask(
-                    lambda client: client._exchange("GET", "/metrics", None), "reader"
+                    lambda client: client._request_bytes("GET", "/metrics", None), "reader"
                 )
                 assert 'comity_api_requests_total{role="page",status="403"} 3.0' in text.decode()
     finally:

@@ -108,7 +108,7 @@ async def test_who_declined_takes_it_back_or_approves(screen, houses, asked):
     await screen.do(taken_back)
     await screen.do(partial(decline, reason="still too early"))
     await screen.do(approve)
-    said: Any = await north.ask(lambda client: client.step(asked.intent, 10.0))
+    said: Any = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
     assert said.outcome == "execute"
     await screen.do(lambda page: page.locator("#declined").wait_for(state="detached"))
     assert screen.errors == []

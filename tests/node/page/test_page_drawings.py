@@ -13,7 +13,7 @@ from playwright.sync_api import Page, Route
 
 from api_calls import equip, make, released, step, submit
 from comity.node.client import InputSpec, OutputSpec, ReleaseRequest
-from comity.protocol.bodies.engine_media_types import engine_type
+from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.exchange.sidecar import decode_sidecar
 from page_visits import enter, go
 from world import NORTH, SOUTH
@@ -80,7 +80,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
     assert ", to create plain/a: once, most recently on " in use
     assert made.startswith("plain/a, last created on ")
     copy = ReleaseRequest(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
-    assert (await south.ask(lambda client: client.releasable(copy))).record
+    assert (await south.ask(lambda client: client.check_release(copy))).record
 
     def copied(page: Page) -> str:
         page.evaluate("location.hash = '#/uses/30/plain/a'")
@@ -106,9 +106,9 @@ async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, h
     north = houses[NORTH]
     await enter(screen, north, "reader")
     for words, media_type, columns, withheld in (
-        ("withheld", engine_type("duckdb", is_applied=True), ["time"], ["age"]),
+        ("withheld", build_engine_media_type("duckdb", is_applied=True), ["time"], ["age"]),
         ("not allowed", "text/csv", ["time"], []),
-        ("confirmed absent", engine_type("duckdb", is_applied=False), ["time"], None),
+        ("confirmed absent", build_engine_media_type("duckdb", is_applied=False), ["time"], None),
         ("not allowed,\nbut not checked", "text/csv", [], None),
     ):
         output = OutputSpec("released", columns=["age", "time"], media_type=media_type)

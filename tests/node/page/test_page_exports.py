@@ -27,7 +27,7 @@ async def test_the_overview_shows_each_column_of_an_export_with_its_state(place,
             ReturnedColumns("closed", [*MEASURES, "email", "notes", HOSTILE]),
             ReturnedColumns("open", ["ward"], own_writes=["to_csv in job.py:7"]),
         ):
-            await houses[NORTH].ask(lambda client, note=note: client.returned_columns(note))
+            await houses[NORTH].ask(lambda client, note=note: client.report_returned_columns(note))
         await equip(houses[NORTH])
         await make(
             houses[NORTH], await submit(houses[NORTH], step("open", purpose="survival_study")), b"rows"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.node_dir.worker_tokens import issue
+from comity.node.node_dir.worker_tokens import issue_worker_token
 from comity.node.signing.context import now
 from houses import found, inhabited
 from page_visits import enter, go, with_page
@@ -17,7 +17,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 async def test_something_that_has_ended_stays_a_problem_with_its_command(place, screen):
     homes = found(place, (NORTH,))
     with_page(homes[NORTH])
-    issue(homes[NORTH], "etl-1", ("*/**",), "production", now() - 200 * DAY_S, now() - 100 * DAY_S)
+    issue_worker_token(
+        homes[NORTH], "etl-1", ("*/**",), "production", now() - 200 * DAY_S, now() - 100 * DAY_S
+    )
     async with inhabited(homes) as houses:
         await enter(screen, houses[NORTH], "reader")
 

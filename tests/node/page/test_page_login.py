@@ -142,10 +142,10 @@ def test_only_a_valid_id_token_logs_in(small: SmallProvider) -> None:
     person = provider.log_in("nonce", "verifier", ORIGIN, "nonce")
     assert person.subject == "anna"
     small.key, small.claims = new_key(), {"aud": ["comity", "other"], "azp": "comity"}
-    provider.confirm(person)
+    provider.recheck_access(person)
     small.claims = {"sub": "ben"}
     with pytest.raises(ProviderError, match="sub"):
-        provider.confirm(person)
+        provider.recheck_access(person)
 
 
 async def test_only_people_whom_the_settings_name_get_in(small: SmallProvider, mock_clock: MockClock) -> None:
@@ -183,15 +183,15 @@ async def test_a_person_in_too_many_groups_is_told_why(small: SmallProvider, moc
 
 def test_the_request_suits_the_provider(small: SmallProvider) -> None:
     provider = OidcProvider(Path(), settings(small.issuer))
-    assert "scope=openid+profile+offline_access" in provider.login_url({})
+    assert "scope=openid+profile+offline_access" in provider.build_login_url({})
     small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
-    assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.login_url({}))
+    assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.build_login_url({}))
     for small.metadata, why in (
         ({"issuer": "https://other.example"}, "issuer as 'https://other.example'"),
         ({"authorization_endpoint": "javascript:alert(1)"}, "lists an invalid endpoint"),
     ):
         with pytest.raises(ProviderError, match=why):
-            provider.login_url({})
+            provider.build_login_url({})
 
 
 @pytest.mark.slow
@@ -199,7 +199,7 @@ def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place:
     with small_provider("login.example", place) as small, proxy({"login.example:443": small.port}) as way:
         provider = OidcProvider(Path(), settings(small.issuer))
         with through(way.url), pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"):
-            provider.discover()
+            provider.discover_endpoints()
         with through(way.url, SSL_CERT_FILE=str(small.certificate)):
             assert provider.log_in("nonce", "verifier", ORIGIN, "nonce").subject == "anna"
 
@@ -242,7 +242,7 @@ async def test_a_person_whom_the_provider_refuses_loses_the_session(
     async with desk(small, mock_clock) as here:
         session = await here.log_in()
         for _ in range(2):
-            await here.after(RECHECK_S / 2, lambda: here.sessions.left(session) == RECHECK_S)
+            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
         assert [form.get("refresh_token") for form in small.forms] == [None, "refresh 1", "refresh 2"]
         vars(small).update(change)
         await here.after(RECHECK_S / 2, lambda: here.sessions.find(session.cookie, session.key) is None)
@@ -257,10 +257,10 @@ async def test_a_session_outlasts_a_short_failure_of_the_provider_and_no_long_on
             small.refusal = (503, "temporarily_unavailable")
             await here.after(RECHECK_S / 2, lambda: len(lines) == 1)
             small.refusal = None
-            await here.after(RECHECK_S / 4, lambda: here.sessions.left(session) == RECHECK_S)
+            await here.after(RECHECK_S / 4, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
             small.refusal = (503, "temporarily_unavailable")
             await here.after(RECHECK_S - 1, lambda: len(lines) == 2)
-        assert here.sessions.left(session) == 1
+        assert here.sessions.get_seconds_left(session) == 1
         await here.after(1)
         assert here.sessions.find(session.cookie, session.key) is None
         assert SECRET not in str(lines)
@@ -278,22 +278,25 @@ async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_cl
             await until(lambda: len(small.forms) > THREADS_MAX)
             with pytest.raises(RequestRefusedError, match="Too many"):
                 await here.begin()
-            await here.after(RECHECK_S / 2, lambda: here.sessions.left(session) == RECHECK_S)
+            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
             small.takes_codes.set()
 
 
 @pytest.mark.slow
 def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
     held = SessionStore(lambda: 0.0, hours=1)
-    link, other = held.enter(held.code("operator")), held.admit("ben", 2 * HOUR_S)
-    own = [held.admit("anna", 1.0) for _ in range(LOGINS_EACH_MAX + 1)]
-    assert [held.left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
-    held.confirm(own[0], 1.0)
-    assert not held.left(own[0])
+    link, other = (
+        held.redeem_login_code(held.create_login_code("operator")),
+        held.open_provider_session("ben", 2 * HOUR_S),
+    )
+    own = [held.open_provider_session("anna", 1.0) for _ in range(LOGINS_EACH_MAX + 1)]
+    assert [held.get_seconds_left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
+    held.set_expiry(own[0], 1.0)
+    assert not held.get_seconds_left(own[0])
     for number in range(LOGINS_MAX):
-        held.admit(str(number), 1.0)
+        held.open_provider_session(str(number), 1.0)
     assert link is not None
-    assert (held.left(other), held.left(link)) == (0.0, HOUR_S)
+    assert (held.get_seconds_left(other), held.get_seconds_left(link)) == (0.0, HOUR_S)
 
 
 # Settings
@@ -356,7 +359,14 @@ def test_a_backup_holds_no_client_secret_and_names_no_other_file_as_one(place: P
     with_login(home, "https://login.example")
     comity("node", "backup", place / "backup", "--home", home.path)
     assert SECRET.encode() not in (place / "backup").read_bytes()
-    comity("node", "restore", place / "backup", place / "new", "--organization-key", home.key("organization"))
+    comity(
+        "node",
+        "restore",
+        place / "backup",
+        place / "new",
+        "--organization-key",
+        home.get_key_path("organization"),
+    )
     assert read_config(NodeDirectory(place / "new").config).login_secret_file == "login.secret"
 
 
@@ -387,7 +397,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
         proxy({f"{HOST}:443": port}) as out,
     ):
         with_login(homes[NORTH], issuer, f"127.0.0.1:{page_port}", page_address=ORIGIN)
-        OidcProvider(homes[NORTH].path, read_config(homes[NORTH].config)).try_client()
+        OidcProvider(homes[NORTH].path, read_config(homes[NORTH].config)).check_client_config()
         route = {"server": out.url.replace("user:p%40ss@", ""), "bypass": "127.0.0.1"}
         async with inhabited(homes) as houses:
             north = houses[NORTH]
@@ -421,7 +431,9 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
                 await fetch(f"{issuer}/refreshed")
                 await screen.do(lambda page: page.locator("#back").click())
                 await screen.do(approve)
-                assert (await north.ask(lambda client: client.step(asked.intent, 10.0))).outcome == "execute"
+                assert (
+                    await north.ask(lambda client: client.get_step(asked.intent, 10.0))
+                ).outcome == "execute"
 
                 await fetch(f"{issuer}/disable?sub=anna")
                 mock_clock.jump(RECHECK_S / 2)
@@ -430,7 +442,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
                 await screen.do(lambda page: page.goto(ORIGIN))
                 assert await screen.do(lambda page: page.locator("h1").inner_text()) == "Signed out"
 
-                link = (await north.ask(lambda client: client.page_link(), "operator"))["link"]
+                link = (await north.ask(lambda client: client.create_web_ui_link(), "operator"))["link"]
                 await screen.do(lambda page: page.goto(link))
                 await screen.do(lambda page: page.locator("h1", has_text="Overview").wait_for())
     logins = [(each["issuer"], each["subject"]) for each in lines if each["event"] == "page_login"]

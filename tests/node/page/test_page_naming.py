@@ -19,8 +19,8 @@ from comity.node.client import (
     OutputSpec,
     RunStatusRequest,
 )
-from comity.node.node_dir.keystore import companion, create_key
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.node_dir.keystore import create_key, get_public_key_path
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.identifiers import sha256
@@ -49,11 +49,11 @@ CLICKED = LaunchRequest(
 
 
 async def launch(house: RunningHouse, **changes: Any) -> LaunchResponse:
-    return await house.ask(lambda client: client.launch(dataclasses.replace(CLICKED, **changes)))
+    return await house.ask(lambda client: client.submit_launch(dataclasses.replace(CLICKED, **changes)))
 
 
 async def standing(house: RunningHouse) -> HeldRunStatus:
-    (said,) = await house.ask(lambda client: client.standings(RunStatusRequest(["run-1"])))
+    (said,) = await house.ask(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
     return said
 
 
@@ -79,12 +79,12 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen)
         # A ticket that does not cover the run would end it, so it is not kept.
         create_key(place / "other.pem")
         wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
-        wish = dataclasses.replace(wish, public=companion(place / "other.pem"))
+        wish = dataclasses.replace(wish, public=get_public_key_path(place / "other.pem"))
         credential, _ = sign_credential(hand_of(north.home), wish)
         await submit_record(north, credential)
-        other = hand_of(north.home).holder(place / "other.pem", credential)
+        other = hand_of(north.home).load_holder_identity(place / "other.pem", credential)
         with pytest.raises(NodeError, match="Run run-1 would be refused with this ticket"):
-            await submit_record(north, launch_ticket(other, TicketOptions("run-1", "study", ("**",))))
+            await submit_record(north, sign_launch_ticket(other, TicketOptions("run-1", "study", ("**",))))
         assert (await standing(north)).standing == "waits"
 
         await enter(screen, north)
@@ -110,6 +110,6 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen)
         assert ticket.header.kind == "launch_ticket"
         (made,) = (await launch(north, ticket=ready.ticket)).steps
         assert made.outcome == "execute"
-        shown = await north.ask(lambda client: client.intent(made.intent), "reader")
+        shown = await north.ask(lambda client: client.get_intent(made.intent), "reader")
         assert shown["requester"] == f"spiffe://{NORTH}/operator/clicks"
         assert screen.errors == []

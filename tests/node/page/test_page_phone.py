@@ -113,7 +113,7 @@ async def test_all_views_work_on_a_phone_and_by_keyboard(
         async with pair(place) as houses:
             north = houses[NORTH]
             version = decode_sidecar(b64decode(await released(north))).actuation.hex()
-            await north.ask(lambda client: client.releasable(ReleaseRequest(version, SOUTH, copying=True)))
+            await north.ask(lambda client: client.check_release(ReleaseRequest(version, SOUTH, copying=True)))
             await submit(north, pooled())
             await enter(screen, north)
             await screen.do(visit.read)

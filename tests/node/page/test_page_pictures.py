@@ -110,8 +110,8 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             await take(screen, album, "page-approved", **WIDE)
             await screen.do(lambda page: go(page, "Members"))
             await take(screen, album, "page-connected", **NARROW)
-            decided = await houses[NORTH].ask(lambda client: client.step(asked.intent, 10.0))
-            await houses[SOUTH].ask(lambda client: client.record(decided.permit), "reader")
+            decided = await houses[NORTH].ask(lambda client: client.get_step(asked.intent, 10.0))
+            await houses[SOUTH].ask(lambda client: client.get_record(decided.permit), "reader")
             await screen.do(lambda page: page.emulate_media(color_scheme="light"))
             await screen.do(lambda page: go(page, "Decisions"))
             await screen.do(lambda page: page.locator("main h2 a").first.click())
@@ -128,7 +128,7 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             copy = ReleaseRequest(
                 decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True
             )
-            await houses[NORTH].ask(lambda client: client.releasable(copy))
+            await houses[NORTH].ask(lambda client: client.check_release(copy))
             await screen.do(lambda page: go(page, "Overview"))
             await take(screen, album, "page-overview", **WIDE)
             await screen.do(lambda page: go(page, "Decisions"))

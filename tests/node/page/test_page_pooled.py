@@ -23,7 +23,7 @@ WAITS = 75
 def notifications():
     with pytest.MonkeyPatch.context() as patch:
         bodies = []
-        patch.setattr(Webhook, "put", lambda _, body, member: bodies.append(body))
+        patch.setattr(Webhook, "enqueue", lambda _, body, member: bodies.append(body))
         yield bodies
 
 

@@ -14,8 +14,8 @@ from comity.node.cli.membership.coalition_proposals import submit_draft
 from comity.node.client import InputSpec
 from comity.node.client.governance_schemas import ProposalWithdrawalRequest
 from comity.node.coalition import epoch_proposals
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition_file
+from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 from houses import DEADLINE_S, RunningHouse, card_of, hand_of, make_member, sign
 from next_epochs import EAST
 from page_visits import enter, go, look_at, pair, pooled
@@ -27,9 +27,9 @@ HOSTILE = "<img src=x>"
 
 def drafted(house: RunningHouse, **changes: Any) -> CoalitionFile:
     """The next epoch with these changes, signed by the member of a house alone."""
-    held = read_coalition(house.home.coalition)
-    author = hand_of(house.home).organization(None, held.coalition)
-    return draft_successor(held, author, int(time.time()), **changes)
+    held = read_coalition_file(house.home.coalition)
+    author = hand_of(house.home).load_organization_identity(None, held.coalition)
+    return draft_next_epoch(held, author, int(time.time()), **changes)
 
 
 def propose(house: RunningHouse, file: CoalitionFile) -> str:
@@ -58,7 +58,7 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
         assert "comity coalition proposals" in said
 
         # A member may run a node that signs free text.
-        monkeypatch.setattr(epoch_proposals, "_require_reason", lambda _: None)
+        monkeypatch.setattr(epoch_proposals, "_require_reason_code", lambda _: None)
         declining = ProposalWithdrawalRequest(made, HOSTILE)
         await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
 

@@ -82,5 +82,7 @@ async def test_an_officer_approves_through_nginx(place: Path, at: Browsers) -> N
                 await officer(screen, north, place)
                 await screen.do(lambda page: look_at(page, asked.intent))
                 await screen.do(approve)
-                assert (await north.ask(lambda client: client.step(asked.intent, 10.0))).outcome == "execute"
+                assert (
+                    await north.ask(lambda client: client.get_step(asked.intent, 10.0))
+                ).outcome == "execute"
                 assert screen.errors == []

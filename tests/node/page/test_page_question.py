@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
 async def approvals(house: RunningHouse, intent: str) -> list[Any]:
-    shown: Any = await house.ask(lambda client: client.intent(intent), "reader")
+    shown: Any = await house.ask(lambda client: client.get_intent(intent), "reader")
     rows: list[Any] = shown["approvals"]
     return rows
 
@@ -93,9 +93,9 @@ async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, hous
     await issue(south, place, public, subject="operator/1")
     chosen = await issue(south, place, public, subject="operator/2")
     await screen.do(choose)
-    organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
+    organization = hand_of(south.home).load_organization_identity(None, bytes.fromhex(south.ready.coalition))
     body = Revocation(salt=NO_SALT, reason="withdrawn")
-    taken = organization.write("revocation", body, int(time.time()), subject=(chosen.id,))
+    taken = organization.create_record("revocation", body, int(time.time()), subject=(chosen.id,))
     await submit_record(south, taken)
     await screen.do(lambda page: page.locator("text=You are responding as").wait_for())
     assert await screen.do(lambda page: page.locator("#sign").count()) == 0

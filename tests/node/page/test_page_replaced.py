@@ -31,7 +31,7 @@ async def test_a_replaced_request_names_the_one_that_counts(place, screen):
         second = await submit(north, pooled(code=CHANGED))
 
         async def shown(intent: str) -> tuple[str, str, bool]:
-            said = await north.ask(lambda client: client.intent(intent), "reader")
+            said = await north.ask(lambda client: client.get_intent(intent), "reader")
             return said["standing"], said["replaced_by"], said["outdated"]
 
         wait = Wait(DEADLINE_S)

@@ -94,13 +94,13 @@ class Clinic:
         record, _ = sign_credential(hand_of(house.home), replace(wish, **changes))
         for recipient in (house, self.north):
             await submit_record(recipient, record)
-        return hand_of(house.home).holder(key, record)
+        return hand_of(house.home).load_holder_identity(key, record)
 
     async def refusal(self, record: SignedRecord | bytes) -> str:
-        data = record if isinstance(record, bytes) else record.encoded()
+        data = record if isinstance(record, bytes) else record.to_bytes()
         with pytest.raises(NodeError) as refused:
-            await self.north.ask(lambda client: client.look(data), "operator")
-        return refused.value.message
+            await self.north.ask(lambda client: client.preview_result(data), "operator")
+        return refused.to_json.message
 
 
 @asynccontextmanager
@@ -124,7 +124,7 @@ def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: An
         "parameters": {"n": secrets.token_hex()},
     }
     version, at = bytes.fromhex(result["version"]), int(time.time()) - late_s
-    return author.write(
+    return author.create_record(
         "observation", Observation(NO_SALT, **body | changes), at, subject=(version,), outcome="observed"
     )
 
@@ -176,7 +176,7 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
 
         await screen.do(answers)
         copy = ReleaseRequest(first["version"], SOUTH, copying=True)
-        assert (await here.north.ask(lambda client: client.releasable(copy))).allowed
+        assert (await here.north.ask(lambda client: client.check_release(copy))).allowed
         await here.make("visits", SECOND)
         second = (await here.show("visits", "--json")).json
         parts = {each["name"]: each for each in second["parts"]}
@@ -228,13 +228,13 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
         await here.holder("elsewhere", north, assets=("*/withdrawals",)),
         await here.holder("reader", north, actions=("materialize",)),
     ]
-    organization = hand_of(north.home).organization(None, others[0].coalition)
+    organization = hand_of(north.home).load_organization_identity(None, others[0].coalition)
     for author in (*others, organization):
         assert "who can approve this result can view its rows" in await here.refusal(request(author, result))
     officer = await here.holder("deputy", north)
     good = request(officer, result)
     assert "Cannot verify the preview request" in await here.refusal(
-        good.encoded().replace(good.signatures[0].value, bytes(64))
+        good.to_bytes().replace(good.signatures[0].value, bytes(64))
     )
     assert "not a request to preview" in await here.refusal(request(officer, result, claim="approval"))
     assert "does not match the version" in await here.refusal(request(officer, result, shown=bytes(32)))
@@ -242,12 +242,14 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
     with pytest.raises(NodeError, match="only when the rows are displayed"):
         await submit_record(north, good)
     assert (await here.type("uses", "visits", "--json")).json["looks"] == before
-    assert await north.ask(lambda client: client.look(good.encoded()), "operator")
+    assert await north.ask(lambda client: client.preview_result(good.to_bytes()), "operator")
     assert "already used" in await here.refusal(good)
     revoked = Revocation(NO_SALT, reason="withdrawn")
     await submit_record(
         north,
-        organization.write("revocation", revoked, int(time.time()), subject=(officer.authority or b"",)),
+        organization.create_record(
+            "revocation", revoked, int(time.time()), subject=(officer.authority or b"",)
+        ),
     )
     assert "who can approve this result can view its rows" in await here.refusal(request(officer, result))
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page
 
-from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.protocol.serialization.name_escaping import escape_asset_name
 from page_visits import enter
 from world import NORTH, SOUTH
 
@@ -65,7 +65,9 @@ CASES: list[tuple[Any, str]] = [
     ),
     # Names are shown as people gave them. Only a part that a node has spelled is read as one.
     (
-        asked(assets=[made(asset_spelled(f"{NORTH}/größe der <i>praxis")), made(f"{NORTH}/{NO_SPELLING}")]),
+        asked(
+            assets=[made(escape_asset_name(f"{NORTH}/größe der <i>praxis")), made(f"{NORTH}/{NO_SPELLING}")]
+        ),
         f"{PIPELINE} wants to create größe der <i>praxis and {NO_SPELLING}{CARE}",
     ),
     # The partitions of one data set are in several groups if they read other data.

@@ -17,7 +17,7 @@ from accessibility import PHONES, faults
 from api_calls import CODE, WAYS_FOR_CARE, found_wrong, make, released, step, submit, submit_record
 from browser import Browsers
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext
-from comity.attestation.state_machines.voter import vote_body
+from comity.attestation.state_machines.voter import build_vote_body
 from comity.node.client import (
     CodedReason,
     DiscardRequest,
@@ -30,10 +30,10 @@ from comity.node.client import (
     WithdrawalRequest,
 )
 from comity.node.node_dir.keystore import create_key
-from comity.node.signing.approvals_and_tickets import TicketOptions, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.node.signing.credentials import sign_revocation
 from comity.protocol.bodies.execution import Vote
-from comity.protocol.bodies.outcome import Cause, union
+from comity.protocol.bodies.outcome import Cause, merge_reasons
 from houses import hand_of
 from page_visits import (
     CONTEXT,
@@ -63,9 +63,9 @@ HOSTILE = '<img src=x onerror="document.title=1"><script>alert(1)</script>'
 
 def dishonest(case: EvaluationContext, judgement: Evaluation) -> Vote:
     """A vote with a cause whose code every object of JavaScript knows."""
-    made = vote_body(case, judgement)
+    made = build_vote_body(case, judgement)
     (one,) = made.judgements
-    outcome = replace(one.outcome, causes=union(one.outcome.causes, (Cause(code="constructor"),)))
+    outcome = replace(one.outcome, causes=merge_reasons(one.outcome.causes, (Cause(code="constructor"),)))
     return replace(made, judgements=(replace(one, outcome=outcome),))
 
 
@@ -74,7 +74,7 @@ async def test_hostile_names_are_text(place, monkeypatch, screen):
 
     Nor does the code of a cause that a member made up hide anything.
     """
-    monkeypatch.setattr("comity.attestation.state_machines.voter.vote_body", dishonest)
+    monkeypatch.setattr("comity.attestation.state_machines.voter.build_vote_body", dishonest)
     async with pair(place) as houses:
         north = houses[NORTH]
         hidden = "a\u200db\u3164"
@@ -138,8 +138,8 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, house
         actions=("materialize",),
         realms=("preview/trial",),
     )
-    holder = hand_of(north.home).holder(place / "agent.pem", held)
-    ticket = launch_ticket(holder, TicketOptions("run-4", "study", ("pooled",))).encoded()
+    holder = hand_of(north.home).load_holder_identity(place / "agent.pem", held)
+    ticket = sign_launch_ticket(holder, TicketOptions("run-4", "study", ("pooled",))).to_bytes()
     form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
     asked = await submit(north, form)
     said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
@@ -266,7 +266,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
             assert "Fix the error" in said
             await make(north, await submit(north, step("plain/b", "plain/a", run="run-3")), b"b")
             failed = VerificationRequest("plain/a", "failed")
-            await north.ask(lambda client: client.verify_version(failed), "operator")
+            await north.ask(lambda client: client.publish_verification(failed), "operator")
 
             def marked(page: Page) -> str:
                 page.evaluate("location.hash = '#/why/plain/b'")
@@ -281,10 +281,10 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
 async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, houses):
     north = houses[NORTH]
     asked = await submit(north, step("plain/a"))
-    start = await north.ask(lambda client: client.start(StartRequest(asked.intent, "plain/a")))
+    start = await north.ask(lambda client: client.start_output(StartRequest(asked.intent, "plain/a")))
     why = CodedReason("staged_column_not_permitted", {"column": "inst"})
     gone = DiscardRequest(asked.intent, start.start, "plain/a", CODE, 3, "text/csv", [why])
-    await north.ask(lambda client: client.discard(gone))
+    await north.ask(lambda client: client.record_discard(gone))
     await enter(screen, north)
 
     def look(page: Page) -> str:
@@ -323,7 +323,7 @@ async def test_who_is_connected_is_shown_as_it_changes(place, screen):
         await enter(screen, houses[NORTH])
         await screen.do(lambda page: go(page, "Members"))
         await screen.do(lambda page: page.locator("text=4 of 4 organizations").wait_for())
-        members = (await houses[NORTH].ask(lambda client: client.coalition(), "reader"))["members"]
+        members = (await houses[NORTH].ask(lambda client: client.get_coalition(), "reader"))["members"]
         (node,) = next(each["nodes"] for each in members if each["member"] == SOUTH)
         signing = partial(sign_revocation, hand_of(houses[SOUTH].home), node["certificate"], "mistaken")
         taken_back = await trio.to_thread.run_sync(signing)
@@ -384,7 +384,7 @@ async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, hou
     await enter(screen, houses[NORTH])
     wanted = LaunchStepSpec("s", [OutputSpec("plain/a")], [InputSpec("patients")])
     form = LaunchRequest("dagster", f"r/{HOSTILE}", "study", CODE, [wanted], holds=True)
-    await houses[NORTH].ask(lambda client: client.launch(form))
+    await houses[NORTH].ask(lambda client: client.submit_launch(form))
 
     def why(page: Page) -> str:
         page.locator("h2", has_text="plain/a").wait_for()

@@ -13,7 +13,7 @@ from comity.node.client.pool_schemas import CollectRequest, PooledQueryRequest
 from comity.node.pooling import requester
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.aggregates import PADDED_SIZE
-from comity.protocol.pooling.files import AggregatesFile, read_proof
+from comity.protocol.pooling.files import AggregatesFile, decode_pooled_proof
 from comity.protocol.pooling.records import PooledQuery
 from comity.protocol.serialization.body_decoding import decode_body
 from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
@@ -77,7 +77,7 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
         (PADDED_SIZE, 0, True)
     }
     assert {made.metering.duration_ms for made in versions} == {0}
-    shared = b"".join(record.encoded() for record in records)
+    shared = b"".join(record.to_bytes() for record in records)
     assert [
         word
         for word in (b"secret_note", b"zq-east", b"zq-icu", b"burns", b".csv", b"_extracts")
@@ -136,9 +136,9 @@ def test_a_stranger_pools_the_answers_again(members, pooled):
     ],
 )
 def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
-    proof = read_proof(pooled[2].read_bytes())
+    proof = decode_pooled_proof(pooled[2].read_bytes())
     (tmp_path / "proof").write_bytes(
-        msgspec.structs.replace(proof, **change(*proof.answers.values())).written()
+        msgspec.structs.replace(proof, **change(*proof.answers.values())).to_bytes()
     )
     assert words in checked_proof(members, tmp_path / "proof", status=1).errors
 
@@ -180,25 +180,27 @@ def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
 
 def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypatch):
     (institute, north, south), question = members, pooled[1]["question"]
-    assert pool_client.collect(institute.bridge, CollectRequest(question, NORTH)).file is None
+    assert pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH)).file is None
     other = institute.step("unrelated").intent
-    assert pool_client.collect(institute.bridge, CollectRequest(question, NORTH, other)).file is None
-    assert not north.bridge.releasable(ReleaseRequest(asked(north, pooled[0])["answer"], SOUTH)).allowed
-    with pytest.raises(NodeError, match="has no query with the ID"):
-        pool_client.collect(south.bridge, CollectRequest(question, NORTH))
-    monkeypatch.setattr(
-        requester, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), PooledQuery)
+    assert (
+        pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH, other)).file is None
     )
-    assert pool_client.collect(south.bridge, CollectRequest(question, NORTH)).state == "declined"
+    assert not north.bridge.check_release(ReleaseRequest(asked(north, pooled[0])["answer"], SOUTH)).allowed
+    with pytest.raises(NodeError, match="has no query with the ID"):
+        pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH))
+    monkeypatch.setattr(
+        requester, "require_own_query", lambda core, name: core.holdings.get(bytes.fromhex(name), PooledQuery)
+    )
+    assert pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH)).state == "declined"
 
 
 def test_a_site_compiles_the_question_itself(members, pooled):
-    question = pool_client.ask(
+    question = pool_client.submit_query(
         members[0].bridge, PooledQueryRequest(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
     )
     eventually(
         lambda: (
-            pool_client.collect(members[0].bridge, CollectRequest(question.question, NORTH)).state
+            pool_client.fetch_site_response(members[0].bridge, CollectRequest(question.question, NORTH)).state
             == "declined"
         )
     )
@@ -266,7 +268,8 @@ def test_a_site_is_stricter_and_withdraws(members, table):
     assert south.comity("pool", TOTAL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
     north.comity("offer", "--withdraw", table)
     assert (
-        pool_client.collect(institute.bridge, CollectRequest(result["question"], NORTH)).state == "declined"
+        pool_client.fetch_site_response(institute.bridge, CollectRequest(result["question"], NORTH)).state
+        == "declined"
     )
 
 
@@ -288,7 +291,7 @@ def test_an_answer_waits_for_its_officer(members, table):
     answer = asked(north, table)
     assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
     with pytest.raises(NodeError, match="has not been sent"):
-        pool_client.figures(north.reader(), answer["answer"])
+        pool_client.get_aggregates(north.reader(), answer["answer"])
     (part,) = north.comity("release", "show", answer["answer_asset"], *person)["parts"]
     assert [row[:2] for row in part["rows"]] == [["east", "40"]]
     # New rows do not replace the answer that the officer has seen.

@@ -45,7 +45,7 @@ def test_the_rules_and_lists_of_a_site_hold(tmp_path):
 
         def is_out_of_date():
             try:
-                pool_client.figures(institute.reader(), first["version"])
+                pool_client.get_aggregates(institute.reader(), first["version"])
             except NodeError as exc:
                 return "out_of_date" in exc.code
 
@@ -96,7 +96,9 @@ def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
         assert [(row["ward"], row["patients"]) for row in result["rows"]] == [("cardiology", 40)]
         command_line.comity("verify", tmp_path / "proof", "--roots", roots(institute))
         assert "cardiology" in north.says("offer", "--show", result["question"])
-        assert pool_client.figures(institute.reader(), result["version"]).rows[0][0].text == "cardiology"
+        assert (
+            pool_client.get_aggregates(institute.reader(), result["version"]).rows[0][0].text == "cardiology"
+        )
         stored = files(north.home) | files(institute.home)
         assert [name for name, data in stored.items() if b"ology" in data] == []
         assert [name for name, data in files(institute.home).items() if b"secret_stays" in data] == []

@@ -10,8 +10,8 @@ import command_line
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.client import pool_client
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.policy_editions import require_readable
-from comity.node.coalition.table_terms import terms_in_words
+from comity.node.coalition.policy_editions import require_supported_policies
+from comity.node.coalition.table_terms import describe_table_terms
 from comity.protocol.decision_inputs.editions import Edition
 from pooling import asked, offer, officer, roots, study, terms, visits
 from studies import INSTITUTE, NORTH, SOUTH, studies
@@ -48,7 +48,7 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
         assert cut in note[0]
         verified = command_line.comity("verify", tmp_path / "t.proof", "--roots", roots(institute)).output
         assert (cut in verified, "80 (40.0%)" in verified, "bins of" in verified) == (True, True, False)
-        page = pool_client.figures(institute.reader(), result["version"])
+        page = pool_client.get_aggregates(institute.reader(), result["version"])
         assert [[cell.text for cell in row[:-1]] for row in page.rows[: len(paper) - 1]] == paper[1:]
         assert cut in page.notes[0]
         assert result["cuts"][NORTH] in institute.says("pool", "--tables")
@@ -66,11 +66,14 @@ def test_edges_are_named_in_words_and_need_the_sixth_edition(tmp_path):
         return read_policy(tmp_path / "policy.toml")
 
     source = written(POLICY)
-    assert "grouping and filtering allowed at the thresholds 7" in terms_in_words(source.policy.tables[0])[-1]
+    assert (
+        "grouping and filtering allowed at the thresholds 7"
+        in describe_table_terms(source.policy.tables[0])[-1]
+    )
     fifth = [engine for engine, edition in ENGINES.items() if edition == Edition.FIFTH]
-    require_readable([written(terms("visits"))], fifth)
+    require_supported_policies([written(terms("visits"))], fifth)
     with pytest.raises(comity.ConfigError, match="uses `edges`"):
-        require_readable([source], fifth)
+        require_supported_policies([source], fifth)
     for wrong, advice in (("[7, 3]", "ascending order"), (str(list(range(9))), "at most 8")):
         with pytest.raises(comity.ConfigError, match=advice):
             written(POLICY.replace("[7]", wrong))

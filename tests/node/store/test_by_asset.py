@@ -18,15 +18,15 @@ from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import sign_record
 from comity.node.client.list_filters import ListFilter
-from comity.node.core.crossings import key_of
-from comity.node.run import sqlite_store
+from comity.node.core.crossings import compute_crossing_key
+from comity.node.run import open_sqlite_store
 from comity.node.store import state_rows
 from comity.node.store.queries import Store
 from comity.node.store.rows import FeedCursor
 from comity.node.telemetry.systemd import SystemdNotifier
 from comity.node.views import api_listings
-from comity.node.views.uses import Period, uses
-from comity.node.views.why import why
+from comity.node.views.uses import Period, collect_asset_uses
+from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.encoding import pack
@@ -64,11 +64,11 @@ class Work:
 
     def found_in(self, store: Store) -> list[Any]:
         return [
-            store.asking(self.coalition, asset=B),
-            store.runs_asking(self.coalition, "the-"),
-            [row.id for row in store.versions(self.coalition, B, 0, 9)],
-            [row.id for row in store.made_from(self.a.id, 0, 9)],
-            {row.id for row in store.at_places(store.readers([self.a.id]))},
+            store.find_intent_ids(self.coalition, asset=B),
+            store.find_runs_by_prefix(self.coalition, "the-"),
+            [row.id for row in store.list_versions(self.coalition, B, 0, 9)],
+            [row.id for row in store.list_derived_versions(self.a.id, 0, 9)],
+            {row.id for row in store.get_by_row_numbers(store.find_reader_row_numbers([self.a.id]))},
         ]
 
     def all(self) -> list[Any]:
@@ -86,13 +86,18 @@ def work() -> Work:
 def test_records_are_found_while_their_body_is_held(store: Store, work: Work) -> None:
     store.put(replace(record, body_bytes=None) for record in reversed(work.records))
     assert work.found_in(store) == NOTHING
-    with pytest.raises(KeyError), store.batch():  # noqa: PT012  the batch fails after its write
+    with pytest.raises(KeyError), store.open_batch():  # noqa: PT012  the batch fails after its write
         store.put(work.records)
         raise KeyError
     assert work.found_in(store) == NOTHING
     store.put(work.records)
     assert work.found_in(store) == work.all()
-    assert store.asking(X, asset=B) == store.versions(X, B, 0, 9) == store.runs_asking(X, "") == []
+    assert (
+        store.find_intent_ids(X, asset=B)
+        == store.list_versions(X, B, 0, 9)
+        == store.find_runs_by_prefix(X, "")
+        == []
+    )
 
 
 def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
@@ -104,8 +109,8 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
         rows[1],
         None,
     ]
-    assert [store.assets_at("file", name) for name in "xz"] == [[], [A]]
-    store.forget(state_rows.DatasetRow, "production", A, "1")
+    assert [store.find_assets_by_dataset("file", name) for name in "xz"] == [[], [A]]
+    store.delete(state_rows.DatasetRow, "production", A, "1")
     assert [store.find(state_rows.DatasetRow, "production", A, day) for day in "12"] == [None, rows[1]]
 
 
@@ -123,17 +128,19 @@ def test_nothing_is_forgotten_behind_newer_intents(
 
     # The later ones begin before the second day and end after it.
     daily = [for_days("123", START), *(for_days("13", START + n) for n in range(1, 6))]
-    core.admit([*work.records, *daily], own=True)
+    core.admit_records([*work.records, *daily], own=True)
     store.put(north.intent("plain/other", at=START + 9, run=f"other-{n}") for n in range(510))
     for name, intent in (("plain/days@2", daily[0]), ("plain/b", work.intent), ("the-seco", work.intent)):
-        assert [each["intent"]["intent"] for each in why(core, name)["intents"]] == [intent.id.hex()]
-    (row,) = api_listings.intents(core, ListFilter(asset="plain/b")).rows
+        assert [each["intent"]["intent"] for each in build_why_response(core, name)["intents"]] == [
+            intent.id.hex()
+        ]
+    (row,) = api_listings.list_intents(core, ListFilter(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    (row,) = api_listings.decisions(core, ListFilter(asset="plain/b")).rows
+    (row,) = api_listings.list_decisions(core, ListFilter(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    pages = [api_listings.intents(core, ListFilter(asset="plain/days"))]
+    pages = [api_listings.list_intents(core, ListFilter(asset="plain/days"))]
     while pages[-1].next:
-        pages.append(api_listings.intents(core, ListFilter(asset="plain/days", before=pages[-1].next)))
+        pages.append(api_listings.list_intents(core, ListFilter(asset="plain/days", before=pages[-1].next)))
     assert [row["intent"] for page in pages for row in page.rows] == [each.id.hex() for each in daily[::-1]]
 
 
@@ -148,8 +155,8 @@ def test_a_step_that_reads_its_own_asset_has_a_result() -> None:
         reversible=True,
     )
     north.actuate(permit_of(world, north.intent(groups=(group,), run="again")))
-    core.admit([record.record for record in north.holdings._execution.values()], own=True)
-    (use,) = next(filter(None, uses(core, "plain/a", Period())))["uses"]
+    core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
+    (use,) = next(filter(None, collect_asset_uses(core, "plain/a", Period())))["uses"]
     assert (use["asset"], use["steps"], use["without_result"]) == (A, 1, 0)
 
 
@@ -157,7 +164,7 @@ def test_a_staged_result_is_no_use_of_its_own_asset(work: Work) -> None:
     core = still(work.world, NORTH)
     header = msgspec.structs.replace(work.b.header, outcome="staged")
     core.store.put([*work.records, sign_record(header, work.b.body_bytes, work.world[NORTH].node.signer)])
-    assert next(filter(None, uses(core, "plain/b", Period())))["uses"] == []
+    assert next(filter(None, collect_asset_uses(core, "plain/b", Period())))["uses"] == []
 
 
 # The upgrade
@@ -188,8 +195,8 @@ def older(tmp_path: Path, work: Work) -> Path:
     with closing(Store(path)) as store:
         store.put(work.records)
         for version in (work.a.id, sha256(pack(list(CROSSED)))):
-            store.file_under(b"used" + sha256(pack([coalition, version])), work.b.id)
-        store.file_under(b"asset" + X, work.b.id)
+            store.index_under_subject(b"used" + sha256(pack([coalition, version])), work.b.id)
+        store.index_under_subject(b"asset" + X, work.b.id)
         for name, (value, position) in IN_CURSORS.items():
             store.set_cursor(name, coalition, FeedCursor(value, position))
     make_older(path, 4)
@@ -200,7 +207,9 @@ def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> 
     coalition = work.coalition
     with closing(Store(older)) as store:
         assert work.found_in(store) == work.all()
-        assert [row.id for row in store.made_from(key_of(coalition, CROSSED), 0, 9)] == [work.b.id]
+        assert [
+            row.id for row in store.list_derived_versions(compute_crossing_key(coalition, CROSSED), 0, 9)
+        ] == [work.b.id]
         for key, row in (
             ([coalition], state_rows.VerifiedProgressRow(coalition, 7, X)),
             ([coalition], state_rows.RecordLossRow(coalition, b"i" * 16, 5)),
@@ -261,7 +270,7 @@ def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
         manager.settimeout(5)
         with capture_logs() as lines:
             for _ in range(2):
-                sqlite_store(SystemdNotifier(str(place / "notify")), older).close()
+                open_sqlite_store(SystemdNotifier(str(place / "notify")), older).close()
         assert manager.recv(999) == b"EXTEND_TIMEOUT_USEC=180000000\nSTATUS=upgrading store: 0%"
     percents = [line["percent"] for line in lines if line["event"] == "store_upgrading"]
     assert (percents[0], percents[-1], len(percents)) == (0, 100, 6)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.store.queries import Store, assets_below
+from comity.node.store.queries import Store, iter_domain_assets
 from comity.node.store.rows import Head
 
 pytestmark = pytest.mark.slow
@@ -16,10 +16,10 @@ pytestmark = pytest.mark.slow
 def test_no_head_and_no_asset_is_left_out(tmp_path: Path) -> None:
     coalition, names = bytes(32), [f"a.example/{number:03}" for number in range(100)]
     with closing(Store(tmp_path / "store.sqlite3")) as store:
-        with store.batch():
+        with store.open_batch():
             for hour in range(10_001):
-                store.raise_head(Head(coalition, names[0], f"{hour:05}", 1, bytes(32)))
+                store.advance_head(Head(coalition, names[0], f"{hour:05}", 1, bytes(32)))
             for name in names[1:]:
-                store.raise_head(Head(coalition, name, "", 1, bytes(32)))
-        assert len(store.heads(names[0], coalition=coalition)) == 10_001
-        assert list(assets_below(store, "a.example", coalition)) == names
+                store.advance_head(Head(coalition, name, "", 1, bytes(32)))
+        assert len(store.list_heads(names[0], coalition=coalition)) == 10_001
+        assert list(iter_domain_assets(store, "a.example", coalition)) == names

@@ -14,7 +14,7 @@ import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.node.store.queries import Store
-from comity.node.store.rows import FeedCursor, Head, IntentRow, RunRow, WithheldRow, slot_subject
+from comity.node.store.rows import FeedCursor, Head, IntentRow, RunRow, WithheldRow, compute_slot_subject
 from comity.node.store.state_rows import CosignedCheckpointRow
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -39,7 +39,7 @@ def ids(records: list[SignedRecord] | tuple[SignedRecord, ...]) -> list[bytes]:
 
 @contextlib.contextmanager
 def failing_batch(store: Store) -> Iterator[None]:
-    with pytest.raises(ZeroDivisionError), store.batch():  # noqa: PT012  the batch fails after its writes
+    with pytest.raises(ZeroDivisionError), store.open_batch():  # noqa: PT012  the batch fails after its writes
         yield
         raise ZeroDivisionError
 
@@ -54,7 +54,7 @@ def without_body(record: SignedRecord) -> SignedRecord:
 def test_records_come_back_as_they_were_signed(store: Store) -> None:
     records = [say("vote", "a", subject=[X]), say("credential", "b"), without_body(say("permit", "c"))]
     store.put(records)
-    assert [r.encoded() for r in store.get(ids(records))] == [r.encoded() for r in records]
+    assert [r.to_bytes() for r in store.get(ids(records))] == [r.to_bytes() for r in records]
     assert store.get(ids(records)) == records
 
 
@@ -62,15 +62,15 @@ def test_get_answers_in_the_order_asked_for_and_leaves_out_what_is_not_held(stor
     first, second, absent = say("vote", "1"), say("vote", "2"), say("vote", "3")
     store.put([first, second])
     assert store.get([second.id, absent.id, first.id]) == [second, first]
-    assert store.holds([second.id, absent.id, first.id]) == {first.id, second.id}
+    assert store.find_existing_ids([second.id, absent.id, first.id]) == {first.id, second.id}
 
 
 def test_putting_twice_is_putting_once(store: Store) -> None:
     record, other = say("credential", "1", subject=[X]), say("credential", "2")
     assert store.put([record]) == (record.id,)
     assert store.put([record, other, other]) == (other.id,)
-    assert store.about(X) == [record]
-    assert store.feed(COALITION, 0, records_max=9, bytes_max=10_000).records == (record, other)
+    assert store.find_by_subject(X) == [record]
+    assert store.read_feed_page(COALITION, 0, records_max=9, bytes_max=10_000).records == (record, other)
 
 
 def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> None:
@@ -81,15 +81,19 @@ def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> 
     store.put([foreign, submitted, sent_back, revocation])
     for _ in range(2):
         store.put([revocation, sent_back, submitted], own=True)
-    assert store.leaves(0, 9) == ids([sent_back, revocation, submitted])
-    assert (store.leaf_count(), store.leaves(1, 2), store.pruned_before()) == (3, [revocation.id], 0)
+    assert store.read_leaves(0, 9) == ids([sent_back, revocation, submitted])
+    assert (store.count_leaves(), store.read_leaves(1, 2), store.read_prune_cutoff()) == (
+        3,
+        [revocation.id],
+        0,
+    )
 
 
 def test_a_batch_that_fails_leaves_no_gap_between_leaves(store: Store) -> None:
     with failing_batch(store):
         store.put([say("vote", "1")], own=True)
     store.put([say("vote", "2")], own=True)
-    assert (store.leaf_count(), store.leaves(0, 1)) == (1, [say("vote", "2").id])
+    assert (store.count_leaves(), store.read_leaves(0, 1)) == (1, [say("vote", "2").id])
 
 
 def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
@@ -99,10 +103,10 @@ def test_the_rows_of_a_key_come_in_order_and_each_once(store: Store) -> None:
     )
     for row in (b, a, newer, CosignedCheckpointRow("m", "c", 1, 9, b"note")):
         store.save(row)
-    assert (store.every(CosignedCheckpointRow, "n"), store.every(CosignedCheckpointRow, "n", last=1)) == (
-        [a, newer],
-        [newer],
-    )
+    assert (
+        store.find_all(CosignedCheckpointRow, "n"),
+        store.find_all(CosignedCheckpointRow, "n", last=1),
+    ) == ([a, newer], [newer])
 
 
 def test_the_first_copy_stays(store: Store) -> None:
@@ -125,20 +129,20 @@ def test_ids_are_found_by_their_bounds(store: Store) -> None:
     records = sorted((say("vote", "1"), say("permit", "2"), say("credential", "3")), key=lambda r: r.id)
     store.put(records)
     first, second, third = ((record.id, record.header.kind) for record in records)
-    assert store.ids(bytes(32), b"\xff" * 32, 9) == [first, second, third]
-    assert store.ids(bytes(32), b"\xff" * 32, 2) == [first, second]
-    assert store.ids(second[0], third[0], 9) == [second, third]
-    assert store.ids(second[0], second[0], 9) == [second]
-    assert store.ids(bytes(32), bytes(32), 9) == []
+    assert store.list_ids_in_range(bytes(32), b"\xff" * 32, 9) == [first, second, third]
+    assert store.list_ids_in_range(bytes(32), b"\xff" * 32, 2) == [first, second]
+    assert store.list_ids_in_range(second[0], third[0], 9) == [second, third]
+    assert store.list_ids_in_range(second[0], second[0], 9) == [second]
+    assert store.list_ids_in_range(bytes(32), bytes(32), 9) == []
 
 
 def test_about_finds_by_subject_and_kind(store: Store) -> None:
     vote, permit, both = say("vote", subject=[X]), say("permit", subject=[X]), say("vote", subject=[X, Y])
     store.put([vote, permit, both, say("vote", subject=[Z])])
-    assert set(ids(store.about(X))) == {vote.id, permit.id, both.id}
-    assert set(ids(store.about(X, "vote"))) == {vote.id, both.id}
-    assert store.about(Y) == [both]
-    assert store.about(Y, "permit") == []
+    assert set(ids(store.find_by_subject(X))) == {vote.id, permit.id, both.id}
+    assert set(ids(store.find_by_subject(X, "vote"))) == {vote.id, both.id}
+    assert store.find_by_subject(Y) == [both]
+    assert store.find_by_subject(Y, "permit") == []
 
 
 def test_about_leaves_out_what_speaks_against_where_only_work_is_wanted(store: Store) -> None:
@@ -146,42 +150,42 @@ def test_about_leaves_out_what_speaks_against_where_only_work_is_wanted(store: S
     vote, passed = say("vote", subject=[X]), say("observation", subject=[X], outcome="passed")
     against = [say("observation", str(n), subject=[X], outcome="failed") for n in range(9)]
     store.put([vote, *against, say("revocation", subject=[X]), passed])
-    assert set(ids(store.about(X, execution=True, limit=2))) == {vote.id, passed.id}
-    assert store.about(X, "observation", execution=True) == [passed]
-    assert len(store.about(X)) == 12
+    assert set(ids(store.find_by_subject(X, execution=True, limit=2))) == {vote.id, passed.id}
+    assert store.find_by_subject(X, "observation", execution=True) == [passed]
+    assert len(store.find_by_subject(X)) == 12
 
 
 def test_answers_do_not_depend_on_the_order_of_arrival(store: Store) -> None:
     records = [say("vote", str(i), subject=[X], at=1_000 + i % 3) for i in range(20)]
     random.Random(7).shuffle(records)
     store.put(records)
-    assert ids(store.about(X)) == sorted(ids(records))
+    assert ids(store.find_by_subject(X)) == sorted(ids(records))
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
-    assert store.of_kind("vote") == newest
+    assert store.find_by_kind("vote") == newest
 
 
 def test_a_record_is_found_under_what_it_was_filed_under(store: Store) -> None:
     """Also under what no header can name, so that nobody else's record stands there."""
     filed, other = say("vote", "1", subject=[X]), say("vote", "2")
-    under = slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
+    under = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
     store.put([filed, other])
     for _ in range(2):
-        store.file_under(under, filed.id)
-    store.file_under(under, Y)
-    assert store.about(under) == [filed]
-    assert store.about(X) == [filed]
+        store.index_under_subject(under, filed.id)
+    store.index_under_subject(under, Y)
+    assert store.find_by_subject(under) == [filed]
+    assert store.find_by_subject(X) == [filed]
     assert len(under) > len(X)
-    later = slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 2)
+    later = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 2)
     assert later != under
-    assert store.about(later) == []
+    assert store.find_by_subject(later) == []
 
 
 def test_about_goes_on_behind_an_id(store: Store) -> None:
     records = [say("vote", str(i), subject=[X]) for i in range(7)]
     store.put(records)
-    pages = [store.about(X, limit=3)]
+    pages = [store.find_by_subject(X, limit=3)]
     while pages[-1]:
-        pages.append(store.about(X, after=pages[-1][-1].id, limit=3))
+        pages.append(store.find_by_subject(X, after=pages[-1][-1].id, limit=3))
     assert [len(page) for page in pages] == [3, 3, 1, 0]
     assert ids(list(itertools.chain(*pages))) == sorted(ids(records))
 
@@ -191,16 +195,16 @@ def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store
     store.put([*records, say("refusal", at=1_001)])
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
     found, before = list[SignedRecord](), None
-    while page := store.of_kind("permit", before=before, limit=2):
+    while page := store.find_by_kind("permit", before=before, limit=2):
         found += page
         before = (page[-1].header.at, page[-1].id)
     assert found == newest
     before = (newest[1].header.at, newest[1].id)
     for since, limit, count in ((0, 100, 7), (1_001, 100, 4), (0, 5, 5)):
         assert store.count("permit", since=since, before=before, limit=limit) == count
-    places = store.places("permit", 1_001, 0)
-    assert [row.id for row in store.at_places(places)] == ids(records[3:])
-    assert store.places("permit", 0, places[0]) == places[1:]
+    places = store.list_row_numbers("permit", 1_001, 0)
+    assert [row.id for row in store.get_by_row_numbers(places)] == ids(records[3:])
+    assert store.list_row_numbers("permit", 0, places[0]) == places[1:]
 
 
 @pytest.mark.parametrize("kind", ["policy", "vote"])
@@ -211,15 +215,17 @@ def test_of_kind_narrows_by_coalition_member_and_name(store: Store, kind: str) -
     foreign = say(kind, name="main", member="clinic-south.example")
     elsewhere = say(kind, coalition=OTHER_COALITION)
     store.put([plain, named, successor, foreign, elsewhere, say("permit", name="main")])
-    assert len(store.of_kind(kind)) == 5
-    assert set(ids(store.of_kind(kind, coalition=COALITION))) == set(ids([plain, named, successor, foreign]))
-    assert set(ids(store.of_kind(kind, name="main"))) == set(ids([named, successor, foreign]))
-    assert set(ids(store.of_kind(kind, name="main", member="clinic-north.example"))) == {
+    assert len(store.find_by_kind(kind)) == 5
+    assert set(ids(store.find_by_kind(kind, coalition=COALITION))) == set(
+        ids([plain, named, successor, foreign])
+    )
+    assert set(ids(store.find_by_kind(kind, name="main"))) == set(ids([named, successor, foreign]))
+    assert set(ids(store.find_by_kind(kind, name="main", member="clinic-north.example"))) == {
         named.id,
         successor.id,
     }
-    assert store.of_kind(kind, coalition=OTHER_COALITION, member="clinic-north.example") == [elsewhere]
-    assert set(ids(store.of_kind(kind, name=""))) == {plain.id, elsewhere.id}
+    assert store.find_by_kind(kind, coalition=OTHER_COALITION, member="clinic-north.example") == [elsewhere]
+    assert set(ids(store.find_by_kind(kind, name=""))) == {plain.id, elsewhere.id}
 
 
 # The feed
@@ -231,7 +237,7 @@ def test_the_feed_has_what_everyone_needs_and_nothing_else(store: Store) -> None
     passed = say("observation", outcome="passed")
     revoked = say("revocation", "1")
     store.put([credential, say("vote"), passed, failed, say("intent"), revoked])
-    page = store.feed(COALITION, 0, records_max=100, bytes_max=100_000)
+    page = store.read_feed_page(COALITION, 0, records_max=100, bytes_max=100_000)
     assert page.records == (credential, failed, revoked)
     assert (page.next, page.end) == (3, 3)
 
@@ -245,7 +251,8 @@ def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None
     )
     store.put([ours, theirs, genesis, successor])
     pages = [
-        store.feed(c, 0, records_max=9, bytes_max=10_000) for c in (COALITION, OTHER_COALITION, genesis.id)
+        store.read_feed_page(c, 0, records_max=9, bytes_max=10_000)
+        for c in (COALITION, OTHER_COALITION, genesis.id)
     ]
     assert [page.records for page in pages] == [(ours,), (theirs,), (genesis, successor)]
     # Not even how much there is: positions are counted for each coalition alone.
@@ -255,44 +262,44 @@ def test_the_feed_of_one_coalition_says_nothing_of_another(store: Store) -> None
 def test_the_feed_is_read_in_pages(store: Store) -> None:
     records = [say("credential", str(i)) for i in range(5)]
     store.put(records)
-    first = store.feed(COALITION, 0, records_max=2, bytes_max=100_000)
-    second = store.feed(COALITION, first.next, records_max=9, bytes_max=100_000)
+    first = store.read_feed_page(COALITION, 0, records_max=2, bytes_max=100_000)
+    second = store.read_feed_page(COALITION, first.next, records_max=9, bytes_max=100_000)
     assert (first.records, second.records) == (tuple(records[:2]), tuple(records[2:]))
     assert (first.next, first.end, second.next) == (2, 5, 5)
     late = say("credential", "late")
     store.put([late])
-    assert store.feed(COALITION, second.next, records_max=9, bytes_max=9).records == (late,)
+    assert store.read_feed_page(COALITION, second.next, records_max=9, bytes_max=9).records == (late,)
 
 
 def test_a_page_of_the_feed_is_bounded_in_bytes_but_never_empty_in_vain(store: Store) -> None:
     records = [say("credential", str(i) * 500) for i in range(4)]
     store.put(records)
-    size = len(records[0].encoded())
-    assert len(store.feed(COALITION, 0, records_max=9, bytes_max=2 * size).records) == 2
-    assert len(store.feed(COALITION, 0, records_max=9, bytes_max=2 * size - 1).records) == 1
-    assert len(store.feed(COALITION, 0, records_max=9, bytes_max=1).records) == 1
+    size = len(records[0].to_bytes())
+    assert len(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=2 * size).records) == 2
+    assert len(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=2 * size - 1).records) == 1
+    assert len(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=1).records) == 1
 
 
 def test_a_cursor_beyond_the_end_can_be_told(store: Store) -> None:
     store.put([say("credential")])
-    page = store.feed(COALITION, 50, records_max=9, bytes_max=9)
+    page = store.read_feed_page(COALITION, 50, records_max=9, bytes_max=9)
     assert (page.records, page.next, page.end) == ((), 50, 1)
 
 
 def test_an_empty_store_has_an_empty_feed_and_an_incarnation(store: Store) -> None:
-    page = store.feed(COALITION, 0, records_max=9, bytes_max=9)
+    page = store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9)
     assert (page.records, page.next, page.end) == ((), 0, 0)
     assert len(store.incarnation) == 16
 
 
 def test_cursors_are_kept_per_peer_and_coalition(store: Store) -> None:
     north, south = FeedCursor(b"n" * 16, 7), FeedCursor(b"s" * 16, 8)
-    assert store.cursor("north", COALITION) is None
+    assert store.get_cursor("north", COALITION) is None
     store.set_cursor("north", COALITION, FeedCursor(b"o" * 16, 99))
     store.set_cursor("north", COALITION, north)
     store.set_cursor("south", COALITION, south)
-    assert (store.cursor("north", COALITION), store.cursor("south", COALITION)) == (north, south)
-    assert store.cursor("north", OTHER_COALITION) is None
+    assert (store.get_cursor("north", COALITION), store.get_cursor("south", COALITION)) == (north, south)
+    assert store.get_cursor("north", OTHER_COALITION) is None
 
 
 # This node's own logs
@@ -305,12 +312,12 @@ def test_own_logs_have_no_gap(store: Store) -> None:
     store.put([votes[0]], own=True)
     store.put([say("vote", "of another")])
     store.put([votes[1], revoked, elsewhere, votes[1], votes[2]], own=True)
-    assert store.own_log(COALITION, "execution") == ids(votes)
-    assert store.own_log(COALITION, "governance") == [revoked.id]
-    assert store.own_log(OTHER_COALITION, "execution") == [elsewhere.id]
-    assert store.own_log(COALITION, "execution", first=1, limit=1) == [votes[1].id]
-    assert store.own_log_size(COALITION, "execution") == 3
-    assert store.own_log_size(OTHER_COALITION, "governance") == 0
+    assert store.list_own_record_ids(COALITION, "execution") == ids(votes)
+    assert store.list_own_record_ids(COALITION, "governance") == [revoked.id]
+    assert store.list_own_record_ids(OTHER_COALITION, "execution") == [elsewhere.id]
+    assert store.list_own_record_ids(COALITION, "execution", first=1, limit=1) == [votes[1].id]
+    assert store.get_own_log_size(COALITION, "execution") == 3
+    assert store.get_own_log_size(OTHER_COALITION, "governance") == 0
 
 
 def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(store: Store) -> None:
@@ -318,7 +325,7 @@ def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(sto
     store.put([record])
     store.put([record], own=True)
     store.put([record], own=True)
-    assert store.own_log(COALITION, "execution") == [record.id]
+    assert store.list_own_record_ids(COALITION, "execution") == [record.id]
 
 
 def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
@@ -327,8 +334,8 @@ def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
     with failing_batch(store):
         store.put([lost], own=True)
     store.put([last], own=True)
-    assert store.own_log(COALITION, "governance") == [kept.id, last.id]
-    page = store.feed(COALITION, 0, records_max=9, bytes_max=10_000)
+    assert store.list_own_record_ids(COALITION, "governance") == [kept.id, last.id]
+    page = store.read_feed_page(COALITION, 0, records_max=9, bytes_max=10_000)
     assert (page.records, page.end) == ((kept, last), 2)
 
 
@@ -336,9 +343,9 @@ def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
 
 Once = Callable[[Store, bytes, int, SignedRecord], SignedRecord]
 ONCE: dict[str, Once] = {
-    "vote": lambda store, intent, t, record: store.vote_once(intent, t, record),
-    "ask": lambda store, intent, t, record: store.ask_once(intent, t, record),
-    "start": lambda store, permit, attempt, record: store.start_once(
+    "vote": lambda store, intent, t, record: store.put_vote_once(intent, t, record),
+    "ask": lambda store, intent, t, record: store.put_vote_request_once(intent, t, record),
+    "start": lambda store, permit, attempt, record: store.put_start_once(
         permit, "a.example/b", "", attempt, record
     ),
 }
@@ -351,8 +358,8 @@ def test_the_first_word_stands(store: Store, kind: str) -> None:
     assert ONCE[kind](store, X, 5, first) is first
     assert ONCE[kind](store, X, 5, second) == first
     assert ONCE[kind](store, X, 5, first) == first
-    assert store.about(X) == [first]
-    assert store.own_log(COALITION, "execution") == [first.id]
+    assert store.find_by_subject(X) == [first]
+    assert store.list_own_record_ids(COALITION, "execution") == [first.id]
 
 
 @pytest.mark.parametrize("kind", ONCE)
@@ -365,23 +372,23 @@ def test_another_round_intent_or_coalition_is_another_word(store: Store, kind: s
 
 def test_a_start_is_of_one_output(store: Store) -> None:
     said = [say("start", str(i)) for i in range(3)]
-    assert store.start_once(X, "a.example/b", "", 1, said[0]) is said[0]
-    assert store.start_once(X, "a.example/b", "2026", 1, said[1]) is said[1]
-    assert store.start_once(X, "a.example/c", "", 1, said[2]) is said[2]
-    assert store.start_once(X, "a.example/c", "", 1, said[0]) == said[2]
+    assert store.put_start_once(X, "a.example/b", "", 1, said[0]) is said[0]
+    assert store.put_start_once(X, "a.example/b", "2026", 1, said[1]) is said[1]
+    assert store.put_start_once(X, "a.example/c", "", 1, said[2]) is said[2]
+    assert store.put_start_once(X, "a.example/c", "", 1, said[0]) == said[2]
 
 
 def test_a_vote_and_an_ask_of_one_round_are_two_things(store: Store) -> None:
     ask, vote = say("ask"), say("vote")
-    assert store.ask_once(X, 5, ask) is ask
-    assert store.vote_once(X, 5, vote) is vote
+    assert store.put_vote_request_once(X, 5, ask) is ask
+    assert store.put_vote_once(X, 5, vote) is vote
 
 
 @pytest.mark.parametrize("kind", ONCE)
 def test_nothing_else_takes_the_place_of_a_vote_ask_or_start(store: Store, kind: str) -> None:
     with pytest.raises(LocalProtocolError, match="permit"):
         ONCE[kind](store, X, 5, say("permit"))
-    assert store.of_kind("permit") == []
+    assert store.find_by_kind("permit") == []
 
 
 def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
@@ -392,7 +399,7 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
     def vote(name: str) -> None:
         for t in range(rounds):
             barrier.wait()
-            answers[name, t] = store.vote_once(X, t, say("vote", name, number=t)).id
+            answers[name, t] = store.put_vote_once(X, t, say("vote", name, number=t)).id
 
     threads = [threading.Thread(target=vote, args=(name,)) for name in ("yes", "no")]
     for thread in threads:
@@ -401,7 +408,7 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
         thread.join(timeout=10)
     assert len(answers) == 2 * rounds
     assert all(answers["yes", t] == answers["no", t] for t in range(rounds))
-    assert store.own_log(COALITION, "execution") == [answers["yes", t] for t in range(rounds)]
+    assert store.list_own_record_ids(COALITION, "execution") == [answers["yes", t] for t in range(rounds)]
 
 
 # Batches
@@ -410,32 +417,32 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
 def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
     with failing_batch(store):
         store.put([say("vote", "1", subject=[X])])
-        store.vote_once(X, 5, say("vote", "2"))
+        store.put_vote_once(X, 5, say("vote", "2"))
         store.set_cursor("north", COALITION, FeedCursor(b"n" * 16, 1))
         store.save_intent(intent_row(X))
         store.save_run(RunRow("run-1"))
-        store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
+        store.advance_head(Head(COALITION, "a.example/b", "", 1, X))
         store.save_withheld([WithheldRow(X, "a.example/b", "min_group_rows", "inst", 3)])
-        assert store.about(X)
-    assert store.about(X) == []
-    assert store.of_kind("vote") == []
-    assert store.own_log(COALITION, "execution") == []
-    assert store.cursor("north", COALITION) is None
-    assert store.intent(X) is None
-    assert store.run("run-1") is None
-    assert store.heads("a.example/b") == []
-    assert store.withheld(skip=0, limit=9) == []
+        assert store.find_by_subject(X)
+    assert store.find_by_subject(X) == []
+    assert store.find_by_kind("vote") == []
+    assert store.list_own_record_ids(COALITION, "execution") == []
+    assert store.get_cursor("north", COALITION) is None
+    assert store.get_intent(X) is None
+    assert store.get_run("run-1") is None
+    assert store.list_heads("a.example/b") == []
+    assert store.list_withheld(skip=0, limit=9) == []
     other = say("vote", "3")
-    assert store.vote_once(X, 5, other) is other
+    assert store.put_vote_once(X, 5, other) is other
 
 
 def test_a_batch_sees_what_it_wrote(store: Store) -> None:
-    with store.batch(durable=True):
+    with store.open_batch(durable=True):
         store.put([say("vote", subject=[X])])
-        assert len(store.about(X)) == 1
-        with store.batch():
-            assert len(store.of_kind("vote")) == 1
-    assert len(store.about(X)) == 1
+        assert len(store.find_by_subject(X)) == 1
+        with store.open_batch():
+            assert len(store.find_by_kind("vote")) == 1
+    assert len(store.find_by_subject(X)) == 1
 
 
 def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
@@ -444,20 +451,20 @@ def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
         raise ZeroDivisionError
 
     def write_and_go_on() -> None:
-        with store.batch():
+        with store.open_batch():
             store.put([say("vote", "2")])
             with pytest.raises(ZeroDivisionError):
                 store.put(broken())
 
     with pytest.raises(LocalProtocolError, match="this batch failed"):
         write_and_go_on()
-    assert store.of_kind("vote") == []
+    assert store.find_by_kind("vote") == []
 
 
 def test_nothing_in_a_batch_is_more_durable_than_the_batch(store: Store) -> None:
-    with pytest.raises(LocalProtocolError), store.batch():
-        store.start_once(X, "a.example/b", "", 1, say("start"))
-    assert store.of_kind("start") == []
+    with pytest.raises(LocalProtocolError), store.open_batch():
+        store.put_start_once(X, "a.example/b", "", 1, say("start"))
+    assert store.find_by_kind("start") == []
 
 
 # What this node knows for itself
@@ -472,8 +479,8 @@ def test_an_intent_has_its_newest_state(store: Store) -> None:
     store.save_intent(intent_row(X))
     store.save_intent(intent_row(X, status="decided", state=b"", updated=1_005))
     store.save_intent(intent_row(Y))
-    assert store.intent(X) == intent_row(X, status="decided", state=b"", updated=1_005)
-    assert store.intent(Z) is None
+    assert store.get_intent(X) == intent_row(X, status="decided", state=b"", updated=1_005)
+    assert store.get_intent(Z) is None
 
 
 def test_intents_are_found_by_what_is_given(store: Store) -> None:
@@ -485,17 +492,17 @@ def test_intents_are_found_by_what_is_given(store: Store) -> None:
     for row in rows.values():
         store.save_intent(row)
     by_update = [rows[X], *(rows[i] for i in sorted([Y, Z]))]
-    assert store.intents() == by_update
-    assert store.intents(limit=1) == [rows[X]]
-    assert store.intents(status=["asking", "held"]) == [rows[X], rows[Y]]
-    assert store.intents(status=["held", "held"]) == [rows[Y]]
-    assert store.intents(status=[]) == []
-    assert store.intents(dedup=b"dedup") == [rows[X], rows[Y]]
-    assert store.intents(dedup=b"dedup", status=["asking"]) == [rows[X]]
-    assert store.intents(run="run-1", step="step-2") == [rows[Z]]
-    assert store.standings() == {"asking": 1, "held": 1, "decided": 1}
+    assert store.list_intents() == by_update
+    assert store.list_intents(limit=1) == [rows[X]]
+    assert store.list_intents(status=["asking", "held"]) == [rows[X], rows[Y]]
+    assert store.list_intents(status=["held", "held"]) == [rows[Y]]
+    assert store.list_intents(status=[]) == []
+    assert store.list_intents(dedup=b"dedup") == [rows[X], rows[Y]]
+    assert store.list_intents(dedup=b"dedup", status=["asking"]) == [rows[X]]
+    assert store.list_intents(run="run-1", step="step-2") == [rows[Z]]
+    assert store.count_intents_by_status() == {"asking": 1, "held": 1, "decided": 1}
     with pytest.raises(LocalProtocolError, match="17 statuses"):
-        store.intents(status=[str(i) for i in range(17)])
+        store.list_intents(status=[str(i) for i in range(17)])
 
 
 def test_runs_are_found_by_what_they_wait_for(store: Store) -> None:
@@ -503,11 +510,11 @@ def test_runs_are_found_by_what_they_wait_for(store: Store) -> None:
     beside = RunRow("run-1", X, state=b"begun", updated=9)
     for row in (early, dataclasses.replace(late, updated=1), late, beside):
         store.save_run(row)
-    assert store.runs() == [late, early]
-    assert store.runs(limit=1) == [late]
-    assert store.runs(same=b"two") == [early]
-    assert (store.run("run-1"), store.run("run-3")) == (late, None)
-    assert (store.of_run("run-1"), store.of_run("run-3")) == ([late, beside], [])
+    assert store.list_runs() == [late, early]
+    assert store.list_runs(limit=1) == [late]
+    assert store.list_runs(same=b"two") == [early]
+    assert (store.get_run("run-1"), store.get_run("run-3")) == (late, None)
+    assert (store.list_run_rows("run-1"), store.list_run_rows("run-3")) == ([late, beside], [])
 
 
 def test_a_run_is_forgotten_and_not_what_it_has_to_do_with_an_intent(store: Store) -> None:
@@ -515,21 +522,25 @@ def test_a_run_is_forgotten_and_not_what_it_has_to_do_with_an_intent(store: Stor
     store.save_run(row)
     store.save_run(beside)
     with failing_batch(store):
-        store.forget_run("run-1")
-    assert store.run("run-1") == row
+        store.delete_run("run-1")
+    assert store.get_run("run-1") == row
     for _ in range(2):
-        store.forget_run("run-1")
-        assert (store.run("run-1"), store.runs(), store.of_run("run-1")) == (None, [], [beside])
+        store.delete_run("run-1")
+        assert (store.get_run("run-1"), store.list_runs(), store.list_run_rows("run-1")) == (
+            None,
+            [],
+            [beside],
+        )
 
 
 def test_a_head_only_rises(store: Store) -> None:
     low, high = Head(COALITION, "a.example/b", "", 1, X), Head(COALITION, "a.example/b", "", 2, Y)
     rival = Head(COALITION, "a.example/b", "", 2, Z)
-    assert store.raise_head(low) == low
-    assert store.raise_head(high) == high
-    assert store.raise_head(low) == high
-    assert store.raise_head(rival) == high
-    assert store.heads("a.example/b") == [high]
+    assert store.advance_head(low) == low
+    assert store.advance_head(high) == high
+    assert store.advance_head(low) == high
+    assert store.advance_head(rival) == high
+    assert store.list_heads("a.example/b") == [high]
 
 
 def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
@@ -540,22 +551,24 @@ def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
         for partition in ("", "2025", "2026")
     ]
     for head in reversed(heads):
-        store.raise_head(head)
-    assert store.heads("a.example/b") == heads[:6]
-    assert store.heads("a.example/b", "2026") == [heads[2], heads[5]]
-    assert store.heads("a.example/c", coalition=heads[9].coalition) == heads[9:]
-    assert store.heads("a.example/c", "", coalition=heads[9].coalition) == [heads[9]]
-    assert store.heads("a.example") == []
-    assert store.heads_of("a.example/c", ["2026", "", "2027", ""], heads[9].coalition) == heads[9::2]
+        store.advance_head(head)
+    assert store.list_heads("a.example/b") == heads[:6]
+    assert store.list_heads("a.example/b", "2026") == [heads[2], heads[5]]
+    assert store.list_heads("a.example/c", coalition=heads[9].coalition) == heads[9:]
+    assert store.list_heads("a.example/c", "", coalition=heads[9].coalition) == [heads[9]]
+    assert store.list_heads("a.example") == []
+    assert (
+        store.list_partition_heads("a.example/c", ["2026", "", "2027", ""], heads[9].coalition) == heads[9::2]
+    )
     first = min(COALITION, OTHER_COALITION)
-    assert store.heads_below("a.example", first, limit=10) == [h for h in heads if h.coalition == first]
-    assert store.heads_below("a.example", first, limit=2) == heads[:2]
-    assert store.heads_below("a.exampl", first, limit=10) == []
+    assert store.list_domain_heads("a.example", first, limit=10) == [h for h in heads if h.coalition == first]
+    assert store.list_domain_heads("a.example", first, limit=2) == heads[:2]
+    assert store.list_domain_heads("a.exampl", first, limit=10) == []
 
 
 def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
     def kept(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[WithheldRow]:
-        return [row for _, row in store.withheld(asset, skip=skip, limit=limit)]
+        return [row for _, row in store.list_withheld(asset, skip=skip, limit=limit)]
 
     row = WithheldRow(X, "a.example/b", "min_group_rows", "inst", 11, ("4", "10", "33"))
     other = WithheldRow(X, "a.example/b", "min_group_rows", "inst", 2, (), "2026")
@@ -563,12 +576,12 @@ def test_what_was_withheld_is_known_here_and_in_no_record(store: Store) -> None:
     for intent, updated in ((X, 1_000), (Y, 2_000)):
         store.save_intent(IntentRow(intent, "run", "step", b"d", "permitted", b"s", updated))
     store.save_withheld([dataclasses.replace(row, rows=1), other, row, newer])
-    assert store.withheld(skip=0, limit=9) == [(2_000, newer), (1_000, row), (1_000, other)]
+    assert store.list_withheld(skip=0, limit=9) == [(2_000, newer), (1_000, row), (1_000, other)]
     assert kept("a.example/b") == [row, other]
     assert kept(skip=1, limit=1) == [row]
-    assert store.about(X) == []
-    assert store.own_log(COALITION, "execution") == []
-    assert store.feed(COALITION, 0, records_max=9, bytes_max=9).end == 0
+    assert store.find_by_subject(X) == []
+    assert store.list_own_record_ids(COALITION, "execution") == []
+    assert store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9).end == 0
     most = dataclasses.replace(row, values=("x" * 100,) * 10_000)
     store.save_withheld([most])
     assert kept() == [newer, most, other]
@@ -585,11 +598,11 @@ def test_a_closed_store_does_nothing(store: Store) -> None:
     calls: list[Callable[[], object]] = [
         lambda: store.put([say("vote", "late")]),
         lambda: store.get([X]),
-        lambda: store.holds([X]),
-        lambda: store.of_kind("vote"),
-        lambda: store.intent(X),
-        lambda: store.vote_once(X, 1, say("vote")),
-        store.maintain,
+        lambda: store.find_existing_ids([X]),
+        lambda: store.find_by_kind("vote"),
+        lambda: store.get_intent(X),
+        lambda: store.put_vote_once(X, 1, say("vote")),
+        store.checkpoint_wal,
     ]
     for call in calls:
         with pytest.raises(StoreError, match="closed"):
@@ -597,14 +610,14 @@ def test_a_closed_store_does_nothing(store: Store) -> None:
 
 
 def test_a_store_is_not_closed_inside_of_a_batch(store: Store) -> None:
-    with pytest.raises(LocalProtocolError, match=r"inside (of )?a batch"), store.batch():
+    with pytest.raises(LocalProtocolError, match=r"inside (of )?a batch"), store.open_batch():
         store.close()
     store.put([say("vote")])
-    assert len(store.of_kind("vote")) == 1
+    assert len(store.find_by_kind("vote")) == 1
 
 
 def test_maintenance_changes_nothing(store: Store) -> None:
     records = [say("credential", str(i)) for i in range(50)]
     store.put(records)
-    store.maintain()
+    store.checkpoint_wal()
     assert store.get(ids(records)) == records

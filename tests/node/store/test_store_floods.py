@@ -11,7 +11,7 @@ import pytest
 
 import memory_store
 from comity.node.store import queries
-from comity.node.store.queries import Store, about_of_all
+from comity.node.store.queries import Store, find_subject_records_per_member
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, ObservationRow, WithheldRow
 from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
@@ -34,9 +34,9 @@ def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
         say("vote", f"much {n}", subject=[X], member="loud.example") for n in range(QUERY_ROWS_MAX + 200)
     ]
     store.put([word, *flood])
-    assert store.about(X, member=MEMBER) == [word]
-    assert word not in store.about(X)
-    found = about_of_all(store, X, [MEMBER, "loud.example"], "vote")
+    assert store.find_by_subject(X, member=MEMBER) == [word]
+    assert word not in store.find_by_subject(X)
+    found = find_subject_records_per_member(store, X, [MEMBER, "loud.example"], "vote")
     assert word in found
     assert len(found) == QUERY_ROWS_MAX + 1
 
@@ -44,13 +44,13 @@ def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
 def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store: Store) -> None:
     records = [say("vote", str(n), subject=[X]) for n in range(5)]
     store.put([*records, say("vote", "of something else")])
-    store.file_under(b"longer than any id of a record", records[3].id)
-    pages = [store.filed(X, limit=2)]
+    store.index_under_subject(b"longer than any id of a record", records[3].id)
+    pages = [store.list_rows_by_subject(X, limit=2)]
     while pages[-1]:
-        pages.append(store.filed(X, pages[-1][-1].place, 2))
+        pages.append(store.list_rows_by_subject(X, pages[-1][-1].place, 2))
     assert [len(page) for page in pages] == [2, 2, 1, 0]
     assert [found.id for page in pages for found in page] == [record.id for record in records]
-    (found,) = store.filed(b"longer than any id of a record")
+    (found,) = store.list_rows_by_subject(b"longer than any id of a record")
     assert (found.id, found.kind, found.member) == (records[3].id, "vote", records[3].header.member)
     assert (found.at, found.header, found.body) == (1_000, records[3].header_bytes, records[3].body_bytes)
 
@@ -62,14 +62,14 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
     older = ObservationRow("a.example/c", "q", b"s", 5)
     for row in (dataclasses.replace(rows[0], updated=1), *rows, older):
         store.save_observation(row)
-    assert store.observations() == [rows[0], rows[2], rows[1], older]
-    assert store.observations("a.example/c") == [rows[0], older]
-    store.forget_observations(6)
-    assert store.observations() == [rows[0], rows[2], rows[1]]
+    assert store.list_observations() == [rows[0], rows[2], rows[1], older]
+    assert store.list_observations("a.example/c") == [rows[0], older]
+    store.delete_old_observations(6)
+    assert store.list_observations() == [rows[0], rows[2], rows[1]]
     for module in (queries, memory_store):
         monkeypatch.setattr(module, "OBSERVATIONS_MAX", 1)
-    store.forget_observations(0)
-    assert store.observations() == [rows[0]]
+    store.delete_old_observations(0)
+    assert store.list_observations() == [rows[0]]
 
 
 def test_withheld_values_are_erased_in_time_and_their_number_stays(store: Store) -> None:
@@ -80,6 +80,6 @@ def test_withheld_values_are_erased_in_time_and_their_number_stays(store: Store)
     for intent, updated in ((X, 1_000), (b"y", 2_000)):
         store.save_intent(IntentRow(intent, "run", "step", b"d", "permitted", b"s", updated))
     store.save_withheld([old, new, lost])
-    store.forget_withheld(2_000)
+    store.erase_withheld_values(2_000)
     emptied = [dataclasses.replace(each, values=()) for each in (old, lost)]
-    assert [row for _, row in store.withheld(skip=0, limit=9)] == [new, *emptied]
+    assert [row for _, row in store.list_withheld(skip=0, limit=9)] == [new, *emptied]

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from comity.node.store.lock import boot
+from comity.node.store.lock import read_boot_id
 
 
 def test_two_processes_of_one_start_of_the_machine_read_the_same(tmp_path: Path) -> None:
     told = tmp_path / "boot_id"
     told.write_text("5ad24a60-7a4e-4a0e-b3a5-3a0d0e1f2c3b\n")
     with capture_logs() as lines:
-        assert boot(told) == boot(told) == "5ad24a60-7a4e-4a0e-b3a5-3a0d0e1f2c3b"
+        assert read_boot_id(told) == read_boot_id(told) == "5ad24a60-7a4e-4a0e-b3a5-3a0d0e1f2c3b"
     assert lines == []
 
 
@@ -31,7 +31,7 @@ def test_an_unknown_start_is_never_taken_for_the_same_one_and_the_log_names_the_
     if held is not None:
         told.write_bytes(held)
     with capture_logs() as lines:
-        assert boot(told) != boot(told)
+        assert read_boot_id(told) != read_boot_id(told)
     assert [(line["event"], line["log_level"], line["file"]) for line in lines] == [
         ("boot_unknown", "warning", str(told))
     ] * 2

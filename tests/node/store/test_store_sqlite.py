@@ -30,7 +30,7 @@ from comity.node.store.rows import (
     ObservationRow,
     RunRow,
     WithheldRow,
-    withheld_of,
+    decode_withheld_row,
 )
 from comity.node.store.tables import SCHEMA
 from comity.protocol.errors import StoreError
@@ -79,29 +79,32 @@ SEEN = ObservationRow("a.example/b", "restrict", b"s", 1_000)
 
 def fill(store: Store) -> None:
     store.put([say("credential", "1"), say("vote", "2", subject=[X])], own=True)
-    store.vote_once(X, 5, say("vote", "3"))
-    store.start_once(X, "a.example/b", "", 1, say("start", "4"))
+    store.put_vote_once(X, 5, say("vote", "3"))
+    store.put_start_once(X, "a.example/b", "", 1, say("start", "4"))
     store.set_cursor(PEER, COALITION, FeedCursor(b"n" * 16, 7))
     store.save_intent(IntentRow(X, "run", "step", b"d", "asking", b"s", 1_000))
     store.save_run(RunRow("run", same=b"s", state=b"held", updated=1_000))
-    store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
+    store.advance_head(Head(COALITION, "a.example/b", "", 1, X))
     store.save_withheld([WithheldRow(X, "a.example/b", "o", "c", 1, ("ä", ""))])
     store.save_observation(SEEN)
 
 
 def everything(store: Store | MemoryStore) -> list[object]:
     return [
-        [store.of_kind(kind) for kind in ("credential", "vote", "start", "observation", "ask")],
-        store.about(X),
-        store.feed(COALITION, 0, records_max=1_000, bytes_max=1_000_000),
-        [store.own_log(COALITION, "governance"), store.own_log(COALITION, "execution")],
-        store.cursor(PEER, COALITION),
-        store.intents(),
-        store.runs(),
-        store.heads("a.example/b"),
-        store.withheld(skip=0, limit=9),
-        store.observations(),
-        store.leaves(0, store.leaf_count()),
+        [store.find_by_kind(kind) for kind in ("credential", "vote", "start", "observation", "ask")],
+        store.find_by_subject(X),
+        store.read_feed_page(COALITION, 0, records_max=1_000, bytes_max=1_000_000),
+        [
+            store.list_own_record_ids(COALITION, "governance"),
+            store.list_own_record_ids(COALITION, "execution"),
+        ],
+        store.get_cursor(PEER, COALITION),
+        store.list_intents(),
+        store.list_runs(),
+        store.list_heads("a.example/b"),
+        store.list_withheld(skip=0, limit=9),
+        store.list_observations(),
+        store.read_leaves(0, store.count_leaves()),
     ]
 
 
@@ -116,11 +119,11 @@ def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
     again = Store(path)
     assert everything(again) == before
     assert again.incarnation == incarnation
-    assert again.vote_once(X, 5, say("vote", "other")) == say("vote", "3")
+    assert again.put_vote_once(X, 5, say("vote", "other")) == say("vote", "3")
     late = say("credential", "late")
     again.put([late], own=True)
-    assert again.own_log(COALITION, "governance")[1:] == [late.id]
-    assert again.feed(COALITION, 1, records_max=9, bytes_max=9_999).next == 2
+    assert again.list_own_record_ids(COALITION, "governance")[1:] == [late.id]
+    assert again.read_feed_page(COALITION, 1, records_max=9, bytes_max=9_999).next == 2
     again.close()
 
 
@@ -150,8 +153,8 @@ def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> Non
 def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: int) -> None:
     store = Store(path)
     fill(store)
-    store.forget_run("run")
-    store.forget_observations(2_000)
+    store.delete_run("run")
+    store.delete_old_observations(2_000)
     before = everything(store)
     store.close()
     make_older(path, schema)
@@ -161,9 +164,9 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
         store.close()
     store = Store(path)
     store.save_run(RunRow("run"))
-    assert store.runs() == [RunRow("run")]
+    assert store.list_runs() == [RunRow("run")]
     store.save_observation(SEEN)
-    assert store.observations() == [SEEN]
+    assert store.list_observations() == [SEEN]
     store.close()
 
 
@@ -199,7 +202,7 @@ def test_a_copied_store_is_another_one(path: Path, tmp_path: Path) -> None:
     store.close()
     shutil.copy2(path, tmp_path / "copy.sqlite3")
     copy = Store(tmp_path / "copy.sqlite3", lambda: 1_234.5)
-    assert (store.copied, copy.copied) == (0, 1_234)
+    assert (store.copied_at, copy.copied_at) == (0, 1_234)
     assert copy.incarnation != store.incarnation
     copy.close()
 
@@ -214,7 +217,7 @@ def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch
     assert store.incarnation == incarnation
     store.close()
     subprocess.run(program(code, path), capture_output=True, check=False)
-    monkeypatch.setattr(database, "boot", lambda: "another boot")
+    monkeypatch.setattr(database, "read_boot_id", lambda: "another boot")
     later = Store(path)
     assert later.incarnation != incarnation
     later.close()
@@ -255,7 +258,7 @@ def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bo
     other.execute("ROLLBACK")
     other.close()
     store.put([say("vote", "2")])
-    assert store.of_kind("vote") == [say("vote", "2")]
+    assert store.find_by_kind("vote") == [say("vote", "2")]
 
 
 # Other eyes
@@ -288,9 +291,9 @@ def test_forgotten_values_are_in_no_file(path: Path) -> None:
 
     store = Store(path)
     store.save_withheld([WithheldRow(X, "a.example/b", "o", "c", 1, ("patient 4711",) * 500)])
-    store.maintain()
+    store.checkpoint_wal()
     assert is_on_disk()
-    store.forget_withheld(2_000)
+    store.erase_withheld_values(2_000)
     assert not is_on_disk()
     store.close()
 
@@ -307,7 +310,7 @@ def test_a_damaged_record_is_no_record(store):
         with pytest.raises(StoreError, match="is corrupted in the store"):
             store.get([damaged.id])
     with pytest.raises(StoreError, match="is corrupted in the store"):
-        store.about(X)
+        store.find_by_subject(X)
 
 
 def test_a_full_disk_is_told_and_changes_nothing(store):
@@ -321,7 +324,7 @@ def test_a_full_disk_is_told_and_changes_nothing(store):
     store._writer.execute("PRAGMA max_page_count=1000000")
     record = say("credential", "y")
     store.put([record], own=True)
-    assert store.own_log(COALITION, "governance")[1:] == [record.id]
+    assert store.list_own_record_ids(COALITION, "governance")[1:] == [record.id]
 
 
 # Crashes
@@ -347,14 +350,14 @@ def test_what_was_answered_for_survives_the_death_of_the_process(path: Path) -> 
         rest = process.stdout.read().rpartition("\n")[0].split()
     answered = max([300, *map(int, rest)])
     store = Store(path)
-    votes = {record.header.number for record in store.of_kind("vote", limit=100_000)}
-    credentials = [record.header.number for record in store.of_kind("credential", limit=100_000)]
+    votes = {record.header.number for record in store.find_by_kind("vote", limit=100_000)}
+    credentials = [record.header.number for record in store.find_by_kind("credential", limit=100_000)]
     assert set(range(answered + 1)) <= votes
     assert set(range(answered + 1)) <= set(credentials)
     # The round under way when it died is there as a whole or not at all.
     assert {credentials.count(number) for number in set(credentials)} == {3}
-    assert store.own_log_size(COALITION, "governance") == len(credentials)
-    assert store.feed(COALITION, 0, records_max=1, bytes_max=1).end == len(credentials)
+    assert store.get_own_log_size(COALITION, "governance") == len(credentials)
+    assert store.read_feed_page(COALITION, 0, records_max=1, bytes_max=1).end == len(credentials)
     store.close()
 
 
@@ -397,11 +400,11 @@ def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: P
     for dies_at in range(1, points):
         store = Store(memory_disk / f"{dies_at}.sqlite3")
         one, two = say("start", "one", subject=[bytes(32)]), say("start", "two")
-        held = store.of_kind("start")
+        held = store.find_by_kind("start")
         assert held in ([], [one])
-        assert store.about(bytes(32)) == held
-        assert store.own_log(COALITION, "execution") == [record.id for record in held]
-        assert store.start_once(bytes(32), "a.example/b", "", 1, two) == (one if held else two)
+        assert store.find_by_subject(bytes(32)) == held
+        assert store.list_own_record_ids(COALITION, "execution") == [record.id for record in held]
+        assert store.put_start_once(bytes(32), "a.example/b", "", 1, two) == (one if held else two)
         kept += len(held)
         store.close()
     assert kept < points
@@ -439,7 +442,7 @@ def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path
 
 def test_a_durable_transaction_runs_under_full_synchronization(store):
     for durable, level in ((True, 2), (False, 1), (False, 1), (True, 2)):
-        with store.batch(durable=durable):
+        with store.open_batch(durable=durable):
             store.put([say("vote")])
             assert store._writer.execute("PRAGMA synchronous").fetchone() == (level,)
     assert store._writer.execute("PRAGMA journal_mode").fetchone() == ("wal",)
@@ -453,22 +456,22 @@ def test_a_reader_does_not_wait_for_a_writer(store):
     seen: list[SignedRecord] = []
 
     def read() -> None:
-        seen.extend(store.of_kind("credential"))
-        seen.extend(store.feed(COALITION, 0, records_max=9, bytes_max=9_999).records)
+        seen.extend(store.find_by_kind("credential"))
+        seen.extend(store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9_999).records)
 
-    with store.batch():
+    with store.open_batch():
         store.put([say("credential", "new")])
         reader = threading.Thread(target=read, daemon=True)
         reader.start()
         reader.join(timeout=5)
     assert seen == [say("credential", "old")] * 2
-    assert len(store.of_kind("credential")) == 2
+    assert len(store.find_by_kind("credential")) == 2
 
 
 def test_maintenance_empties_the_log_into_the_file(store, path):
     store.put([say("credential", f"{n}" * 500) for n in range(100)])
     before = path.stat().st_size
-    store.maintain()
+    store.checkpoint_wal()
     assert path.stat().st_size > before + 50_000
 
 
@@ -500,7 +503,7 @@ class Both(RuleBasedStateMachine):
         answers: list[object] = []
         for store in (self.sqlite, self.memory):
             try:
-                with store.batch():
+                with store.open_batch():
                     answers.append(store.put(records, own=own))
                     if fails:
                         raise ZeroDivisionError
@@ -514,8 +517,10 @@ class Both(RuleBasedStateMachine):
             return
         answers = []
         for store in (self.sqlite, self.memory):
-            call = {"vote": store.vote_once, "ask": store.ask_once}.get(record.header.kind)
-            answers.append(call(X, t, record) if call else store.start_once(X, "a.example/b", "", t, record))
+            call = {"vote": store.put_vote_once, "ask": store.put_vote_request_once}.get(record.header.kind)
+            answers.append(
+                call(X, t, record) if call else store.put_start_once(X, "a.example/b", "", t, record)
+            )
         assert answers[0] == answers[1]
 
     @rule()
@@ -559,6 +564,6 @@ def test_what_was_withheld_and_is_of_another_type_is_damaged(column: str, value:
         "rows": 11,
         "values": b"\x91\xa14",
     }
-    assert withheld_of(tuple(row.values())).values == ("4",)
+    assert decode_withheld_row(tuple(row.values())).values == ("4",)
     with pytest.raises(StoreError, match="corrupted"):
-        withheld_of(tuple((row | {column: value}).values()))
+        decode_withheld_row(tuple((row | {column: value}).values()))

@@ -18,7 +18,7 @@ import trio
 
 from api_calls import solo, step, submit
 from comity import __version__
-from comity.node.core.peer_requests import answer_peer
+from comity.node.core.peer_requests import handle_peer_request
 from comity.node.node_dir.config import LogFormat
 from comity.node.telemetry.instrumented_core import InstrumentedCore
 from comity.node.telemetry.log_catalog import EVENTS
@@ -33,7 +33,7 @@ from comity.node.telemetry.log_lines import (
     LogFileHandler,
     RateLimitFilter,
     configure_log,
-    lines_dropped,
+    count_dropped_lines,
 )
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.bodies.execution import VoteRequest
@@ -344,15 +344,17 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
         (world[NORTH].epoch,),
         callbacks=DENY_ALL,
     )
-    core.admit(world.common)
+    core.admit_records(world.common)
     south = world[SOUTH].node
     lines = io.StringIO()
     with logging_to(lines, "info"):
         for number in range(500):
             body = VoteRequest(salt=b"", intent=bytes(32), t=START + number, epochs=(), relied=())
-            ask = south.write("ask", body, at=START + number, subject=(bytes(32),))
-            answer_peer(core, encode_frame(VoteRequestFrame(ask=ask.encoded())), "spiffe://b.example/node/n1")
-        dropped = lines_dropped()
+            ask = south.create_record("ask", body, at=START + number, subject=(bytes(32),))
+            handle_peer_request(
+                core, encode_frame(VoteRequestFrame(ask=ask.to_bytes())), "spiffe://b.example/node/n1"
+            )
+        dropped = count_dropped_lines()
     told = [json.loads(text) for text in lines.getvalue().splitlines()]
     assert {each["event"] for each in told} == {"ask_declined"}
     assert len(told) == PEER_LINES

@@ -14,7 +14,7 @@ from api_calls import equip, step, submit
 from comity.gossip.transport import RequestError, RequestFailureReason
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.telemetry.instrumented_transport import kind_of
+from comity.node.telemetry.instrumented_transport import detect_request_kind
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, LabeledCounter, Metrics
 from comity.node.telemetry.metrics_catalog import GROUPS, METRICS
 from comity.protocol.errors import ConfigError
@@ -159,11 +159,13 @@ def test_values_of_a_label_are_bounded() -> None:
     ],
 )
 def test_a_request_is_counted_by_its_kind(frame: Frame, kind: str) -> None:
-    assert kind_of(encode_frame(frame)) == kind
+    assert detect_request_kind(encode_frame(frame)) == kind
 
 
 def test_what_is_no_request_has_no_kind() -> None:
-    assert {kind_of(data) for data in (b"", b"\x00", b"\x81\xa5frame\xa4vote", b"ask")} == {"unknown"}
+    assert {detect_request_kind(data) for data in (b"", b"\x00", b"\x81\xa5frame\xa4vote", b"ask")} == {
+        "unknown"
+    }
 
 
 # The port
@@ -243,7 +245,7 @@ class SilentTransport:
     async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
         raise RequestError(RequestFailureReason.TIMEOUT, peer)
 
-    def connected(self) -> frozenset[str]:
+    def get_connected_peers(self) -> frozenset[str]:
         return frozenset()
 
     def set_peers(self, peers: object) -> None:

@@ -12,16 +12,16 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from comity.node.telemetry.signals import ended_by_signal
+from comity.node.telemetry.signals import watch_shutdown_signals
 
 WAIT_S = 30.0
 PROGRAM = """
 import os, signal, sys, trio
-from comity.node.telemetry.signals import ended_by_signal, outlast_signals
+from comity.node.telemetry.signals import watch_shutdown_signals, ignore_log_rotation_signals
 
 async def run():
     async with trio.open_nursery() as nursery:
-        ended = await nursery.start(ended_by_signal)
+        ended = await nursery.start(watch_shutdown_signals)
         print("begun", flush=True)
         await ended.wait()
         nursery.cancel_scope.cancel()
@@ -31,7 +31,7 @@ if sys.argv[2:]:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 # The first terminal that the leader of a session opens becomes the terminal of the session.
 os.open(sys.argv[1], os.O_RDWR)
-outlast_signals()
+ignore_log_rotation_signals()
 trio.run(run)
 print("ended", flush=True)
 """
@@ -40,7 +40,7 @@ print("ended", flush=True)
 async def test_programs_that_rotate_logs_end_no_node() -> None:
     with capture_logs() as lines, trio.fail_after(WAIT_S):
         async with trio.open_nursery() as nursery:
-            ended = await nursery.start(ended_by_signal)
+            ended = await nursery.start(watch_shutdown_signals)
             for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 os.kill(os.getpid(), number)
             while len(lines) < 3:

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.coalition.expiring_items import credential_ends
-from comity.node.derived_state.approvers import credential_rows
-from comity.node.views.node_state import credentials
+from comity.node.coalition.expiring_items import find_earliest_credential_expiries
+from comity.node.derived_state.approvers import list_credential_summaries
+from comity.node.views.node_state import list_credential_entries
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from nodes import still
@@ -25,8 +25,8 @@ class Issuer:
         self.world = World(FOUR)
         self.member = self.world[NORTH]
         self.core = still(self.world, NORTH)
-        own = [r for r in self.core.holdings.state.of_kind("credential") if r.member == NORTH]
-        self.core.admit([self.member.revoke(record.id) for record in own])
+        own = [r for r in self.core.holdings.state.list_by_kind("credential") if r.member == NORTH]
+        self.core.admit_records([self.member.revoke(record.id) for record in own])
 
     def issue(
         self, who: str, days: int, *, since: int = 1, kind: str = "automation", **more: Any
@@ -34,24 +34,27 @@ class Issuer:
         """A credential that began some days ago and ends in so many."""
         times: dict[str, Any] = {"not_before": START - since * DAY_S, "not_after": START + days * DAY_S}
         record = self.member.credential(who, kind=kind, **times, **more)
-        admitted = self.core.admit([record])
+        admitted = self.core.admit_records([record])
         assert len(admitted.admitted) == 1, admitted
         return record
 
     def states(self, *issued: SignedRecord) -> list[tuple[str, int]]:
         """State and time of replacement of credentials, which every list has to tell alike."""
-        rows = {row["credential"]: (row["state"], row["replaced_at"]) for row in credentials(self.core)}
+        rows = {
+            row["credential"]: (row["state"], row["replaced_at"])
+            for row in list_credential_entries(self.core)
+        }
         public = decode_body(issued[0]).key.value.hex()
         shown = {
             row["credential"]: (row["state"], row["replaced_at"])
-            for row in credential_rows(self.core, public)
+            for row in list_credential_summaries(self.core, public)
         }
         assert shown.items() <= rows.items()
         return [rows[each.id.hex()] for each in issued]
 
     def days(self, *, later: int = 0) -> dict[str, int]:
         """In how many days from `START` the first of each kind ends."""
-        ends = credential_ends(self.core, START + later * DAY_S)
+        ends = find_earliest_credential_expiries(self.core, START + later * DAY_S)
         return {kind: (at - START) // DAY_S if at else 0 for kind, at in ends.items()}
 
 
@@ -75,7 +78,7 @@ def test_what_another_continues_does_not_count_while_that_one_stands(issuer: Iss
     third = issuer.issue("x/main", 90, previous=second.id)
     assert issuer.days()["automation"] == 90
     # It continued both, and nothing does when it is gone.
-    issuer.core.admit([issuer.member.revoke(third.id)])
+    issuer.core.admit_records([issuer.member.revoke(third.id)])
     assert issuer.days()["automation"] == 12
 
 
@@ -89,7 +92,7 @@ def test_what_was_taken_back_does_not_count_nor_what_was_delegated_from_it(issue
     above = issuer.issue("x/steward", 70, kind="person")
     issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
     assert issuer.days() == {"agent": 60, "automation": 0, "person": 70}
-    issuer.core.admit([issuer.member.revoke(above.id)])
+    issuer.core.admit_records([issuer.member.revoke(above.id)])
     assert issuer.days() == NOBODY
 
 
@@ -109,12 +112,12 @@ def test_a_credential_that_another_continues_is_replaced_until_that_one_is_revok
     other = issuer.issue("x/agent", 90, kind="agent", previous=second.id)
     in_force = ("in force", 0)
     assert issuer.states(first, second, other) == [("replaced", second.header.at), in_force, in_force]
-    issuer.core.admit([issuer.member.revoke(second.id)])
+    issuer.core.admit_records([issuer.member.revoke(second.id)])
     assert issuer.states(first, second) == [in_force, ("revoked", 0)]
 
 
 def test_a_credential_does_not_count_if_the_one_above_it_was_revoked(issuer: Issuer) -> None:
     above = issuer.issue("x/steward", 70, kind="person")
     below = issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
-    issuer.core.admit([issuer.member.revoke(above.id)])
+    issuer.core.admit_records([issuer.member.revoke(above.id)])
     assert issuer.states(below) == [("revoked", 0)]

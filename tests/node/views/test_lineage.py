@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from comity.node.cli.provenance.lineage import say_lineage
+from comity.node.cli.provenance.lineage import print_lineage
 from comity.node.client.problems import RequestRefusedError
-from comity.node.derived_state.record_lookup import target_of
+from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.store.rows import Head
 from nodes import still
 from world import NORTH, World
@@ -19,12 +19,12 @@ def test_a_partition_follows_its_asset() -> None:
     core = still(World(), NORTH)
     made = {day: bytes([number]) * 32 for number, day in enumerate(("2026-12-01", "2026-12-02"))}
     for day, actuation in made.items():
-        core.store.raise_head(Head(core.coalition, f"{NORTH}/plain/a", day, 1, actuation))
-    assert {day: target_of(core, f"plain/a@{day}") for day in made} == made
-    core.store.raise_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
+        core.store.advance_head(Head(core.coalition, f"{NORTH}/plain/a", day, 1, actuation))
+    assert {day: resolve_record_id(core, f"plain/a@{day}") for day in made} == made
+    core.store.advance_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
     with pytest.raises(RequestRefusedError) as refused:
-        target_of(core, "montly_counts")
-    assert refused.value.hint == f"Did you mean {NORTH}/monthly_counts?"
+        resolve_record_id(core, "montly_counts")
+    assert refused.to_json.hint == f"Did you mean {NORTH}/monthly_counts?"
 
 
 @pytest.mark.parametrize("adopted", [True, False])
@@ -47,7 +47,7 @@ def test_adopted_data_have_no_known_origin(*, adopted: bool) -> None:
     lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0}
     out = Console(width=200)
     with out.capture() as said:
-        say_lineage(out, lineage)
+        print_lineage(out, lineage)
     text = said.get()
     assert ("  adopted 20" in text, "  written 20" in text) == (adopted, not adopted)
     assert ("its origin is unknown" in text) == adopted

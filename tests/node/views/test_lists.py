@@ -15,7 +15,7 @@ from comity.node.client import InvalidRequestError, NodeClient
 from comity.node.client.list_filters import ListFilter, ListPage
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings, paging
-from comity.node.views.paging import LISTED_MAX, ResolvedFilter, page_of_records
+from comity.node.views.paging import LISTED_MAX, ResolvedFilter, paginate_stored_records
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
 from comity.protocol.serialization.envelope import SignedRecord
@@ -39,24 +39,24 @@ from world import (
 
 def refusal(author: Organization, number: int, at: int) -> SignedRecord:
     digest = sha256(str(number).encode())
-    return author.node.write(
+    return author.node.create_record(
         "refusal", Refusal(NO_SALT, digest, digest, START, digest, digest, (digest,)), at
     )
 
 
 def revocation(author: Organization, number: int, at: int) -> SignedRecord:
     subject = sha256(f"{author.name} {number} {at}".encode())
-    return author.owner.write(
+    return author.owner.create_record(
         "revocation", Revocation(salt=NO_SALT, reason="mistaken"), at, subject=(subject,)
     )
 
 
 def read_to_end(core: CoalitionCore, wanted: ListFilter) -> list[str]:
     """The decisions of all pages from a selection on."""
-    page = api_listings.decisions(core, wanted)
+    page = api_listings.list_decisions(core, wanted)
     found = [row["decision"] for row in page.rows]
     while page.next:
-        page = api_listings.decisions(core, ListFilter(before=page.next, limit=wanted.limit))
+        page = api_listings.list_decisions(core, ListFilter(before=page.next, limit=wanted.limit))
         found += [row["decision"] for row in page.rows]
     return found
 
@@ -67,10 +67,10 @@ def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
     core = still(world, NORTH)
     # Several have the same second.
     old = [refusal(world[NORTH], n, START + n // 7) for n in range(LISTED_MAX + 50)]
-    core.admit([*old, refusal(world[SOUTH], 0, START)])
-    first = api_listings.decisions(core, ListFilter(limit=30))
+    core.admit_records([*old, refusal(world[SOUTH], 0, START)])
+    first = api_listings.list_decisions(core, ListFilter(limit=30))
     assert len(first.rows) == 30
-    core.admit([refusal(world[NORTH], n, START + 1_000 + n) for n in range(1_000, 1_040)])
+    core.admit_records([refusal(world[NORTH], n, START + 1_000 + n) for n in range(1_000, 1_040)])
     rest = read_to_end(core, ListFilter(before=first.next, limit=30))
     found = [*(row["decision"] for row in first.rows), *rest]
     assert len(found) == len(set(found)) == len(old) + 1
@@ -81,17 +81,17 @@ def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
     world = World(FOUR)
     core = still(world, NORTH)
     few = [refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX - 1)]
-    core.admit([*few, refusal(world[SOUTH], 0, START)])
-    assert api_listings.decisions(core, ListFilter()).next == ""
-    assert api_listings.decisions(core, ListFilter()).left_out == 0
-    core.admit([refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX, LISTED_MAX + 9)])
-    page = api_listings.decisions(core, ListFilter())
+    core.admit_records([*few, refusal(world[SOUTH], 0, START)])
+    assert api_listings.list_decisions(core, ListFilter()).next == ""
+    assert api_listings.list_decisions(core, ListFilter()).left_out == 0
+    core.admit_records([refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX, LISTED_MAX + 9)])
+    page = api_listings.list_decisions(core, ListFilter())
     assert len(page.rows) == LISTED_MAX
     assert page.left_out == 9
     some = ListFilter(since=START + 10, limit=4)
-    assert api_listings.decisions(core, some).left_out == LISTED_MAX + 9 - 1 - 10 - 4
+    assert api_listings.list_decisions(core, some).left_out == LISTED_MAX + 9 - 1 - 10 - 4
     assert sorted(read_to_end(core, ListFilter())) == sorted(
-        record.id.hex() for record in core.store.of_kind("refusal")
+        record.id.hex() for record in core.store.find_by_kind("refusal")
     )
 
 
@@ -103,7 +103,7 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
         north.credential("operator/b", classes=("data-protection-officer",)),
     ]
     revoked = [north.revoke(record.id) for record in held]
-    assert not core.admit([*held, *revoked]).rejected
+    assert not core.admit_records([*held, *revoked]).rejected
     a, b = (record.id.hex() for record in revoked)
     for wanted, records in (
         (ListFilter(asset="a/b"), {a, b}),
@@ -111,7 +111,7 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
         (ListFilter(data_class="data-protection-officer"), {b}),
         (ListFilter(data_class="data-steward", person="operator/b"), set()),
     ):
-        assert {row["record"] for row in api_listings.revocations(core, wanted).rows} == records, wanted
+        assert {row["record"] for row in api_listings.list_revocations(core, wanted).rows} == records, wanted
 
 
 def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
@@ -120,22 +120,22 @@ def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
     intent = north.intent("patients", at=START - 9)
     waits = north.intent("patients", at=START - 8, run="run-2")
     asked = Refusal(NO_SALT, intent.id, intent.id, START, world.genesis.id, world.genesis.id, (intent.id,))
-    core.admit([intent, waits, north.node.write("refusal", asked, START - 8)])
+    core.admit_records([intent, waits, north.node.create_record("refusal", asked, START - 8)])
     anew = policy_body(assets=(AssetRule("*/patients", "plain"),))
     policy = write_exact(north.owner, "policy", anew)
-    core.admit([policy, successor(world, START - 5, policies=(digest_of(anew),))])
+    core.admit_records([policy, successor(world, START - 5, policies=(digest_of(anew),))])
     later = north.intent("patients", at=START - 2, run="run-3")
-    core.admit([later])
-    governance = core.holdings.governance()
+    core.admit_records([later])
+    governance = core.holdings.get_governance()
     assert governance is not None
     assert governance.bundles[0].policy == anew
 
     def runs(data_class: str) -> list[str]:
-        return [row["run"] for row in api_listings.intents(core, ListFilter(data_class=data_class)).rows]
+        return [row["run"] for row in api_listings.list_intents(core, ListFilter(data_class=data_class)).rows]
 
     assert (runs("health"), runs("plain")) == (["run-2", "run-1"], ["run-3"])
-    assert len(api_listings.decisions(core, ListFilter(data_class="health")).rows) == 1
-    assert api_listings.decisions(core, ListFilter(data_class="plain")).rows == []
+    assert len(api_listings.list_decisions(core, ListFilter(data_class="health")).rows) == 1
+    assert api_listings.list_decisions(core, ListFilter(data_class="plain")).rows == []
 
 
 def of_both_kinds(core: CoalitionCore, wanted: ListFilter) -> ListPage:
@@ -144,10 +144,12 @@ def of_both_kinds(core: CoalitionCore, wanted: ListFilter) -> ListPage:
     def row(record: SignedRecord) -> object:
         return {"record": record.id.hex(), "member": record.header.member}
 
-    return page_of_records(core, ("refusal", "revocation"), ResolvedFilter.of(core, wanted), row)
+    return paginate_stored_records(
+        core, ("refusal", "revocation"), ResolvedFilter.from_selection(core, wanted), row
+    )
 
 
-@pytest.mark.parametrize("entries", [of_both_kinds, api_listings.revocations])
+@pytest.mark.parametrize("entries", [of_both_kinds, api_listings.list_revocations])
 def test_all_pages_together_have_every_entry_of_each_member_once(
     entries: Callable[[CoalitionCore, ListFilter], ListPage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,8 +161,8 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
     def written(member: str, count: int, at: int) -> list[SignedRecord]:
         taken_back = [revocation(world[member], n, at + n) for n in range(count)]
         refused = [refusal(world[member], n, at + 500 + n) for n in range(count)]
-        core.admit([*taken_back, *refused])
-        return taken_back if entries is api_listings.revocations else [*taken_back, *refused]
+        core.admit_records([*taken_back, *refused])
+        return taken_back if entries is api_listings.list_revocations else [*taken_back, *refused]
 
     old = [*written(NORTH, 1, START), *written(SOUTH, 30, START), *written(INSTITUTE, 30, START + 5_000)]
     page = entries(core, ListFilter())
@@ -175,7 +177,7 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
 
 async def listed(house: RunningHouse, name: str, **chosen: object) -> ListPage:
     selection = ListFilter(**chosen)
-    return await house.ask(partial(NodeClient.listed, name=name, chosen=selection), "reader")
+    return await house.ask(partial(NodeClient.get_list_page, name=name, chosen=selection), "reader")
 
 
 @pytest.mark.slow

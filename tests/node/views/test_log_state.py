@@ -14,7 +14,7 @@ from api_calls import equip, make, step, submit
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.node.client.audit_client import AuditClient
 from comity.node.clock import HOUR_S
-from comity.node.maintenance.doctor import examine
+from comity.node.maintenance.doctor import run_doctor
 from command_line import comity
 from houses import found, inhabited, street
 from log_proofs import proof_against, stored
@@ -32,13 +32,13 @@ async def typed(home, *words, status=0):
 
 
 async def doctor(home, check, later=0):
-    findings = await trio.to_thread.run_sync(examine, home, ManualClock(int(time.time()) + later), {})
+    findings = await trio.to_thread.run_sync(run_doctor, home, ManualClock(int(time.time()) + later), {})
     return [each for each in findings if each.check == check]
 
 
 async def checkpointed(house):
-    await house.ask(lambda client: AuditClient(client).checkpoint(), "reader")
-    return (await house.ask(lambda client: client.status(), "reader"))["log"]
+    await house.ask(lambda client: AuditClient(client).request_cosignatures(), "reader")
+    return (await house.ask(lambda client: client.get_status(), "reader"))["log"]
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ GENERATIONS = 2_500
 async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
     """One version that was made, and many that say to be made from the one before. Returns their ids."""
     await make(node, await submit(node, world, step("plain/a")), b"x")
-    (head,) = node.store.heads(f"{NORTH}/plain/a")
+    (head,) = node.store.list_heads(f"{NORTH}/plain/a")
     first = node.core.holdings.get(head.actuation)
     assert first is not None
     records = [first.record]
@@ -34,7 +34,7 @@ async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
         body = msgspec.structs.replace(
             first.body, inputs=(records[-1].id,), previous=records[-1].id, generation=number + 1
         )
-        written = world[NORTH].node.write(
+        written = world[NORTH].node.create_record(
             "actuation",
             body,
             first.header.at + number,
@@ -49,7 +49,7 @@ async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
 
 def text_of(core: CoalitionCore, target: bytes) -> str:
     out = io.StringIO()
-    cli_lineage.say_lineage(Console(file=out, width=200), ancestry.lineage(core, target))
+    cli_lineage.print_lineage(Console(file=out, width=200), ancestry.build_lineage(core, target))
     return out.getvalue()
 
 
@@ -60,9 +60,9 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         made = await chain(north, world, GENERATIONS)
         target = made[-1]
         # Others are answered between the parts in which it is read.
-        parts = sum(1 for _ in ancestry.read_ahead(north.core, target))
+        parts = sum(1 for _ in ancestry.prefetch_dependencies(north.core, target))
         assert parts == (GENERATIONS + 9) // ancestry.READ_AT_ONCE
-        assert ancestry.missing_ancestors(north.core, target) == ()
+        assert ancestry.find_missing_ancestors(north.core, target) == ()
         text = text_of(north.core, target)
         assert text.count("  written ") == cli_lineage.NEAR_MAX
         assert len(text) < 100_000
@@ -86,11 +86,16 @@ async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: tr
     async with running(world) as nodes:
         north = nodes[NORTH]
         made = await chain(north, world, 250)
-        page = api_listings.lineage(north.core, made[-1], ListFilter(asset="plain/*"))
+        page = api_listings.get_filtered_lineage(north.core, made[-1], ListFilter(asset="plain/*"))
         assert (len(page["actuations"]), page["left_out"], page["complete"]) == (200, 50, False)
-        rest = api_listings.lineage(north.core, made[-1], ListFilter(asset="plain/*", before=page["next"]))
+        rest = api_listings.get_filtered_lineage(
+            north.core, made[-1], ListFilter(asset="plain/*", before=page["next"])
+        )
         assert (len(rest["actuations"]), rest["left_out"], rest["next"]) == (50, 0, "")
         found = [row["actuation"] for row in (*page["actuations"], *rest["actuations"])]
         assert found == [each.hex() for each in reversed(made)]
         for nothing in ({"asset": "x"}, {"outcome": "restrict"}, {"member": SOUTH}, {"data_class": "x"}):
-            assert api_listings.lineage(north.core, made[-1], ListFilter(**nothing))["actuations"] == []
+            assert (
+                api_listings.get_filtered_lineage(north.core, made[-1], ListFilter(**nothing))["actuations"]
+                == []
+            )

@@ -15,10 +15,10 @@ import pytest
 from altered import bodied
 from api_calls import approver, make, solo, step, submit
 from audited import asked_again, rows_of, run
-from comity.attestation.bundles.offline import read_unpinned
-from comity.attestation.evaluation.lineage import actuation_problem
+from comity.attestation.bundles.offline import read_bundle_without_roots
+from comity.attestation.evaluation.lineage import find_materialization_problem
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
-from comity.node.intents.execution.masking_lineage import obligations_of
+from comity.node.intents.execution.masking_lineage import collect_version_obligations
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from world import policy_body
@@ -44,13 +44,13 @@ POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 def refused_offline(bundle: Path, version: str) -> list[str]:
     """The columns with which the version would fail the offline check."""
-    held, governances = read_unpinned(bundle.read_bytes())
+    held, governances = read_bundle_without_roots(bundle.read_bytes())
     made, epochs = held[bytes.fromhex(version)], {i: each.epoch for i, each in governances.items()}
 
     def fails(column: str) -> bool:
         forged = bodied(made, content=msgspec.structs.replace(made.body.content, columns=(column,)))
         return (
-            actuation_problem(forged, held[made.body.permit], held[made.body.intent], held, epochs)
+            find_materialization_problem(forged, held[made.body.permit], held[made.body.intent], held, epochs)
             is not None
         )
 
@@ -122,7 +122,7 @@ async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list)
             )
             version = bytes.fromhex((await house.ask(methodcaller("actuate", form))).actuation)
             made = await services[0].call(partial(core.holdings.get, version))
-            terms = await services[0].call(partial(obligations_of, core, made))
+            terms = await services[0].call(partial(collect_version_obligations, core, made))
             obligations[output.partition] = [each.code for each in terms]
         assert obligations == {"with": ["coarser"], "without": []}
         assert "withheld" not in (await run(house, "why", "blurred@without")).output

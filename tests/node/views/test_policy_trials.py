@@ -6,7 +6,7 @@ import base64
 
 import pytest
 
-from comity.attestation.state_machines.releases import release
+from comity.attestation.state_machines.releases import sign_copy_record
 from comity.node.client.governance_schemas import (
     DecisionTrialRequest,
     DecisionTrialResponse,
@@ -19,7 +19,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import OutgoingVoteRequest
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
-from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
+from comity.node.views.policy_trials import PAGE_DECISIONS, build_draft_governance, replay_decisions
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Release
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.encoding import encode
@@ -46,17 +46,17 @@ def decide(core: CoalitionCore, world: World, output: str) -> None:
     """A step that this organization decides alone."""
     credential = world[NORTH].credentials["automation/main"][1].id
     form = StepRequest("dagster", "run", output, "job", DIGEST, outputs=[OutputSpec(output)], context=CONTEXT)
-    decisions.submit(core, form, StepDefaults("care", credential))
-    for message in core.drain():
+    decisions.submit_step(core, form, StepDefaults("care", credential))
+    for message in core.drain_outbox():
         if isinstance(message, OutgoingVoteRequest):
-            core.vote_for_self(message)
-    core.drain()
+            core.vote_on_own_request(message)
+    core.drain_outbox()
 
 
 def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[DecisionTrialResponse]:
-    pages = [try_decisions(core, DecisionTrialRequest(draft(policy), since))]
+    pages = [replay_decisions(core, DecisionTrialRequest(draft(policy), since))]
     while pages[-1].next:
-        pages.append(try_decisions(core, DecisionTrialRequest(draft(policy), since, pages[-1].next)))
+        pages.append(replay_decisions(core, DecisionTrialRequest(draft(policy), since, pages[-1].next)))
     return pages
 
 
@@ -67,7 +67,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     names = [f"plain/a{number}" for number in range(PAGE_DECISIONS + 2)]
     for name in (*names, "forbidden/a"):
         decide(core, world, name)
-    assert core.standings() == {"permitted": len(names), "refused": 1}
+    assert core.count_intents_by_status() == {"permitted": len(names), "refused": 1}
     same = all_pages(core, policy_body())
     assert [(page.judged, page.others, page.unjudged) for page in same] == [
         (PAGE_DECISIONS, [], []),
@@ -87,7 +87,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
         ((), ("never",)),
     }
     assert [page.judged for page in all_pages(core, policy_body(), START + 1)] == [0, 0]
-    (evidence, *_) = core.store.of_kind("attestation")
+    (evidence, *_) = core.store.find_by_kind("attestation")
     core.store.lose_body(evidence.id)
     again = still(world, NORTH, core.store)
     pages = all_pages(again, policy_body())
@@ -95,7 +95,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     (lost,) = [each for page in pages for each in page.unjudged]
     assert lost.code == "records_missing"
     # Nothing of a draft stays.
-    assert core.holdings.governance() == still(world, NORTH).holdings.governance()
+    assert core.holdings.get_governance() == still(world, NORTH).holdings.get_governance()
 
 
 def test_a_step_that_a_draft_does_not_cover_would_have_been_ungoverned() -> None:
@@ -149,9 +149,9 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
 def test_what_is_not_a_draft_is_refused(form: DraftPolicies, message: str) -> None:
     core = still(World((NORTH,)), NORTH)
     with pytest.raises(RequestRefusedError, match=message):
-        drafted(core, form)
+        build_draft_governance(core, form)
     with pytest.raises(RequestRefusedError, match="must be the `next` value"):
-        try_decisions(core, DecisionTrialRequest(draft(policy_body()), before="permit x"))
+        replay_decisions(core, DecisionTrialRequest(draft(policy_body()), before="permit x"))
 
 
 def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
@@ -160,13 +160,15 @@ def test_assets_that_the_draft_does_not_allow_as_they_are_are_named() -> None:
     holdings = world[NORTH].holdings
     version = holdings.get(released(world, NORTH).id)
     assert version is not None
-    world.tell(release(world[NORTH].node, version, SOUTH, START + 3))
+    world.tell(sign_copy_record(world[NORTH].node, version, SOUTH, START + 3))
     core = still(world, NORTH)
-    core.admit([held.record for i in tuple(holdings._execution) if (held := holdings.get(i)) is not None])
-    core.admit([record.record for record in holdings.about(version.id)])
+    core.admit_records(
+        [held.record for i in tuple(holdings._execution) if (held := holdings.get(i)) is not None]
+    )
+    core.admit_records([record.record for record in holdings.list_by_subject(version.id)])
 
     def outdated(policy: Policy) -> list[OutdatedAsset]:
-        answer = try_decisions(core, DecisionTrialRequest(draft(policy), since=INT_MAX))
+        answer = replay_decisions(core, DecisionTrialRequest(draft(policy), since=INT_MAX))
         assert (answer.judged, answer.others) == (0, [])
         return answer.outdated
 

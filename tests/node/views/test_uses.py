@@ -16,9 +16,9 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason, StartRequest
 from comity.node.derived_state.audit_mode_outcomes import AuditModeOutcome
 from comity.node.intents.execution import starts
-from comity.node.intents.execution.copies import releasable_to
+from comity.node.intents.execution.copies import authorize_copy
 from comity.node.store.rows import ObservationRow
-from comity.node.views.uses import Period, made_from, uses
+from comity.node.views.uses import Period, collect_asset_uses, collect_derived_assets
 from comity.protocol.bodies.execution import Content, OutputPartition, PartitionGroup
 from comity.protocol.serialization.body_decoding import decode_body
 from nodes import RunningNode, running, still
@@ -45,7 +45,7 @@ def said(answers: Iterator[Any]) -> Any:
 
 
 def who(node: RunningNode, name: str, period: Period = EVER) -> list[tuple[str, str, int, int]]:
-    rows = said(uses(node.core, name, period))["uses"]
+    rows = said(collect_asset_uses(node.core, name, period))["uses"]
     return sorted((row["who"], row["asset"], row["steps"], row["without_result"]) for row in rows)
 
 
@@ -63,7 +63,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
         await make(north, world, "plain/d", A, run="4")
         # This step could read its input, and then failed.
         failed = await asked(north, world, "plain/e", A, run="5")
-        starts.start(north.core, StartRequest(failed.intent, "plain/e"))
+        starts.record_start(north.core, StartRequest(failed.intent, "plain/e"))
         # These never ran: one was not begun, and one was refused.
         await asked(north, world, "plain/f", A, run="6")
         assert (await asked(north, world, "forbidden/x", A, run="7")).outcome == "refuse"
@@ -77,7 +77,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
         ]
         assert who(institute, A)[-1] == (automation(INSTITUTE), g, 1, 0)
         assert who(nodes[SOUTH], B) == [(automation(SOUTH), C, 1, 0)]
-        (row, *_) = said(uses(institute.core, A, EVER))["uses"]
+        (row, *_) = said(collect_asset_uses(institute.core, A, EVER))["uses"]
         assert (row["kind"], row["purpose"], row["member"]) == (
             "automation",
             "care",
@@ -105,7 +105,7 @@ async def test_what_was_made_from_an_asset_is_followed_across_organizations(auto
         await chain(nodes, world)
 
         def made(node: RunningNode, name: str) -> list[tuple[str, int, list[str], int]]:
-            rows = said(made_from(node.core, name, EVER))["made"]
+            rows = said(collect_derived_assets(node.core, name, EVER))["made"]
             return [(row["asset"], row["steps"], row["inputs"], row["versions"]) for row in rows]
 
         both = [(B, 1, [A], 1), (C, 2, [B], 1)]
@@ -123,20 +123,20 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
         second = await make(nodes[NORTH], world, "plain/a", run="2")
         for version, member in ((first, SOUTH), (second, SOUTH), (second, "*")):
             for _ in range(2):
-                assert releasable_to(
+                assert authorize_copy(
                     north, version, ReleaseRequest(version.hex(), member, copying=True)
                 ).record
         # A question alone is no copy.
-        releasable_to(north, first, ReleaseRequest(first.hex(), INSTITUTE))
-        answer = said(uses(north, "plain/a", EVER))
+        authorize_copy(north, first, ReleaseRequest(first.hex(), INSTITUTE))
+        answer = said(collect_asset_uses(north, "plain/a", EVER))
         copies = [(each["to"], each["generation"], each["actuation"]) for each in answer["copies"]]
         assert sorted(copies) == [("*", 2, second.hex()), (SOUTH, 1, first.hex()), (SOUTH, 2, second.hex())]
         assert answer["unknown"] == [
             f"These partners can also use their copies outside of governed steps: {SOUTH}, every member."
         ]
-        assert len(said(uses(north, first.hex(), EVER))["copies"]) == 1
+        assert len(said(collect_asset_uses(north, first.hex(), EVER))["copies"]) == 1
         await make(nodes[NORTH], world, "plain/z")
-        assert said(made_from(north, "plain/z", EVER))["made"] == []
+        assert said(collect_derived_assets(north, "plain/z", EVER))["made"] == []
 
 
 @pytest.mark.slow
@@ -150,22 +150,22 @@ async def test_the_answer_names_what_no_record_tells(
         north = nodes[NORTH]
         await make(north, world, "plain/a")
         await make(north, world, "plain/b", "plain/a")
-        assert said(uses(north.core, "plain/a", EVER))["unknown"] == []
+        assert said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"] == []
         monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/plain/**",)))
-        (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
+        (observed,) = said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
         for asset, source in (("plain/x", "plain/raw"), ("plain/y", "plain/a")):
             seen = AuditModeOutcome("execute", CodedReason(""), inputs=[f"{NORTH}/{source}"])
-            row = ObservationRow(f"{NORTH}/{asset}", seen.reason, msgspec.json.encode(seen), START)
+            row = ObservationRow(f"{NORTH}/{asset}", seen.reason_key, msgspec.json.encode(seen), START)
             north.core.store.save_observation(row)
-        (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
+        (observed,) = said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"]
         assert observed.startswith("Steps in audit mode read plain/a and wrote plain/y.")
         # No version of this asset was ever made under a decision.
         assert who(north, "plain/raw") == []
-        (observed,) = said(uses(north.core, "plain/a", Period(START + 1)))["unknown"]
+        (observed,) = said(collect_asset_uses(north.core, "plain/a", Period(START + 1)))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
         monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/other/**",)))
-        (elsewhere,) = said(uses(north.core, "plain/b", EVER))["unknown"]
+        (elsewhere,) = said(collect_asset_uses(north.core, "plain/b", EVER))["unknown"]
         assert "Steps are not recorded if they write only assets that are in audit mode" in elsewhere
         assert len(who(north, "plain/a")) == 1
 
@@ -177,16 +177,16 @@ def test_renewed_credentials_count_as_one_and_unbound_versions_are_counted() -> 
     made = north.actuate(permit_of(world, north.intent("plain/a")), content=nothing)
     _, first = north.credentials["automation/main"]
     body = msgspec.structs.replace(decode_body(first), not_after=START + YEAR)
-    renewed = north.owner.write("credential", body, START - 400, name="renewed")
+    renewed = north.owner.create_record("credential", body, START - 400, name="renewed")
     world.tell(renewed)
     for number, credential in enumerate((first, renewed), 1):
         item = OutputPartition(generation=number)
         group = PartitionGroup(asset=f"{NORTH}/plain/b", items=(item,), inputs=(made.id,), reversible=True)
         intent = north.intent(groups=(group,), run=f"run-{number}", credential=credential.id)
         north.actuate(permit_of(world, intent))
-    core.admit([record.record for record in north.holdings.state.of_kind("credential")])
-    core.admit([record.record for record in north.holdings._execution.values()], own=True)
-    answer = said(uses(core, "plain/a", EVER))
+    core.admit_records([record.record for record in north.holdings.state.list_by_kind("credential")])
+    core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
+    answer = said(collect_asset_uses(core, "plain/a", EVER))
     ((use,), (unbound, _)) = answer["uses"], [*answer["unknown"], ""]
     assert (use["who"], use["kind"], use["steps"]) == (
         f"spiffe://{NORTH}/automation/main",

@@ -12,10 +12,10 @@ import trio
 from rich.console import Console
 
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
-from comity.node.cli.decisions.decision_output import say_term
-from comity.node.cli.decisions.why import permit_use
-from comity.node.cli.decisions.why_asset_states import failures_of
-from comity.node.cli.terminal.formatting import when
+from comity.node.cli.decisions.decision_output import print_reason
+from comity.node.cli.decisions.why import describe_permit_usage
+from comity.node.cli.decisions.why_asset_states import list_failure_messages
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.client import (
     CheckRequest,
     CodedReason,
@@ -85,7 +85,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
     assert "decided: restrict at " in text
     assert f"with one vote (quorum 1): {NORTH} restrict" in text
     assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
-    assert f": permitted, and written at {when(each['work'][1]['at'])} by run run-1" in text
+    assert f": permitted, and written at {format_time(each['work'][1]['at'])} by run run-1" in text
     assert "This rule comes from the policy. To read it, run: comity coalition show --full" in text
 
 
@@ -114,7 +114,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
 
     async with solo(place) as house:
         for number in range(kept + 3):
-            await house.ask(partial(NodeClient.refused, form=refusal(number)))
+            await house.ask(partial(NodeClient.report_refusal, form=refusal(number)))
         await told(house, "run-0", status=1)
         said = await told(house, "released")
         newest = kept + 2
@@ -126,13 +126,13 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         await released(house)
         assert (await told(house, "released"))["refused"] == []
         copy = RefusalRequest("run-1", "released", ["released"], "no copy", ["copy_not_agreed"])
-        await house.ask(partial(NodeClient.refused, form=copy))
+        await house.ask(partial(NodeClient.report_refusal, form=copy))
         text = (await asked(house, "run-1")).output
         assert "A copy was withheld from partners at " in text
         assert "in your code location" not in text
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalRequest(f"run-{code}", "report", ["report"], "no record", [code])
-            await house.ask(partial(NodeClient.refused, form=form))
+            await house.ask(partial(NodeClient.report_refusal, form=form))
             assert "with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
@@ -170,7 +170,7 @@ async def test_a_run_has_the_intent_of_each_step(house):
 
 async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes_nothing(house):
     await released(house)
-    before = await house.ask(lambda client: client.intents(), "reader")
+    before = await house.ask(lambda client: client.list_intents(), "reader")
     said = await told(house, "released")
     (each,) = said["intents"]
     intent = each["intent"]["intent"]
@@ -189,7 +189,7 @@ async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes
             assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
     for what in ("released", "run-1"):
         await asked(house, what)
-    assert await house.ask(lambda client: client.intents(), "reader") == before
+    assert await house.ask(lambda client: client.list_intents(), "reader") == before
 
 
 @pytest.mark.quick
@@ -228,7 +228,7 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
     other = sha256(b"other").hex()
     async with solo(place, publishers=[NORTH]) as house:
         answer = await submit(house, step("guarded", context=CONTEXT, wait_s=0.0))
-        (row,) = await house.ask(lambda client: client.waiting(), "reader")
+        (row,) = await house.ask(lambda client: client.list_waiting_intents(), "reader")
         # The step was measured, so `govern(defs)` is no advice.
         assert [each["deed"] for each in row["needs"]] == [TO_RECOGNISE]
         text = (await asked(house, answer.intent)).output
@@ -261,7 +261,7 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
     note = {"code": "approval_not_counted", "parameters": {"member": SOUTH, "reason": "expired"}}
     out = Console(width=200, color_system=None)
     with out.capture() as said:
-        say_term(out, "because", note, "", ("cause",), {"intent": "ab" * 32, "open": still_open})
+        print_reason(out, "because", note, "", ("cause",), {"intent": "ab" * 32, "open": still_open})
     assert "because approval_not_counted (member" in said.get()
     assert ("comity approve" in said.get()) == still_open
 
@@ -273,9 +273,9 @@ async def test_a_permit_that_nothing_was_made_under(house):
     assert "this node has no record of the step starting; the permit is valid until" in text
     (each,) = (await told(house, "patients"))["intents"]
     expires = each["decision"]["expires"]
-    assert f": permitted, and must start before {when(expires)}" in text
-    assert permit_use(each, expires) == f"but the permit expired at {when(expires)}"
-    await house.ask(lambda client: client.start(StartRequest(answer.intent, "patients")))
+    assert f": permitted, and must start before {format_time(expires)}" in text
+    assert describe_permit_usage(each, expires) == f"but the permit expired at {format_time(expires)}"
+    await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "patients")))
     text = (await asked(house, "patients", "--full")).output
     assert "started: clinic-north.example/patients, attempt 1" in text
     assert "no record of the step starting" not in text
@@ -290,11 +290,11 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
     await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
     answer = await submit(house, step("released", "patients", purpose="survival_study"))
     begin = StartRequest(answer.intent, "released")
-    started = await house.ask(partial(NodeClient.start, form=begin))
+    started = await house.ask(partial(NodeClient.start_output, form=begin))
     assert "No action is needed, because Comity filters" in (await asked(house, "released", "--full")).output
     words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
     form = RefusalRequest("run-1", "released", ["released"], words, ["obligation_column_missing"])
-    await house.ask(partial(NodeClient.refused, form=form))
+    await house.ask(partial(NodeClient.report_refusal, form=form))
     for what in ("released", "run-1", answer.intent):
         text = (await asked(house, what, "--full")).output
         assert (
@@ -305,12 +305,12 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
         assert "No action is needed" not in text
         assert "rerun the step" not in text
     (each,) = (await told(house, answer.intent))["intents"]
-    assert not failures_of(each, [])
+    assert not list_failure_messages(each, [])
     why = [CodedReason("check_failed")]
     gone = DiscardRequest(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
-    await house.ask(partial(NodeClient.discard, form=gone))
+    await house.ask(partial(NodeClient.record_discard, form=gone))
     (each,) = (await told(house, answer.intent))["intents"]
-    assert failures_of(each, [])
+    assert list_failure_messages(each, [])
 
 
 @pytest.mark.quick
@@ -318,7 +318,7 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
     outputs = [OutputSpec(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
     answer = await submit(house, step("both", outputs=outputs))
     first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
-    await house.ask(lambda client: client.start(StartRequest(answer.intent, second.outputs[0].asset)))
+    await house.ask(lambda client: client.start_output(StartRequest(answer.intent, second.outputs[0].asset)))
     await make(house, first, b"a")
     assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
     await make(house, second, b"b")
@@ -333,7 +333,7 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
         answer = await submit(house, step("patients", purpose="survival_study", wait_s=0.0))
         with trio.fail_after(30):
             while (said := await told(house, answer.intent))["intents"][0]["intent"]["standing"] == "asking":
-                await house.ask(lambda client: client.step(answer.intent, 1.0))
+                await house.ask(lambda client: client.get_step(answer.intent, 1.0))
         assert said["intents"][0]["intent"]["standing"] == "held"
         text = (await asked(house, answer.intent)).output
         assert text.startswith(f"{NORTH}/patients is undecided because too few members have voted")
@@ -356,7 +356,7 @@ async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> N
 
 @pytest.mark.quick
 async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = NodeClient.why
+    ask = NodeClient.get_explanation
 
     def lacking(client: NodeClient, name: str, column: str) -> Any:
         found = ask(client, name, column)
@@ -365,7 +365,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
 
     async with solo(place) as house:
         answer = await submit(house, step("plain/a"))
-        monkeypatch.setattr(NodeClient, "why", lacking)
+        monkeypatch.setattr(NodeClient, "get_explanation", lacking)
         text = (await asked(house, answer.intent)).output
         assert f"with 3 votes (quorum 1): {NORTH} execute, 2 not stored on this node" in text
 
@@ -388,11 +388,11 @@ async def test_of_several_partitions_one_is_named(house):
 async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
     from comity.node.client import MaterializationRequest
 
-    started = await house.ask(lambda client: client.start(StartRequest(intent, "plain/day", key)))
+    started = await house.ask(lambda client: client.start_output(StartRequest(intent, "plain/day", key)))
     made = MaterializationRequest(
         intent, started.start, "plain/day", sha256(key.encode()).hex(), 3, "text/csv", key
     )
-    await house.ask(lambda client: client.actuate(made))
+    await house.ask(lambda client: client.record_materialization(made))
 
 
 @pytest.mark.quick
@@ -462,7 +462,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(house):
     await make(house, answer, b"b")
     assert "tainted" not in (await asked(house, "plain/b")).output
     failed = VerificationRequest("plain/a", "failed", checks=[CodedReason("row_count_wrong")])
-    await house.ask(lambda client: client.verify_version(failed), "operator")
+    await house.ask(lambda client: client.publish_verification(failed), "operator")
     credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
     revoke = partial(comity, "credential", "revoke", credential, "--home", house.home.path)
     await trio.to_thread.run_sync(revoke)
@@ -482,7 +482,7 @@ async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
     await make(house, await submit(house, step("plain/a")), b"a")
     made = (await told(house, "plain/a"))["actuation"]
     failed = CheckRequest("plain/a", made, "row_count", passed=False)
-    assert (await house.ask(lambda client: client.check(failed))).counts
+    assert (await house.ask(lambda client: client.record_check(failed))).counts
     refused = await submit(house, step("plain/b", "plain/a", run="run-2"))
     (cause,) = refused.causes
     assert cause.parameters == {

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from api_calls import make, solo, step, submit
-from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.lint import PolicyNames, lint_rules
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from houses import RunningHouse
@@ -37,7 +37,7 @@ async def why(house: RunningHouse, what: str) -> str:
 
 
 def test_the_lint_knows_that_a_class_follows_into_an_asset() -> None:
-    assert lint(RULES, PolicyNames.of(POLICY)) == ()
+    assert lint_rules(RULES, PolicyNames.from_policy(POLICY)) == ()
 
 
 async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> None:

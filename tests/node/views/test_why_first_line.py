@@ -12,7 +12,7 @@ import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
 from comity.node.cli.decisions.why_asset_states import AssetState, AssetSummary
-from comity.node.cli.decisions.why_summary import _column_line
+from comity.node.cli.decisions.why_summary import _format_column_summary
 from comity.node.client import ColumnAnnotationSpec, NodeClient, OutputSpec, RefusalRequest, StartRequest
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
@@ -70,7 +70,7 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
         assert await first(house, "out/a.email") == (
             f"The permit for out/a drops the column email: {BECAUSE} No write has been recorded."
         )
-        await house.ask(lambda client: client.start(StartRequest(answer.intent, "out/a")))
+        await house.ask(lambda client: client.start_output(StartRequest(answer.intent, "out/a")))
         assert "its step has started, but no write has been recorded" in await first(house, "out/a")
         written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
         await make(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
@@ -152,7 +152,7 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
         await make(house, await submit(house, step("plain/b", run="run-5", purpose="survival_study")), b"b")
         await submit(house, step("plain/b", run="run-6", purpose="survival_study"))
         form = RefusalRequest("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
-        await house.ask(partial(NodeClient.refused, form=form))
+        await house.ask(partial(NodeClient.report_refusal, form=form))
         assert await first(house, "run-6") == (
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
         )
@@ -163,4 +163,6 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
 
 def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
     verdict = AssetSummary("orders", "orders", AssetState.WRITTEN, columns=("days",), unnamed=2)
-    assert "one of the withheld columns whose names are not recorded" in _column_line(verdict, "email")
+    assert "one of the withheld columns whose names are not recorded" in _format_column_summary(
+        verdict, "email"
+    )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.node.store.rows import DAY_S, IntentRow, WithheldRow
-from comity.node.views.withheld_values import PAGE_ROWS, withheld_page
+from comity.node.views.withheld_values import PAGE_ROWS, get_withheld_values_page
 from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from world import NORTH, START, World
@@ -19,13 +19,13 @@ def test_no_entry_is_left_out_between_pages_and_old_values_are_erased() -> None:
         )
         values = long if number < 20 else ("1",)
         core.store.save_withheld([WithheldRow(intent, f"{NORTH}/monthly", "min_count", "persons", 3, values)])
-    pages = [withheld_page(core, 30, "monthly")]
+    pages = [get_withheld_values_page(core, 30, "monthly")]
     while pages[-1]["next"]:
-        pages.append(withheld_page(core, 30, "monthly", pages[-1]["next"]))
+        pages.append(get_withheld_values_page(core, 30, "monthly", pages[-1]["next"]))
     rows = [row for page in pages for row in page["withheld"]]
     assert [row["at"] for row in rows] == [START - number * DAY_S for number in range(PAGE_ROWS + 5)]
     assert len(pages[0]["withheld"]) < 20
-    assert withheld_page(core, 30, "other")["withheld"] == []
-    core.store.forget_withheld(core.clock.now() - 30 * DAY_S)
-    kept = [row["values"] != [] for row in withheld_page(core, 30, skip=20)["withheld"]]
+    assert get_withheld_values_page(core, 30, "other")["withheld"] == []
+    core.store.erase_withheld_values(core.clock.now() - 30 * DAY_S)
+    kept = [row["values"] != [] for row in get_withheld_values_page(core, 30, skip=20)["withheld"]]
     assert kept == [True] * 11 + [False] * (PAGE_ROWS + 5 - 31)

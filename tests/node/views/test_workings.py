@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.evaluation.weighting import combine
+from comity.attestation.evaluation.weighting import combine_weights
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepMeasurement
 from comity.node.intents.deciding import decisions
@@ -34,7 +34,7 @@ def world():
 @pytest.fixture
 async def nodes(world):
     async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         yield nodes
 
 
@@ -45,8 +45,8 @@ def north(nodes):
 
 def working(node: RunningNode, named: str) -> list[Any]:
     """The workings of what an id stands for."""
-    found = workings.round_of(node.core, bytes.fromhex(named))
-    return [workings.working_of(node.core, group) for group in found.groups]
+    found = workings.find_voting_round(node.core, bytes.fromhex(named))
+    return [workings.build_evaluation_trace(node.core, group) for group in found.groups]
 
 
 # What is shown
@@ -61,7 +61,9 @@ async def test_equal_votes_have_one_working(autojump_clock, world, north):
     votes = [row["member"] for row in said["votes"]]
     assert votes == [
         row["member"]
-        for row in intents_and_decisions.decision(north.core, bytes.fromhex(answer.permit))["votes"]
+        for row in intents_and_decisions.build_decision_details(north.core, bytes.fromhex(answer.permit))[
+            "votes"
+        ]
     ]
     assert all(row["equal"] and row["differs"] == [] for row in said["votes"])
     assert {row["working"] for row in said["votes"]} == {said["digest"]}
@@ -69,7 +71,7 @@ async def test_equal_votes_have_one_working(autojump_clock, world, north):
     assert group["outcome"]["mode"] == "execute"
     # The terms of the weight make the weight, and those of the evidence are among them.
     terms = group["weight"]["terms"]
-    assert combine([term["ppm"] for term in terms]) == group["weight"]["ppm"]
+    assert combine_weights([term["ppm"] for term in terms]) == group["weight"]["ppm"]
     assert [term["code"] for term in terms] == ["authority_class", "tier"]
     assert [link["subject"] for link in said["authority"]["credentials"]] == [
         f"spiffe://{NORTH}/automation/main"
@@ -101,7 +103,7 @@ async def test_rules_that_fired_and_inputs_are_named(autojump_clock, world, nort
 async def test_a_deferral_has_a_working_too(autojump_clock, world, nodes, north):
     """It has no certificate; the votes in hand are shown, at the requester and where each voted."""
     answer = await submit(north, world, step("pooled"))
-    found = workings.round_of(north.core, bytes.fromhex(answer.intent))
+    found = workings.find_voting_round(north.core, bytes.fromhex(answer.intent))
     assert found.decision is None
     (said,) = working(north, answer.intent)
     assert {row["member"] for row in said["votes"]} == set(nodes)
@@ -124,14 +126,14 @@ async def test_approvals_that_count_and_that_do_not(autojump_clock, world, nodes
         "officer/2", classes=("data-protection-officer",), actions=("materialize",), assets=("*/**",)
     )
     for node in nodes.values():
-        node.core.admit([officer, own])
+        node.core.admit_records([officer, own])
     answer = await submit(north, world, step("pooled"))
     intent = north.core.holdings.get(bytes.fromhex(answer.intent))
     assert intent is not None
     approval = world[SOUTH].approve("officer/1", intent.record)
     useless = world[NORTH].approve("officer/2", intent.record)
-    await north.service.call(partial(north.core.admit, [approval, useless]))
-    await until(lambda: decisions.answer(north.core, intent.id).outcome == "execute")
+    await north.service.call(partial(north.core.admit_records, [approval, useless]))
+    await until(lambda: decisions.resolve_step_decision(north.core, intent.id).outcome == "execute")
     (said,) = working(north, answer.intent)
     rows = {row["approval"]: row for row in said["approvals"]}
     assert rows[approval.id.hex()]["classes"] == ["data-protection-officer"]
@@ -149,7 +151,7 @@ async def test_the_working_shows_judging_without_and_with_what_speaks_against(au
     answer = await submit(nodes[NORTH], world, step("plain/a"))
     assert answer.outcome == "execute"
     # Three votes decide; this one may come after.
-    await until(lambda: board.store.about(bytes.fromhex(answer.intent), "vote"))
+    await until(lambda: board.store.find_by_subject(bytes.fromhex(answer.intent), "vote"))
     (said,) = working(board, answer.intent)
     assert [row["member"] for row in said["votes"]] == [BOARD]
     assert said["votes"][0]["equal"]
@@ -160,7 +162,7 @@ async def test_the_working_shows_judging_without_and_with_what_speaks_against(au
     assert group["outcome"]["mode"] == "refuse"
     assert [cause["code"] for cause in group["outcome"]["causes"]] == ["credential_revoked"]
     assert group["without_adverse"]["mode"] == "execute"
-    assert combine([term["ppm"] for term in group["weight"]["terms"]]) == group["weight"]["ppm"]
+    assert combine_weights([term["ppm"] for term in group["weight"]["terms"]]) == group["weight"]["ppm"]
     assert said["authority"]["credentials"][0]["struck"] == "revoked"
     assert said["authority"]["problem"]["code"] == "credential_missing"
 
@@ -199,13 +201,13 @@ async def test_without_an_erased_body_there_is_no_working(autojump_clock, world,
     """Until then it can be computed; afterwards it says what is gone, and asks nobody for it."""
     context = StepMeasurement("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
     answer = await submit(north, world, step("plain/a", context=context))
-    (evidence,) = north.store.about(bytes.fromhex(answer.intent), "attestation")
+    (evidence,) = north.store.find_by_subject(bytes.fromhex(answer.intent), "attestation")
     north.store.lose_body(evidence.id)
     await north.stop()
     again = north.reborn()
-    again.core.admit(world.common)
+    again.core.admit_records(world.common)
     named = bytes.fromhex(answer.permit)
-    assert workings.missing_for(again.core, named) == ()
+    assert workings.list_records_to_fetch(again.core, named) == ()
     (said,) = working(again, answer.permit)
     assert not said["computed"]
     assert said["problem"]["code"] == "records_missing"
@@ -218,8 +220,13 @@ async def test_what_others_hold_is_fetched(autojump_clock, world, nodes):
     answer = await submit(nodes[NORTH], world, step("plain/a"))
     named = bytes.fromhex(answer.permit)
     south = nodes[SOUTH]
-    assert workings.missing_for(south.core, named) == (named,)
-    assert await south.service.bring(partial(workings.missing_for, south.core, named), 20) == ()
+    assert workings.list_records_to_fetch(south.core, named) == (named,)
+    assert (
+        await south.service.fetch_missing_records(
+            partial(workings.list_records_to_fetch, south.core, named), 20
+        )
+        == ()
+    )
     (said,) = working(south, answer.permit)
     assert all(row["equal"] for row in said["votes"])
 
@@ -228,6 +235,6 @@ async def test_an_id_without_votes_is_not_found(autojump_clock, world, nodes):
     credential = world[NORTH].credentials["automation/main"][1]
     for named in (bytes(32), credential.id):
         with pytest.raises(RequestRefusedError) as excinfo:
-            workings.round_of(nodes[NORTH].core, named)
+            workings.find_voting_round(nodes[NORTH].core, named)
         assert excinfo.value.code == "not_found"
-    assert workings.missing_for(nodes[NORTH].core, credential.id) == ()
+    assert workings.list_records_to_fetch(nodes[NORTH].core, credential.id) == ()

@@ -43,7 +43,7 @@ async def test_the_command_shows_the_working(place: Path) -> None:
         assert "because approval_missing, from the rule dpo" in text
         assert (await run(house, "decision", "show", waiting.intent, status=1)).errors
         with pytest.raises(NotFoundError):
-            await house.ask(lambda client: client.workings("ab" * 32), "reader")
+            await house.ask(lambda client: client.get_evaluation_traces("ab" * 32), "reader")
 
 
 async def test_short_ids_and_wrong_tokens(place: Path) -> None:
@@ -75,7 +75,7 @@ async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -
     homes = found(place, (NORTH, SOUTH))
     async with street() as here:
         north = await here.start(homes[NORTH])
-        said = await north.ask(lambda client: client.status(), "reader")
+        said = await north.ask(lambda client: client.get_status(), "reader")
         (absent,) = (row for row in said["members"] if row["member"] == SOUTH)
         assert (absent["connected"], absent["since"], absent["nodes"]) == (False, 0, [])
         assert "has no fault tolerance" in said["tolerance"]

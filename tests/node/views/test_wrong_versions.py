@@ -9,10 +9,10 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.step_schemas import CheckRequest
 from comity.node.intents.execution import verifications
-from comity.node.notify.notifications import IntentChangeDetector, situation
+from comity.node.notify.notifications import IntentChangeDetector, capture_snapshot
 from comity.node.views import invalidated_versions, version_reports
-from comity.node.views.invalidated_versions import own_wrong, wrong_version
-from comity.node.views.why import why
+from comity.node.views.invalidated_versions import describe_invalidated_version, list_own_invalidated_versions
+from comity.node.views.why import build_why_response
 from comity.protocol.bodies.execution import Observation
 from nodes import RunningNode, running, until
 from versions_made import make
@@ -29,7 +29,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
 
         def news(node: RunningNode) -> list[tuple[str, Any]]:
             teller = tellers[node.name]
-            found = teller.news(situation(node.core, teller.told, teller.wrong))
+            found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
             return [(each.event, each.row["version"]) for each in found if "version" in each.row]
 
         assert [news(node) for node in nodes.values()] == [[], [], [], []]
@@ -49,19 +49,25 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
         assert [news(node) for node in nodes.values()] == [[], [], [], []]
 
         # The same, asked for by whoever looks.
-        said = why(north.core, A)
+        said = build_why_response(north.core, A)
         assert (said["actuation"], said["wrong"]["actuation"]) == (first.hex(), second.hex())
         states = {row["record"]: row["state"] for each in said["intents"] for row in each["work"]}
         assert (states[first.hex()], states[second.hex()]) == ("promoted", "rolled_back")
-        assert why(south.core, C)["wrong"]["state"] == "marked"
+        assert build_why_response(south.core, C)["wrong"]["state"] == "marked"
 
         # A look at how things stand counts each until it was made anew.
-        assert [(each.state, each.newest) for each in own_wrong(north.core)] == [("rolled_back", True)]
-        assert [(each.state, each.newest) for each in own_wrong(south.core)] == [("marked", True)]
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+            ("rolled_back", True)
+        ]
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(south.core)] == [
+            ("marked", True)
+        ]
         await make(north, world, "plain/a", run="3")
-        assert [(each.state, each.newest) for each in own_wrong(north.core)] == [("rolled_back", False)]
+        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+            ("rolled_back", False)
+        ]
         made: Any = north.core.holdings.get(second)
-        anew: Any = wrong_version(north.core, made)
+        anew: Any = describe_invalidated_version(north.core, made)
         assert (anew["stands"]["generation"], anew["deed"]) == (
             3,
             "A newer version has replaced it. No action is needed.",
@@ -74,18 +80,18 @@ async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock
     async with running(world) as nodes:
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
-        assert why(north.core, A)["wrong"] is None
+        assert build_why_response(north.core, A)["wrong"] is None
         form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, form))
-        told = why(north.core, A)["wrong"]
+        await north.service.call(lambda: verifications.record_check_result(north.core, form))
+        told = build_why_response(north.core, A)["wrong"]
         assert (told["state"], told["causes"][0]["message"]) == (
             "barred",
             f"{NORTH} reported that the check rows_there failed",
         )
-        assert own_wrong(north.core) == []
+        assert list_own_invalidated_versions(north.core) == []
         await say(north, a)
         await until(lambda: state(north, a) == "quarantined")
-        told = why(north.core, A)["wrong"]
+        told = build_why_response(north.core, A)["wrong"]
         assert (told["state"], told["stands"]) == ("quarantined", None)
         assert {cause["code"] for cause in told["causes"]} == {"observation_failed", "verification_failed"}
 
@@ -96,7 +102,7 @@ async def mark(
     """Have a node say that what a version was made from was found wrong, or another thing."""
     body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **words})
     at, author = node.core.clock.now() + later, node.core.identity.author
-    record = author.write("observation", body, at, subject=(version,), outcome=outcome)
+    record = author.create_record("observation", body, at, subject=(version,), outcome=outcome)
     await node.service.call(lambda: node.core.publish([record]))
     return record.id
 
@@ -107,11 +113,11 @@ async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(au
         north, south = nodes[NORTH], nodes[SOUTH]
         a = await make(north, world, "plain/a")
         await until_held(north, await mark(south, a))
-        assert own_wrong(north.core) == []
+        assert list_own_invalidated_versions(north.core) == []
         own = await mark(north, a)
-        assert [each.state for each in own_wrong(north.core)] == ["marked"]
-        await north.service.call(lambda: verifications.withdraw(north.core, own))
-        assert own_wrong(north.core) == []
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+        await north.service.call(lambda: verifications.withdraw_report(north.core, own))
+        assert list_own_invalidated_versions(north.core) == []
 
 
 async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,10 +130,10 @@ async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.
         own = await mark(north, a)
         await until(lambda: own in south.core.holdings.state)
         await until_held(north, await mark(south, own))
-        assert [each.state for each in own_wrong(north.core)] == ["marked"]
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
         for number in range(5):
             await until_held(north, await mark(south, a, number=number))
-        assert [each.state for each in own_wrong(north.core)] == ["marked"]
+        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
 
 
 async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,10 +143,10 @@ async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
         form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, form))
+        await north.service.call(lambda: verifications.record_check_result(north.core, form))
         for later in (1, 2, 3):
             await mark(north, a, "passed", later)
-        assert why(north.core, A)["wrong"]["state"] == "barred"
+        assert build_why_response(north.core, A)["wrong"]["state"] == "barred"
 
 
 async def until_held(node: RunningNode, record: bytes) -> None:

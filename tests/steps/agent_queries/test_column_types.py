@@ -19,16 +19,16 @@ from agents import POLICY, RULES, agent, put, serving
 from comity.node.client import CodedReason, PermittedOutput, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import ExtractTableSpec
-from comity.steps.agent_queries.column_types import ExtractTypeConverter, result_in
+from comity.steps.agent_queries.column_types import ExtractTypeConverter, read_query_result
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
-from comity.steps.agent_queries.sources import PartitionLookup, sources_at, table_in
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.storage.content_digest import content_digest
+from comity.steps.agent_queries.sources import PartitionLookup, create_sources, load_table_from_file
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.disk.asset_folder import read_file
-from comity.steps.tables.arrow import arrow_table, table_bytes
-from comity.steps.tables.data_frames import kind_of, with_kind
+from comity.steps.tables.arrow import convert_to_arrow, serialize_table
+from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
 from permits import permit_of
 from studies import studies
 
@@ -46,18 +46,18 @@ class Extract:
         self.folder, self.files = folder / str(uuid.uuid4()), []
         self.folder.mkdir()
         types = ExtractTypeConverter(permitted)
-        for partition in map(types.taken, partitions):
+        for partition in map(types.normalize_input, partitions):
             self.files.append(str(self.folder / f"{len(self.files)}.parquet"))
-            kept = restricted(
-                reader_of(partition) if isinstance(partition, ParquetTable) else partition, permitted
+            kept = restrict_table(
+                to_batch_reader(partition) if isinstance(partition, ParquetTable) else partition, permitted
             )
             with Path(self.files[-1]).open("xb") as file:
-                write_parquet(types.written(kept.table), file)
-        types.finish(self.files)
+                write_large_parquet(types.convert_for_parquet(kept.table), file)
+        types.write_view_casts(self.files)
         self.sandbox = Sandbox(self.folder, 200, 1)
 
     def answer(self, sql: str, **job: Any) -> dict[str, Any]:
-        return self.sandbox.answer(sql, [[["t"], self.files]], **job)
+        return self.sandbox.run_job(sql, [[["t"], self.files]], **job)
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
         rows = self.answer(sql, rows=100)["rows"]
@@ -65,12 +65,14 @@ class Extract:
 
     def made(self, sql: str) -> pa.Table:
         self.answer(sql, keep=True)
-        return restricted(result_in(ParquetTable((self.folder / RESULT).read_bytes())), ALL).table
+        return restrict_table(read_query_result(ParquetTable((self.folder / RESULT).read_bytes())), ALL).table
 
 
 def stored(value: object) -> ParquetTable:
     """A value as Comity's IO manager keeps it."""
-    return ParquetTable(table_bytes(with_kind(arrow_table(value), kind_of(value)), "parquet"))
+    return ParquetTable(
+        serialize_table(with_table_kind(convert_to_arrow(value), get_default_table_kind(value)), "parquet")
+    )
 
 
 @pytest.fixture(scope="module")
@@ -135,7 +137,7 @@ def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, va
     expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
     made = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
     assert kind in (None, made.schema.field("x").type)
-    assert Extract(tmp_path, ParquetTable(table_bytes(made, "parquet"))).rows(SHOWN) == expected
+    assert Extract(tmp_path, ParquetTable(serialize_table(made, "parquet"))).rows(SHOWN) == expected
     if value in VALUES:
         table = plain.sql(sql)
         assert Extract(tmp_path, table if "INTERVAL" in value else stored(table)).rows(SHOWN) == expected
@@ -178,7 +180,7 @@ def test_a_column_that_cannot_arrive_is_named_and_others_are_served(tmp_path: Pa
 @pytest.mark.parametrize("kind", [pl.Object, pl.Int128])
 def test_a_type_that_only_polars_has_is_named(kind: Any) -> None:
     with pytest.raises(UnwritableError, match="Column 'odd' has type"):
-        arrow_table(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
+        convert_to_arrow(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
 
 
 def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
@@ -241,13 +243,13 @@ def test_a_csv_file_has_the_types_that_its_quotes_tell(tmp_path: Path) -> None:
             "id": pa.array([2**64 - 1, None], pa.uint64()),
         }
     )
-    (tmp_path / "own.csv").write_bytes(table_bytes(table, "csv"))
+    (tmp_path / "own.csv").write_bytes(serialize_table(table, "csv"))
     (tmp_path / "other.csv").write_text(f"day,phone,ward,long\n2026-01-02,+4922147800,007,{10**30}\n")
     for name, kinds in (
         ("own", ["VARCHAR", "VARCHAR", "DECIMAL(3,2)", "INTERVAL", "BOOLEAN", "UBIGINT"]),
         ("other", ["DATE", "VARCHAR", "VARCHAR", "VARCHAR"]),
     ):
-        extract = Extract(tmp_path, table_in(read_file(tmp_path / f"{name}.csv")))
+        extract = Extract(tmp_path, load_table_from_file(read_file(tmp_path / f"{name}.csv")))
         assert [kind for _, kind in extract.answer("FROM t", rows=1)["columns"]] == kinds
 
 
@@ -259,10 +261,10 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
             "CREATE TABLE its_alias AS SELECT 30::HUGEINT AS n, '1'::BIT AS bits,"
             " unnest(['low', 'high'])::ENUM('low', 'high') AS risk"
         )
-        recorded = content_digest(database.table("its_alias")).digest
+        recorded = compute_content_digest(database.table("its_alias")).digest
     asset = ExtractTableSpec("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
     wanted = PartitionLookup(asset, "", "staged", lambda digest, _: ReadResponse(digest == recorded))
-    extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
+    extract = Extract(tmp_path, create_sources([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
     assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'bits'\. Its type, BIT"):
         extract.rows("SELECT bits FROM t")

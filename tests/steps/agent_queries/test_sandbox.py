@@ -17,15 +17,15 @@ import pytest
 
 from comity.steps.agent_queries.confinement import _SYSTEM_CALLS
 from comity.steps.agent_queries.sandbox import Sandbox
-from comity.steps.agent_queries.statement import sources
+from comity.steps.agent_queries.statement import trace_statement_sources
 
 TAKEN_OVER = """
 import json, os, resource, socket, subprocess, sys, threading
 from pathlib import Path
-from comity.steps.agent_queries.confinement import confine
+from comity.steps.agent_queries.confinement import confine_process
 
 place = Path(sys.argv[1])
-walls = confine(place / "tables", place / "work", 300 * 2**20, 60)
+walls = confine_process(place / "tables", place / "work", 300 * 2**20, 60)
 tries = {
     "reads its extract": (place / "tables/extract").read_text,
     "writes its result": lambda: (place / "work/result").write_text("rows"),
@@ -164,7 +164,7 @@ def answer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., d
     sandboxes = {name: Sandbox(place, 256, 1) for name in ("", *TABLE)}
     for name in sandboxes:
         pq.write_table(pa.table({**TABLE, name: [7, 8, 9]} if name else TABLE), place / f"t{name}.parquet")
-    return lambda sql, changed="", **job: sandboxes[changed].answer(
+    return lambda sql, changed="", **job: sandboxes[changed].run_job(
         sql, [[["t"], [str(place / f"t{changed}.parquet")]]], **job
     )
 
@@ -185,7 +185,10 @@ def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) 
 
 def test_an_alias_is_not_the_column_of_its_name() -> None:
     # Earlier versions of DuckDB do not run it.
-    assert "c" in sources("SELECT c AS a, alias.a FROM t", ["a", "a_1"], {("t",): list(TABLE)})[1]
+    assert (
+        "c"
+        in trace_statement_sources("SELECT c AS a, alias.a FROM t", ["a", "a_1"], {("t",): list(TABLE)})[1]
+    )
 
 
 @pytest.mark.parametrize("sql", ["SELECT S.* FROM t", "FROM t, t AS u"])
@@ -193,7 +196,7 @@ def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
     pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")
     pq.write_table(pa.table({"s_1": [1]}), tmp_path / "v.parquet")
     views = [[[name], [str(tmp_path / f"{name}.parquet")]] for name in "tv"]
-    assert "s" in Sandbox(tmp_path, 256, 1).answer(sql, views)["notes"][-1]["sources"]
+    assert "s" in Sandbox(tmp_path, 256, 1).run_job(sql, views)["notes"][-1]["sources"]
 
 
 @pytest.mark.slow
@@ -227,4 +230,4 @@ def test_a_plain_statement_has_no_further_sources(
     ],
 )
 def test_the_tables_of_a_statement(tmp_path: Path, sql: str, names: list) -> None:
-    assert sorted(Sandbox(tmp_path, 256, 1).answer(sql)["names"]) == names
+    assert sorted(Sandbox(tmp_path, 256, 1).run_job(sql)["names"]) == names

@@ -24,17 +24,17 @@ from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import keyed
-from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.steps.dbt import relation_content
 from comity.steps.dbt.governed_models import BuiltRelation, PermitEnforcer
 from comity.steps.dbt.plan import DbtPlan, read_plan, write_plan
-from comity.steps.dbt.restricting import narrow
-from comity.steps.enforcement.checking import require_within
-from comity.steps.enforcement.obligations import counts_persons
-from comity.steps.enforcement.restriction import _restricted_whole, restricted
-from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.files.storage import written_cells
+from comity.steps.dbt.restricting import restrict_model_query
+from comity.steps.enforcement.checking import require_within_permit
+from comity.steps.enforcement.obligations import has_person_count_obligation
+from comity.steps.enforcement.restriction import _restrict_whole_table, restrict_table
+from comity.steps.storage.content_digest import compute_content_digest
+from comity.steps.storage.files.storage import read_written_cells
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
 from dbt_adapter import Adapted, quoted
@@ -70,7 +70,9 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
     "flag": ("boolean", pa.bool_(), [True, False], FLAG),
 }
 """For each column: its type in SQL and in Arrow, its values, and the obligations that fit."""
-LISTED = b"".join(keyed(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12"))
+LISTED = b"".join(
+    hash_subject(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
+)
 VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": FilterListValues(b"list", LISTED)})
 
 
@@ -88,13 +90,17 @@ class Database(Adapted):
     def build(self, sql: str, terms: list[CodedReason], columns: Any = ()) -> tuple[list[Any], int]:
         """The rows of a model under a permit, and the number of those that are withheld."""
         model, plan = self.model(sql), permit_of("north/built", columns, terms, VALUES)
-        found = narrow(model, plan)
+        found = restrict_model_query(model, plan)
         self.run(f"drop table if exists built; create table built as {model.sql}")
         self.logged.append(model.sql)
         model.engine.drop_temporaries()
         # A check of persons needs functions and temporary tables. They end with the transaction that it has in dbt.
-        with model.engine.transaction(writes=False) if counts_persons(plan) else nullcontext():
-            require_within(BuiltRelation(model), plan)
+        with (
+            model.engine.open_transaction(writes=False)
+            if has_person_count_obligation(plan)
+            else nullcontext()
+        ):
+            require_within_permit(BuiltRelation(model), plan)
         return self.run("select * from built").fetchall(), found.rows
 
 
@@ -167,7 +173,7 @@ def cells(rows: Any, *, as_csv: bool = False) -> Counter[Any]:
 
 
 def in_memory(result: Any) -> tuple[list[Any], int]:
-    table = batches.whole(result.table)
+    table = batches.collect_table(result.table)
     return [tuple(row.values()) for row in table.to_pylist()], result.rows_withheld
 
 
@@ -184,23 +190,23 @@ def test_every_way_gives_the_same_table(
         pairs = {str((term.code, term.parameters | {"rows": 0})) for term in permitted.obligations}
         if len(table) > 1 and pairs <= covered and not thorough:
             continue
-        rows, withheld = in_memory(_restricted_whole(table, permitted))
+        rows, withheld = in_memory(_restrict_whole_table(table, permitted))
         if len(rows) > 1:
             covered |= pairs
-        in_parts = restricted(table, permitted)
+        in_parts = restrict_table(table, permitted)
         seen["batches"] += isinstance(in_parts.table, batches.BatchedTable)
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
         frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
-        ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restricted_whole(frame, permitted))}
+        ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restrict_whole_table(frame, permitted))}
         # engines/test_same_as_arrow.py compares the engines on the other types.
         for kind, database in databases.items() if thorough or "uuid" in table.column_names else ():
             database.load(table)
             ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
         for way, (actual, count) in ways.items():
             assert (cells(actual), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
-        rows_of_csv, _ = in_memory(_restricted_whole(without_empty_texts(table), permitted))
+        rows_of_csv, _ = in_memory(_restrict_whole_table(without_empty_texts(table), permitted))
         actual, _ = in_memory(
-            _restricted_whole(written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
+            _restrict_whole_table(read_written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
         )
         assert cells(actual, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
         seen.update(term.code for term in permitted.obligations if rows)
@@ -244,7 +250,7 @@ def test_a_rounded_value_that_exceeds_its_type_is_refused_or_gets_a_wider_one(da
         return
     with pytest.raises(UnwritableError, match="column 'a'") as refused:
         database.build(*given)
-    assert "1234" not in str(refused.value)
+    assert "1234" not in str(refused.to_json)
 
 
 def test_an_enum_is_a_text(database: Database) -> None:
@@ -271,8 +277,10 @@ def test_a_refusal_names_the_column_and_no_value(
 ) -> None:
     plan = DbtPlan({"model": permit_of("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES)
     with pytest.raises(DbtRuntimeError, match=f"north/built: .*{said}") as refused:
-        PermitEnforcer(plan).before(database.model(f"select {value} as a from generate_series(1, 2) as g(n)"))
-    assert "1234" not in str(refused.value)
+        PermitEnforcer(plan).on_before_build(
+            database.model(f"select {value} as a from generate_series(1, 2) as g(n)")
+        )
+    assert "1234" not in str(refused.to_json)
 
 
 @pytest.mark.parametrize(
@@ -296,7 +304,7 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
     with pytest.raises(
         UnwritableError, match=f"pseudonym, so the table must be fully rebuilt.*{cure}.*remains unchanged"
     ):
-        narrow(model, permit_of("north/built", [], term("pseudonym"), VALUES))
+        restrict_model_query(model, permit_of("north/built", [], term("pseudonym"), VALUES))
 
 
 @pytest.mark.parametrize(
@@ -306,7 +314,7 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
 def test_original_values_in_a_built_table_are_found(database: Database, terms: Any) -> None:
     database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
     with pytest.raises(UnwritableError, match=r"contains (values in|rows .* on) column 'a'"):
-        require_within(BuiltRelation(database.model("")), permit_of("north/built", [], terms, VALUES))
+        require_within_permit(BuiltRelation(database.model("")), permit_of("north/built", [], terms, VALUES))
 
 
 def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:
@@ -353,11 +361,11 @@ def test_a_large_model_has_the_digest_of_its_engine(
     found, engine = [], database.model("").engine
     for count in (3, 4):
         database.run(f"drop table if exists built; create table built as {rows.format(count)}")
-        with engine.transaction(writes=False):
-            found.append(relation_content.relation_content(engine, "built", hashes=True))
+        with engine.open_transaction(writes=False):
+            found.append(relation_content.measure_relation(engine, "built", hashes=True))
     small, large = found
-    assert small == content_digest(pa.table({"a": ["a" * 100] * 3}))
-    assert (large.rows, large.bound_by, is_in_engine(large.media_type)) == (4, "table", True)
+    assert small == compute_content_digest(pa.table({"a": ["a" * 100] * 3}))
+    assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)
 
 
 def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
@@ -367,4 +375,6 @@ def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
         )
         model = Adapted("duckdb", connection).model("from seen", exists=True)
         with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
-            narrow(model, permit_of("north/built", [], [CodedReason("pseudonym", {"column": "id"})], VALUES))
+            restrict_model_query(
+                model, permit_of("north/built", [], [CodedReason("pseudonym", {"column": "id"})], VALUES)
+            )

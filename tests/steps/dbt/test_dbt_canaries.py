@@ -15,7 +15,7 @@ from comity.steps.dbt import internals
 
 @pytest.mark.slow
 def test_this_dbt_has_every_name_with_its_parameters() -> None:
-    internals.check_dbt()
+    internals.require_supported_dbt()
 
 
 @pytest.mark.parametrize(
@@ -31,8 +31,8 @@ def test_another_dbt_is_named_with_the_versions_that_fit(
 ) -> None:
     monkeypatch.setitem(internals.NEEDED, "dbt.task.run", (use,))
     with pytest.raises(ConfigError) as refused:
-        internals.check_dbt()
-    said = str(refused.value)
+        internals.require_supported_dbt()
+    said = str(refused.to_json)
     assert f"dbt-core {version('dbt-core')} is not supported" in said
     assert problem in said
     assert "Install a dbt-core version from 1.9.3 to 1.12" in said
@@ -52,7 +52,7 @@ def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
         (run.MicrobatchModelRunner, "execute"),
     ):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    internals.hold_models(Heard(calls))
+    internals.install_enforcement_hooks(Heard(calls))
 
 
 def test_a_model_is_held_whatever_else_dbt_passes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,18 +104,18 @@ def test_the_second_view_of_a_latest_version_replaces_no_other_model(monkeypatch
 class Heard:
     """Writes down when a model is held."""
 
-    left_out: frozenset[str] = frozenset()
+    excluded_nodes: frozenset[str] = frozenset()
 
     def __init__(self, calls: list[str]) -> None:
         self.said = calls
 
-    def before(self, model: internals.DbtModel) -> None:
+    def on_before_build(self, model: internals.DbtModel) -> None:
         self.said.append("before")
 
-    def after(self, model: internals.DbtModel, *, built: bool = True) -> None:
+    def on_after_build(self, model: internals.DbtModel, *, built: bool = True) -> None:
         self.said.append("after")
 
-    def explain(self, model: internals.DbtModel, error: Exception) -> str:
+    def explain_error(self, model: internals.DbtModel, error: Exception) -> str:
         return ""
 
 

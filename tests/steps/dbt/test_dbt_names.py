@@ -18,7 +18,9 @@ def keys(database: str, **settings: Any) -> set[str]:
     connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: None))
     connections = SimpleNamespace(get_thread_connection=lambda: connection)
     adapter = SimpleNamespace(type=lambda: database, connections=connections)
-    return DbtModel(adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}).keys
+    return DbtModel(
+        adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}
+    ).key_columns
 
 
 @pytest.mark.parametrize("database", ["duckdb", "postgres"])

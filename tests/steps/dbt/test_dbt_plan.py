@@ -29,14 +29,14 @@ def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:
 def test_the_last_line_of_a_model_counts_and_each_line_is_read_once(tmp_path: Path) -> None:
     path = tmp_path / "results"
     results = ModelResultsFile(path)
-    assert results.so_far() == {}
+    assert results.read_latest() == {}
     last = replace(BUILT, rows=2)
     first, second = (msgspec.json.encode(each) + b"\n" for each in (BUILT, last))
     # dbt is still writing the second line.
     path.write_bytes(first + second[:9])
-    assert results.so_far() == {"model.a.b": BUILT}
+    assert results.read_latest() == {"model.a.b": BUILT}
     path.write_bytes(b"-" * len(first) + second)
-    assert results.so_far() == {"model.a.b": last}
+    assert results.read_latest() == {"model.a.b": last}
 
 
 @pytest.mark.parametrize("text", [None, "", "{", "[]", '{"models": {}}'])

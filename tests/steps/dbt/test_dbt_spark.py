@@ -57,7 +57,7 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
     tables, digest = json.loads((tmp_path / "found.json").read_text())
     built = {
         name.rpartition(".")[2]: each
-        for name, each in ModelResultsFile(tmp_path / "results").so_far().items()
+        for name, each in ModelResultsFile(tmp_path / "results").read_latest().items()
     }
     assert built.keys() == MODELS.keys(), done.stdout
 

@@ -13,7 +13,7 @@ import psycopg2
 import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.steps.storage.content_digest import content_digest
+from comity.steps.storage.content_digest import compute_content_digest
 from dbt_projects import GovernedRun, write_project
 from permits import permit_of
 from postgresql import postgresql
@@ -217,7 +217,7 @@ def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(wareho
     built = warehouse.first.built["model.shop.visits"]
     rows, names = warehouse.rows("select * from main.visits"), warehouse.columns("main.visits")
     frame = pd.DataFrame.from_records(rows, columns=names, coerce_float=True)
-    expected = content_digest(frame)
+    expected = compute_content_digest(frame)
     assert (built.digest, built.rows, built.bound_by) == (expected.digest, 12, "table")
     assert built.columns == ["id", "region", "name", "amount"]
     assert built.problem is None

@@ -116,12 +116,12 @@ class Warehouse:
         held = PermitEnforcer(plan)
         held._withheld["model.a.a"].columns.update(withheld_above.split())
         self.held, self.model = held, DbtModel(adapter, node, context)
-        held.before(self.model)
+        held.on_before_build(self.model)
         self.narrowed = node.compiled_code
 
     def built(self) -> ModelResult:
-        self.held.after(self.model)
-        return ModelResultsFile(self.folder / "results").so_far()["model.a.b"]
+        self.held.on_after_build(self.model)
+        return ModelResultsFile(self.folder / "results").read_latest()["model.a.b"]
 
 
 @pytest.fixture

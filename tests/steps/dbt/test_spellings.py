@@ -17,15 +17,15 @@ import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.data_subjects.subject_index import SubjectSet, index_of, subject_text
-from comity.node.node_dir.data_keys import derived_key, make_secret
+from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index, canonicalize_subject
+from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.subject_indexes import listed, search
+from comity.node.node_dir.subject_indexes import load_filter_list_values, search_subject_index
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.restricting import narrow
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.storage.files.storage import written_cells
-from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.dbt.restricting import restrict_model_query
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.storage.files.storage import read_written_cells
+from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
 from dbt_adapter import Adapted
 from permits import permit_of
 
@@ -55,10 +55,12 @@ OTHERS = ["04712", "47120", "-4712", "4712.5", "47,12", "4713", "jorg strauss", 
 def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[NodeDirectory, bytes]:
     home = NodeDirectory(place)
     home.keys.mkdir(exist_ok=True)
-    make_secret(home)
-    index = index_of(SubjectSet("id", set(map(subject_text, values))), "00", derived_key(home, "00"))
+    ensure_data_secret(home)
+    index = build_subject_index(
+        SubjectSet("id", set(map(canonicalize_subject, values))), "00", derive_data_key(home, "00")
+    )
     index = index.replace(b',"spellings":true', b"") if is_old else index
-    path = home.subject_index(digest := hashlib.sha256(index).digest())
+    path = home.get_subject_index_path(digest := hashlib.sha256(index).digest())
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(index)
     return home, digest
@@ -71,12 +73,15 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
-    found = restricted(table, permitted).table["id"].to_pylist()
+    found = restrict_table(table, permitted).table["id"].to_pylist()
     pyarrow.csv.write_csv(table, lines)
-    assert restricted(written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist() == found
+    assert (
+        restrict_table(read_written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist()
+        == found
+    )
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("given", table)
-        narrow(model := Adapted("duckdb", database).model("from given"), permitted)
+        restrict_model_query(model := Adapted("duckdb", database).model("from given"), permitted)
         assert sorted(each for (each,) in database.sql(model.sql).fetchall()) == sorted(found)
     return found
 
@@ -86,22 +91,24 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
 def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: int) -> None:
     entries = [row[place_in_row % len(row)] for row in SPELLINGS]
     home, digest = indexed(tmp_path, entries)
-    values = PermitValues(lists={"them": listed(home, digest, in_any_spelling=True)})
+    values = PermitValues(lists={"them": load_filter_list_values(home, digest, in_any_spelling=True)})
     ids = [each for row in SPELLINGS for each in row]
     assert staying("without_listed", values, [*ids, *OTHERS]) == OTHERS
-    exact = set(map(subject_text, entries))
-    assert staying("only_listed", values, ids) == [each for each in ids if subject_text(each) in exact]
-    for text in map(subject_text, ids):
-        assert search(home, digest, text) == ("id", text in exact)
+    exact = set(map(canonicalize_subject, entries))
+    assert staying("only_listed", values, ids) == [
+        each for each in ids if canonicalize_subject(each) in exact
+    ]
+    for text in map(canonicalize_subject, ids):
+        assert search_subject_index(home, digest, text) == ("id", text in exact)
 
 
 def test_a_list_of_an_earlier_release_has_to_be_made_again(tmp_path: Path) -> None:
     home, digest = indexed(tmp_path, ["4712"], is_old=True)
     with pytest.raises(ConfigError, match="created by an earlier version of Comity"):
-        listed(home, digest, in_any_spelling=True)
-    assert listed(home, digest, in_any_spelling=False).hashes
-    assert search(home, digest, "4712") == ("id", True)
-    assert not listed(*indexed(tmp_path, [], is_old=True), in_any_spelling=True).hashes
+        load_filter_list_values(home, digest, in_any_spelling=True)
+    assert load_filter_list_values(home, digest, in_any_spelling=False).hashes
+    assert search_subject_index(home, digest, "4712") == ("id", True)
+    assert not load_filter_list_values(*indexed(tmp_path, [], is_old=True), in_any_spelling=True).hashes
 
 
 def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
@@ -111,7 +118,7 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
         rows += " from unnest(['Ada', 'O''Hara), x']::who[]) t(n)"
         terms = [CodedReason("without_flagged", {"column": "f"}), CodedReason("fixed", {"column": "e"})]
         permit = replace(permit_of("t", "nlsef", terms), all_columns=True)
-        narrow(model := Adapted("duckdb", database).model(rows, indexes="w"), permit)
+        restrict_model_query(model := Adapted("duckdb", database).model(rows, indexes="w"), permit)
         assert "Ada" not in str(database.sql(f"describe {model.sql}").fetchall())
         hara = "O'Hara), x"
         assert database.sql(model.sql).fetchall() == [(hara, [hara], {"a b": hara}, None, None, False)]
@@ -132,7 +139,7 @@ def test_pandas_gets_a_replaced_column_in_its_new_type(column: Any, code: str, m
     frame = pd.DataFrame({"x": column, "n": pd.array([1, 2], "Int8")})
     terms, values = [CodedReason(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)
-    table = restricted(frame, permitted).table
-    found = in_kind(table, kind_of(frame))
+    table = restrict_table(frame, permitted).table
+    found = convert_to_kind(table, get_default_table_kind(frame))
     assert (found["x"][0], pd.isna(found["x"][1])) == (table["x"][0].as_py(), True)
     assert found["n"].dtype == "Int8"

@@ -16,9 +16,9 @@ PROGRAM = """
 import contextlib, json, os, sys
 from dbt.adapters.factory import FACTORY
 from dbt.cli.main import dbtRunner
-from comity.steps.dbt.adapters import engine_of
-from comity.steps.engines.column_shapes import shapes_in
-from comity.steps.engines.contact_search import contacts_in
+from comity.steps.dbt.adapters import create_dbt_engine
+from comity.steps.engines.column_shapes import profile_query_columns
+from comity.steps.engines.contact_search import scan_rows_for_pii
 
 ROWS = "(select '004' as code, 'call +49 171 5550000' as note, 12345678 as n union all select '4', 'no', 12345679)"
 with contextlib.ExitStack() as stack:
@@ -28,9 +28,9 @@ with contextlib.ExitStack() as stack:
     assert dbtRunner().invoke(["parse", "--profiles-dir", "."]).success
     adapter = FACTORY.lookup_adapter(sys.argv[1])
     with adapter.connection_named("test"):
-        engine, names = engine_of(adapter), ["code", "note", "n"]
-        findings = [contacts_in(engine, ROWS, some) for some in (names, ["code"])]
-        shapes = [[shape.type, shape.distinct, shape.digits] for shape in shapes_in(engine, ROWS, names)]
+        engine, names = create_dbt_engine(adapter), ["code", "note", "n"]
+        findings = [scan_rows_for_pii(engine, ROWS, some) for some in (names, ["code"])]
+        shapes = [[shape.type, shape.distinct, shape.digits] for shape in profile_query_columns(engine, ROWS, names)]
 with open("result.json", "w") as file:
     json.dump([findings, shapes], file)
 """

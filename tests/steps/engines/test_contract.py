@@ -11,12 +11,12 @@ import pytest
 import comity
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import keyed
-from comity.steps.engines.connections import all_engines, connected, opened
-from comity.steps.engines.contents import measured, recorded_content
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.steps.engines.connections import connect_engine, list_engine_classes, open_table
+from comity.steps.engines.contents import measure_for_verification, measure_rows
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.publishing import publish, require_publishable
-from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
+from comity.steps.engines.publishing import publish_query, require_publishable
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from warehouses import warehouse_of
@@ -27,7 +27,7 @@ WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
 PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
 KEY, LIST_KEY = b"the key for pseudonyms, 32 bytes", b"the key of the list"
-ENTRY = keyed(LIST_KEY, "2")[:LISTED_BYTES]
+ENTRY = hash_subject(LIST_KEY, "2")[:LISTED_BYTES]
 OBLIGED = replace(
     WHOLE,
     mode="restrict",
@@ -52,7 +52,7 @@ def refusal(*arguments) -> str:
 
 @pytest.mark.quick
 def test_each_adapter_that_restricts_is_listed():
-    assert {each.dialect for each in all_engines() if each.can_restrict} == set(ENGINES)
+    assert {each.dialect for each in list_engine_classes() if each.can_restrict} == set(ENGINES)
 
 
 def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
@@ -64,11 +64,13 @@ def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
     ]
     assert warehouse.rows("seen") == [(6, None), (7, None)]
     assert (second.rows, list(second.columns)) == (2, ["id"])
-    with opened(warehouse.table("export"), "asset") as target:
-        assert recorded_content(target, {}, second.media_type).digest == second.digest != first.digest
+    with open_table(warehouse.table("export"), "asset") as target:
+        assert measure_for_verification(target, {}, second.media_type).digest == second.digest != first.digest
         with pytest.raises(UnwritableError, match="view"):
             require_publishable(
-                replace(target, name=(target.name[0], target.engine.unquoted("seen"))), WHOLE, {"": {}}
+                replace(target, name=(target.name[0], target.engine.resolve_unquoted_name("seen"))),
+                WHOLE,
+                {"": {}},
             )
 
 
@@ -86,9 +88,12 @@ def test_a_partition_replaces_its_own_rows(warehouse):
 
 def test_hard_names_stay_names(warehouse):
     name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
-    with connected(warehouse.connection, "the test") as engine:
-        table = comity.Table((engine.unquoted(warehouse.schema), name), warehouse.connection)
-        sql, quoted = f"select 1 as {engine.quote(column)}, 2 as other", engine.quote(name)
+    with connect_engine(warehouse.connection, "the test") as engine:
+        table = comity.Table((engine.resolve_unquoted_name(warehouse.schema), name), warehouse.connection)
+        sql, quoted = (
+            f"select 1 as {engine.quote_identifier(column)}, 2 as other",
+            engine.quote_identifier(name),
+        )
     for _ in range(2):
         found = published(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
     assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
@@ -106,10 +111,10 @@ def test_a_digest_binds_each_cell_and_no_order(warehouse):
         "('a', 'b', 1), ('c', 'd', 1), ('c', 'd', 1), ('c', 'd', 1)",
         "('a', 'b', 1.0000000000000002), ('c', 'd', 1)",
     ]
-    with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
+    with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
         form = f"(select a, b, {engine.cast('c', 'fraction')} as {{}} from (values {{}}) as given (a, b, c))"
         queries = [*(form.format("c", each) for each in tables), form.format("d", tables[0])]
-        digests = [measured(engine, each, is_applied=True).digest for each in queries]
+        digests = [measure_rows(engine, each, is_applied=True).digest for each in queries]
     assert digests[0] == digests[1]
     assert len(set(digests)) == len(queries) - 1
 
@@ -135,21 +140,21 @@ def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
 def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkeypatch):
     warehouse.run(f"create table {{s}}.people as {PEOPLE}")
     query, sent = warehouse.query("select * from {s}.people"), []
-    with opened(warehouse.table("export"), "asset") as target:
+    with open_table(warehouse.table("export"), "asset") as target:
         engine = target.engine
         for way in ("batches", "run"):
             send = getattr(engine, way)
             monkeypatch.setattr(engine, way, lambda sql, send=send: sent.append(sql) or send(sql))
-        publish(target, query, OBLIGED, {"": {}})
+        publish_query(target, query, OBLIGED, {"": {}})
         with pytest.raises(UnwritableError, match="did not provide a pseudonymization key"):
-            publish(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
-        with engine.transaction(writes=False):
+            publish_query(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
+        with engine.open_transaction(writes=False):
             assert not engine.run(ENGINES[warehouse.dialect].temporaries)
-            assert sorted(map(str.lower, engine.beside(engine.find_table(target.name)))) == [
+            assert sorted(map(str.lower, engine.list_sibling_tables(engine.find_table(target.name)))) == [
                 "export",
                 "people",
             ]
-    pseudonym = "p_" + keyed(KEY, "ada@mail.example")[:16].hex()
+    pseudonym = "p_" + hash_subject(KEY, "ada@mail.example")[:16].hex()
     assert warehouse.rows("export") == [(1, pseudonym)]
     keys = [KEY, LIST_KEY, ENTRY, bytes(each ^ 0x36 for each in KEY)]
     forms = [
@@ -197,9 +202,9 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
         sql = f"select {value} as id"
         assert refusal(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
         warehouse.run(f"create table {{s}}.t{number} as {sql}")
-        with opened(warehouse.table(f"t{number}"), "asset") as target:
+        with open_table(warehouse.table(f"t{number}"), "asset") as target:
             with pytest.raises(UnwritableError, match=r"(?i)column 'id' contains nested fields") as raised:
-                look_after(target, NO_EMAIL, {"": {}}, "", TableStateBeforeStep())
+                inspect_table_after_step(target, NO_EMAIL, {"": {}}, "", TableStateBeforeStep())
             assert raised.value.cause.code == "column_not_restrictable"
 
 
@@ -236,8 +241,9 @@ def test_the_key_of_a_day_a_month_or_a_year_finds_its_rows(warehouse, kind):
     warehouse.run(
         f"create table {{s}}.t as select cast(n as {kind}) as seen from (values {times}) as given (n)"
     )
-    with opened(warehouse.table("t"), "asset") as target, target.engine.transaction(writes=False):
+    with open_table(warehouse.table("t"), "asset") as target, target.engine.open_transaction(writes=False):
         counts = [
-            target.engine.count(target.rows({"seen": key})) for key in ("2023-02-28", "2023-02", "2023")
+            target.engine.count_rows(target.build_partition_subquery({"seen": key}))
+            for key in ("2023-02-28", "2023-02", "2023")
         ]
     assert counts == [1, 2, 3]

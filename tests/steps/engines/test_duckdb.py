@@ -14,13 +14,13 @@ from dagster_duckdb import DuckDBResource
 import comity
 from comity.node.client import CodedReason
 from comity.node.client.permit_values import PermitValues
-from comity.steps.enforcement.checking import require_within
-from comity.steps.enforcement.restriction import restricted
+from comity.steps.enforcement.checking import require_within_permit
+from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
-from comity.steps.engines.connections import opened
-from comity.steps.engines.contents import EngineRows, measured, recorded_content
+from comity.steps.engines.connections import open_table
+from comity.steps.engines.contents import EngineRows, measure_for_verification, measure_rows
 from comity.steps.engines.engine_base import EngineFailedError
-from comity.steps.engines.publishing import publish
+from comity.steps.engines.publishing import publish_query
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
@@ -43,8 +43,8 @@ def db():
 
 
 def write(connection, sql, permit=ALL, name="t"):
-    with opened(comity.Table(name, connection), "t") as target:
-        return publish(target, comity.Query(sql), permit, {"": {}}).contents[""]
+    with open_table(comity.Table(name, connection), "t") as target:
+        return publish_query(target, comity.Query(sql), permit, {"": {}}).contents[""]
 
 
 def fails(kind, message, *arguments):
@@ -58,8 +58,8 @@ def rows(db, name="t"):
 
 def digest(db, sql):
     engine = DuckDBEngine(db)
-    with engine.transaction(writes=False):
-        return measured(engine, f"({sql})", is_applied=True).digest
+    with engine.open_transaction(writes=False):
+        return measure_rows(engine, f"({sql})", is_applied=True).digest
 
 
 def opens_elsewhere(file):
@@ -190,8 +190,8 @@ def test_a_table_with_a_trigger_is_refused(db):
 def test_a_read_only_file_is_verified_and_not_written(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
     written = write(lambda: duckdb.connect(file), "select 1 as id")
-    with duckdb.connect(file, read_only=True) as db, opened(comity.Table("t", db), "t") as target:
-        assert recorded_content(target, {}, written.media_type).digest == written.digest
+    with duckdb.connect(file, read_only=True) as db, open_table(comity.Table("t", db), "t") as target:
+        assert measure_for_verification(target, {}, written.media_type).digest == written.digest
         fails(UnwritableError, "read-only", db, "select 2 as id")
 
 
@@ -216,7 +216,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     write(db, sql, name="earlier")
     with pytest.raises(UnwritableError, match=r"Column 'v' in .* has an enumerated type") as refused:
         write(db, sql, groups, name="earlier")
-    assert "rare" not in str(refused.value)
+    assert "rare" not in str(refused.to_json)
 
 
 @pytest.mark.quick
@@ -224,7 +224,7 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
     fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="enumerates its values"):
-        require_within(EngineRows(DuckDBEngine(db), "t", "written"), ONLY_ID)
+        require_within_permit(EngineRows(DuckDBEngine(db), "t", "written"), ONLY_ID)
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
 )
 def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
     write(db, f"select {value} as v union all select null", PSEUDONYMS)
-    expected = restricted(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
+    expected = restrict_table(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
     assert [each for (each,) in rows(db)] == expected.column("v").to_pylist()
     assert "COLLATE" not in str(db.execute("select sql from duckdb_tables()").fetchall())
 
@@ -256,7 +256,9 @@ def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
 @pytest.mark.quick
 def test_a_collation_hides_no_value_from_a_check(db):
     db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
-    assert sorted(each for part in DuckDBEngine(db).distinct("t", "v") for each in part.to_pylist()) == [
+    assert sorted(
+        each for part in DuckDBEngine(db).iter_distinct_values("t", "v") for each in part.to_pylist()
+    ) == [
         "ADA",
         "ada",
     ]
@@ -342,8 +344,8 @@ def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
     )
     runs = [hashes[first : first + 2048] for first in range(0, count, 2048)]
     engine = DuckDBEngine(db)
-    with engine.transaction(writes=False):
-        found = engine.group_hashes("t", engine.columns("t"))
+    with engine.open_transaction(writes=False):
+        found = engine.compute_group_hashes("t", engine.get_column_types("t"))
     assert sorted(found) == sorted(
         (hashlib.sha256("".join(run).encode()).hexdigest(), len(run)) for run in runs
     )
@@ -360,8 +362,8 @@ def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
         connection.execute("create table made as select json('{}') as id")
         for keeps_class in (False, True):
             with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
-                restricted(connection.sql("from made"), only("id"), keeps_class=keeps_class)
+                restrict_table(connection.sql("from made"), only("id"), keeps_class=keeps_class)
     with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
-        DuckDBStorage(tmp_path / "own.duckdb").adopt(
+        DuckDBStorage(tmp_path / "own.duckdb").import_written_table(
             WrittenTable(tmp_path / "written.duckdb", "made"), only("id")
         )

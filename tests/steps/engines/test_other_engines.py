@@ -12,7 +12,7 @@ import sqlalchemy
 import comity
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ComityError, ConfigError
-from comity.steps.engines.connections import connected
+from comity.steps.engines.connections import connect_engine
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError
@@ -123,5 +123,8 @@ def test_a_connection_that_cannot_roll_back_replaces_nothing():
 
 @pytest.mark.parametrize("given", [{"host": "db"}, 7])
 def test_an_object_that_is_no_connection_is_named(given):
-    with pytest.raises(ConfigError, match=f"is an? {type(given).__name__}"), connected(given, "the table"):
+    with (
+        pytest.raises(ConfigError, match=f"is an? {type(given).__name__}"),
+        connect_engine(given, "the table"),
+    ):
         pass

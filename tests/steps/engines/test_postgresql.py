@@ -18,10 +18,10 @@ import sqlalchemy
 
 import comity
 from comity.node.client import CodedReason
-from comity.steps.engines.connections import opened
+from comity.steps.engines.connections import open_table
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.reading import some_rows
-from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
+from comity.steps.engines.reading import load_comparison_sample
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
 from publishing import KEY, only, pseudonyms, refusal, written
@@ -446,8 +446,8 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
     warehouse.run(*SAMPLED, "update {s}.p set email = null")
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
-        with opened(role.table("p1"), "out") as target:
-            look_after(target, only("id"), {"": {}}, "", TableStateBeforeStep())
+        with open_table(role.table("p1"), "out") as target:
+            inspect_table_after_step(target, only("id"), {"": {}}, "", TableStateBeforeStep())
         assert (has_samples(warehouse), caplog.text.count("Ask the table's owner to run: ANALYZE")) == (
             stays,
             1,
@@ -459,10 +459,10 @@ def test_hidden_rows_pass_no_threshold(warehouse, address):
     permit = permit_of("out", [], [CodedReason("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     with (
-        opened(reader.table("t"), "out") as target,
+        open_table(reader.table("t"), "out") as target,
         pytest.raises(UnwritableError, match="Row-level security may prevent"),
     ):
-        look_after(target, permit, {"": {}}, "", TableStateBeforeStep())
+        inspect_table_after_step(target, permit, {"": {}}, "", TableStateBeforeStep())
 
 
 @pytest.mark.parametrize("via_root", [False, True])
@@ -512,8 +512,8 @@ def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, dr
         written(warehouse, times, coarser("v", to="year"), name=f"years_{kind}")
         assert set(warehouse.rows(f"years_{kind}")) == {(1,), (2024,), (9999,), (None,)}
         written(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
-        with opened(warehouse.table(f"whole_{kind}"), "out") as target:
-            assert some_rows(target)["v"][0].year == 9999
+        with open_table(warehouse.table(f"whole_{kind}"), "out") as target:
+            assert load_comparison_sample(target)["v"][0].year == 9999
         for far in ("10000-01-05", "0044-03-15 BC"):
             assert "years 1 to 9999" in refusal(
                 warehouse, query(kind, far), coarser("v", to="year"), name="far"

@@ -76,7 +76,7 @@ def test_a_subscriber_follows_each_write(replicated, definition, publication, mo
     pair = replicated(definition, publication)
     for number in (2, 3):
         written(pair.warehouse, f"select {number} as id, {more} as more")
-        pair.follows(number)
+        pair.is_later_than(number)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
     for address in servers:
         run(address, f"alter table {schema}.t add primary key (id)")
     written(pair.warehouse, query)
-    pair.follows(2)
+    pair.is_later_than(2)
 
 
 def test_a_new_table_is_refused_too_and_a_filter_beside_the_key_is_explained(replicated, servers):

@@ -6,9 +6,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from comity.node.client import CodedReason
-from comity.steps.engines.connections import opened
+from comity.steps.engines.connections import open_table
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.step_written_tables import look_after, look_before
+from comity.steps.engines.step_written_tables import inspect_table_after_step, inspect_table_before_step
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
 from publishing import only, pseudonyms, refusal, written
@@ -174,11 +174,11 @@ def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
     warehouse.run("create table {s}.weeks (week text, ward text)")
 
     def look(key, *rows):
-        with opened(warehouse.table("weeks"), "out") as target:
-            before = look_before(target, permit, parts := {key: {"week": key}})
+        with open_table(warehouse.table("weeks"), "out") as target:
+            before = inspect_table_before_step(target, permit, parts := {key: {"week": key}})
             for row in rows:
                 warehouse.run(f"insert into {{s}}.weeks values {row}")
-            return look_after(target, permit, parts, "", before)[key].rows
+            return inspect_table_after_step(target, permit, parts, "", before)[key].rows
 
     with pytest.raises(UnwritableError, match="2 rows appeared outside this run's partitions"):
         look("W1", ("1", "a"), ("1", "a"))

@@ -14,14 +14,14 @@ import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import keyed
-from comity.protocol.decision_inputs.column_classes import column_key
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
-from comity.protocol.serialization.name_escaping import column_spelled
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.engines.connections import connected, opened
+from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.engines.connections import connect_engine, open_table
 from comity.steps.engines.restricting import restrict_query
-from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from visits import COUNTED, SPELLED
@@ -69,7 +69,7 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 
 Some names are those that Comity's own statements use.
 """
-LISTED = b"".join(keyed(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
+LISTED = b"".join(hash_subject(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
 
 
 def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
@@ -106,16 +106,16 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
     )
     columns, keys = chance.choice([names, names[:1], names[1:], []]), ""
     if not columns and chance.random() < 0.7:
-        keys = column_key(column_spelled(names[-1])).hex()
+        keys = compute_column_key(escape_column_name(names[-1])).hex()
     is_all = not keys and columns in (names, [])
     return table, PermittedOutput(ASSET, "", "restrict", columns, is_all, terms, keys, values)
 
 
 def query_of(table: pa.Table, warehouse, kinds=None) -> str:
     """A query that gives the rows of a table, with the names that the engine makes of words without quotes."""
-    with connected(warehouse.connection, "the test") as engine:
+    with connect_engine(warehouse.connection, "the test") as engine:
         rows = [
-            ", ".join("null" if value is None else engine.literal(str(value)) for value in row.values())
+            ", ".join("null" if value is None else engine.quote_literal(str(value)) for value in row.values())
             for row in table.to_pylist()
         ]
         columns = []
@@ -124,7 +124,7 @@ def query_of(table: pa.Table, warehouse, kinds=None) -> str:
             value = f"cast(c{number} as {engine.types.get(kind, kind)})"
             if name == "any_case":
                 value = ENGINES[warehouse.dialect].any_case.replace("{0}", value)
-            columns.append(f"{value} as {engine.quote(engine.unquoted(name))}")
+            columns.append(f"{value} as {engine.quote_identifier(engine.resolve_unquoted_name(name))}")
         # The first row gives each column the type of texts.
         first = ", ".join([engine.cast("null", "text")] * table.num_columns)
     given = ", ".join([f"(0, {first})", *(f"(1, {row})" for row in rows)])
@@ -137,7 +137,7 @@ def counted(rows) -> Counter[tuple[Any, ...]]:
 
 
 def in_memory(table: pa.Table, permit: PermittedOutput) -> object:
-    kept = restricted(table, permit)
+    kept = restrict_table(table, permit)
     rows = counted(row.values() for row in kept.table.to_pylist())
     return kept.table.column_names, rows, kept.rows_withheld, kept.columns_withheld
 
@@ -192,9 +192,10 @@ RARE = {
     "a class": (
         {"v": [True, False], "digits": ["1", "2"]},
         [
-            CodedReason("without_flagged", {"class": "a", "_keys": column_key("v").hex()}),
+            CodedReason("without_flagged", {"class": "a", "_keys": compute_column_key("v").hex()}),
             CodedReason(
-                "fixed", {"class": "b", "_keys": column_key("digits").hex(), "text": "_x0020_'_x00E4__x005C_"}
+                "fixed",
+                {"class": "b", "_keys": compute_column_key("digits").hex(), "text": "_x0020_'_x00E4__x005C_"},
             ),
         ],
     ),
@@ -244,13 +245,13 @@ def test_every_engine_counts_persons_alike(warehouse, thorough):
 def test_a_look_at_a_written_table_counts_persons(warehouse):
     table = pa.table(SPELLED)
     warehouse.run(f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(SPELLED, 'text'))}")
-    with opened(warehouse.table("t"), "asset") as target:
+    with open_table(warehouse.table("t"), "asset") as target:
         with pytest.raises(
             UnwritableError, match=r"(?i)19 rows that the permit filters out with min_group_rows on 'ward'"
         ):
-            look_after(target, permit_for("ward patient"), {"": {}}, "", TableStateBeforeStep())
+            inspect_table_after_step(target, permit_for("ward patient"), {"": {}}, "", TableStateBeforeStep())
         with pytest.raises(UnwritableError, match="cannot verify these obligations by inspecting"):
-            look_after(target, permit_for("ward"), {"": {}}, "", TableStateBeforeStep())
+            inspect_table_after_step(target, permit_for("ward"), {"": {}}, "", TableStateBeforeStep())
 
 
 def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
@@ -258,6 +259,6 @@ def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
     terms = [*RARE["passes"][1], term("min_count", "digits", least=1)]
     permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)
     rows = f"({query_of(table, warehouse)})"
-    with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
-        query = restrict_query(engine, rows, permit, lasts=True).select()
+    with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
+        query = restrict_query(engine, rows, permit, lasts=True).build_select()
     assert counted(warehouse.run(query)) == in_memory(table, permit)[1]

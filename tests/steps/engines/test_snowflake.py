@@ -7,9 +7,9 @@ import pytest
 
 import comity
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
-from comity.steps.engines.connections import connected, opened
-from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.step_written_tables import TableStateBeforeStep, look_after
+from comity.steps.engines.connections import connect_engine, open_table
+from comity.steps.engines.contents import measure_for_verification, measure_rows
+from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from publishing import WHOLE, only
@@ -78,24 +78,24 @@ def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
     ],
 )
 def test_the_digest_covers_each_type(kind, one, other):
-    with connected(warehouse_of("snowflake").connection, "the test") as engine:
+    with connect_engine(warehouse_of("snowflake").connection, "the test") as engine:
         queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
-        assert len({measured(engine, each, is_applied=True).digest for each in queries}) == 3
+        assert len({measure_rows(engine, each, is_applied=True).digest for each in queries}) == 3
 
 
 def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
-    warehouse, create = warehouse_of("snowflake"), GenericDbApiEngine.create
+    warehouse, create = warehouse_of("snowflake"), GenericDbApiEngine.create_table
 
     def overtaken(*arguments):
         create(*arguments)
         warehouse.run("update {s}.export set id = 2")
 
-    monkeypatch.setattr(GenericDbApiEngine, "create", overtaken)
+    monkeypatch.setattr(GenericDbApiEngine, "create_table", overtaken)
     content = published(warehouse, "export", "select 1 as id", WHOLE).contents[""]
-    with opened(warehouse.table("export"), "asset") as target:
-        assert recorded_content(target, {}, content.media_type).digest != content.digest
+    with open_table(warehouse.table("export"), "asset") as target:
+        assert measure_for_verification(target, {}, content.media_type).digest != content.digest
         warehouse.run("update {s}.export set id = 1")
-        assert recorded_content(target, {}, content.media_type).digest == content.digest
+        assert measure_for_verification(target, {}, content.media_type).digest == content.digest
 
 
 def test_withheld_columns_keep_their_types():
@@ -105,23 +105,23 @@ def test_withheld_columns_keep_their_types():
         f"create table {{s}}.t (id int, {', '.join(f'c{n} {kind}' for n, kind in enumerate(kinds))})"
     )
     content = published(warehouse, "t", "select * from {s}.t", only("id")).contents[""]
-    with opened(warehouse.table("t"), "asset") as target:
-        assert recorded_content(target, {}, content.media_type).digest == content.digest
+    with open_table(warehouse.table("t"), "asset") as target:
+        assert measure_for_verification(target, {}, content.media_type).digest == content.digest
 
 
 def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
     warehouse = warehouse_of("snowflake")
     warehouse.run(PATIENTS)
-    with opened(warehouse.table("patients"), "patients") as target:
-        numbers = target.engine.numbers
+    with open_table(warehouse.table("patients"), "patients") as target:
+        numbers = target.engine.compute_aggregates
 
         def after_another_writer(*arguments):
             target.engine.run(f"update {target.sql} set email = null")
             return numbers(*arguments)
 
-        monkeypatch.setattr(target.engine, "numbers", after_another_writer)
+        monkeypatch.setattr(target.engine, "compute_aggregates", after_another_writer)
         with pytest.raises(UnwritableError, match=r"detected a change to .* while checking it"):
-            look_after(target, only("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep())
+            inspect_table_after_step(target, only("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep())
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 def test_types_without_a_text_are_hashed_in_another_form(kind, way, monkeypatch):
     """The simulator lacks these types, so this only reads the statement."""
     sent = []
-    with connected(warehouse_of("snowflake").connection, "the test") as engine:
+    with connect_engine(warehouse_of("snowflake").connection, "the test") as engine:
         monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [])
-        engine.group_hashes("places", {"c": kind})
+        engine.compute_group_hashes("places", {"c": kind})
     assert way in sent[0]

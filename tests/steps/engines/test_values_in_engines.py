@@ -10,9 +10,9 @@ import pytest
 
 from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
-from comity.steps.engines.column_shapes import shapes_in
-from comity.steps.engines.connections import connected
-from comity.steps.engines.contact_search import contacts_in
+from comity.steps.engines.column_shapes import profile_query_columns
+from comity.steps.engines.connections import connect_engine
+from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from contact_cases import CLEAN, FINDINGS, MAIL
 from engine_contract import ENGINES, in_every_engine
@@ -46,13 +46,13 @@ def warehouse(request):
 
 @contextmanager
 def engine_of(warehouse):
-    with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
+    with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
         yield engine
 
 
 def rows_of(engine, **columns):
     """A query with columns of expressions."""
-    names = list(map(engine.quote, columns))
+    names = list(map(engine.quote_identifier, columns))
     rows = (zip(row, names, strict=True) for row in zip(*columns.values(), strict=True))
     return "({})".format(" union all ".join("select " + ", ".join(map(" as ".join, row)) for row in rows))
 
@@ -61,14 +61,14 @@ def rows_of(engine, **columns):
 def test_findings_are_those_in_memory(warehouse):
     with engine_of(warehouse) as engine:
         texts, clean = (
-            list(map(engine.literal, cases)) for cases in (FINDINGS, (CLEAN * 2)[: len(FINDINGS)])
+            list(map(engine.quote_literal, cases)) for cases in (FINDINGS, (CLEAN * 2)[: len(FINDINGS)])
         )
         rows = rows_of(engine, text=texts, clean=clean, unasked=texts, n=["4111111111111111"] * len(texts))
         counts = Counter(FINDINGS.values())
-        assert contacts_in(engine, rows, ["n", "clean", "text"]) == {"text": counts}
+        assert scan_rows_for_pii(engine, rows, ["n", "clean", "text"]) == {"text": counts}
         counts[MAIL] -= 1
-        assert contacts_in(engine, rows, ["text"], ["Ada@mail.example"]) == {"text": counts}
-        assert contacts_in(engine, rows, ["n"]) == {}
+        assert scan_rows_for_pii(engine, rows, ["text"], ["Ada@mail.example"]) == {"text": counts}
+        assert scan_rows_for_pii(engine, rows, ["n"]) == {}
 
 
 @in_every_engine
@@ -81,7 +81,7 @@ def test_every_type_with_text_is_searched(warehouse):
     columns = {f"c {n}": [form.format("'ada@mail.example'")] for n, form in enumerate(forms)}
     with engine_of(warehouse) as engine:
         rows = rows_of(engine, **columns).replace("{s}", warehouse.schema)
-        assert contacts_in(engine, rows, list(columns)) == {name: {MAIL: 1} for name in columns}
+        assert scan_rows_for_pii(engine, rows, list(columns)) == {name: {MAIL: 1} for name in columns}
 
 
 BYTES = {
@@ -114,7 +114,7 @@ def test_bytes_have_the_same_findings_as_text(warehouse):
     with engine_of(warehouse) as engine:
         listed = ", ".join(f"{form} as {name}" for name, form in columns.items())
         rows = f"(select {listed} from (select {decode} as b from (values {values}) t(h)) u)"
-        assert contacts_in(engine, rows, list(columns)) == {
+        assert scan_rows_for_pii(engine, rows, list(columns)) == {
             name: Counter(FINDINGS.values()) for name in columns
         }
 
@@ -127,7 +127,7 @@ def test_a_missing_snowflake_warehouse_is_not_retried(warehouse):
     with (
         engine_of(warehouse) as engine,
         pytest.raises((EngineFailedError, EngineUnavailableError)) as raised,
-        engine.shielded("the query failed"),
+        engine.translate_errors("the query failed"),
     ):
         raise DriverError
     assert (raised.type is EngineUnavailableError) == (warehouse.dialect != "snowflake")
@@ -144,7 +144,7 @@ def test_shapes_are_those_in_memory(warehouse):
         "fields": [ENGINES[warehouse.dialect].nested[0]] * 3,
     }
     with engine_of(warehouse) as engine:
-        assert shapes_in(engine, rows_of(engine, **columns), list(columns)) == [
+        assert profile_query_columns(engine, rows_of(engine, **columns), list(columns)) == [
             ColumnShape("email", "text", 1, 1, contact=MAIL),
             ColumnShape("account", "whole", 3, 2, digits=10),
             ColumnShape("price", "fraction", 2, 2),
@@ -157,9 +157,11 @@ def test_shapes_are_those_in_memory(warehouse):
 @pytest.mark.parametrize("warehouse", ["duckdb"], indirect=True)
 def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
     with engine_of(warehouse) as engine:
-        assert shapes_in(engine, "(from range(1000000000000) t(n))", ["n"])[0].rows == SHAPE_ROWS
-        assert shapes_in(engine, "(select 'a' as t limit 0)", ["t"]) == [ColumnShape("t", "text", 0, 0)]
-    for function in (contacts_in, shapes_in):
+        assert profile_query_columns(engine, "(from range(1000000000000) t(n))", ["n"])[0].rows == SHAPE_ROWS
+        assert profile_query_columns(engine, "(select 'a' as t limit 0)", ["t"]) == [
+            ColumnShape("t", "text", 0, 0)
+        ]
+    for function in (scan_rows_for_pii, profile_query_columns):
         with pytest.raises(EngineFailedError) as raised, engine_of(warehouse) as engine:
             function(engine, "(select ('secret' || range)::int::text as t from range(3))", ["t"])
         assert "secret" not in str(raised.value)
@@ -168,16 +170,16 @@ def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
 def test_another_engine_has_shapes_and_no_search():
     with closing(sqlite3.connect(":memory:")) as connection:
         engine, rows = GenericDbApiEngine(connection), "(select 'ada@mail.example' as t)"
-        assert contacts_in(engine, rows, ["t"]) is None
-        assert shapes_in(engine, rows, ["t"]) == [ColumnShape("t", "text", 1, 1, contact=MAIL)]
+        assert scan_rows_for_pii(engine, rows, ["t"]) is None
+        assert profile_query_columns(engine, rows, ["t"]) == [ColumnShape("t", "text", 1, 1, contact=MAIL)]
 
 
 @pytest.mark.slow
 def test_a_table_without_text_imports_no_arrow():
     program = (
         "import sys, duckdb; from comity.steps.engines.adapters.duckdb import DuckDBEngine;"
-        "from comity.steps.engines.contact_search import contacts_in;"
-        "assert contacts_in(DuckDBEngine(duckdb.connect()), '(select 1 as n)', ['n']) == {};"
+        "from comity.steps.engines.contact_search import scan_rows_for_pii;"
+        "assert scan_rows_for_pii(DuckDBEngine(duckdb.connect()), '(select 1 as n)', ['n']) == {};"
         "assert not {'pandas', 'pyarrow'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-P", "-c", program], check=True)

@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 from comity.steps.evidence import code_files as walk
-from comity.steps.evidence.code_files import code_files
+from comity.steps.evidence.code_files import find_code_files
 from comity.steps.evidence.measurement import measure_code
 
 pytestmark = pytest.mark.slow_file
@@ -68,7 +68,7 @@ def test_more_data_cost_no_more_reads_and_hide_no_code(
     for numbers in (range(600), range(600, 1_200)):
         add_data(tmp_path, layout, numbers)
         reads.clear()
-        assert sorted(code_files(tmp_path, ())) == sorted(CODE)
+        assert sorted(find_code_files(tmp_path, ())) == sorted(CODE)
         counts.append(len(reads))
     assert counts[1] <= counts[0] < (25 if "home" in layout else 150)
 
@@ -78,25 +78,25 @@ def test_a_folder_is_listed_again_only_if_it_has_changed(
     tmp_path: Path, reads: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path, CODE)
-    code_files(tmp_path, ())
+    find_code_files(tmp_path, ())
     reads.clear()
-    code_files(tmp_path, ())
+    find_code_files(tmp_path, ())
     assert str(tmp_path) in reads, "a change within the same tick of the clock would not show"
     monkeypatch.setattr(walk, "_SETTLED_NS", -1)
-    code_files(tmp_path, ())
+    find_code_files(tmp_path, ())
     before = (tmp_path / "e2e").stat().st_ctime_ns
     while (tmp_path / "e2e").stat().st_ctime_ns == before:
         (tmp_path / "e2e" / "more.py").unlink(missing_ok=True)
         write(tmp_path, ["e2e/more.py"])
     reads.clear()
-    assert "e2e/more.py" in code_files(tmp_path, ())
+    assert "e2e/more.py" in find_code_files(tmp_path, ())
     assert reads == [str(tmp_path / "e2e")]
 
 
 def test_many_folders_with_code_are_all_read(tmp_path: Path) -> None:
     names = [f"pipelines/{number}/assets.py" for number in range(300)]
     write(tmp_path, names)
-    assert sorted(code_files(tmp_path, ())) == sorted(names)
+    assert sorted(find_code_files(tmp_path, ())) == sorted(names)
 
 
 @pytest.mark.parametrize("change", ["edited", "added", "removed"])
@@ -105,12 +105,12 @@ def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) ->
     add_data(tmp_path, "runs in the root", range(600))
     code = measure_code(tmp_path)
     add_data(tmp_path, "runs in the root", range(600, 610))
-    assert code.changed() == ""
+    assert code.find_changed_file() == ""
     name = "new/more.py" if change == "added" else "step2/fit.py"
     write(tmp_path, [name], "a = 2\n")
     if change == "removed":
         (tmp_path / name).unlink()
-    assert code.changed() == name
+    assert code.find_changed_file() == name
 
 
 @pytest.mark.parametrize("layout", ["home is the project", "names"])
@@ -125,5 +125,5 @@ def test_a_loaded_module_counts_even_among_data(
     assert code.files == len(CODE)
     monkeypatch.setitem(sys.modules, "hidden", ModuleType("hidden"))
     sys.modules["hidden"].__file__ = str(tmp_path / name)
-    assert code.changed(ran=True) == name
+    assert code.find_changed_file(ran=True) == name
     assert measure_code(tmp_path).whole[1] == len(CODE) + 1

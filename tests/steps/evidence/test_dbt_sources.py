@@ -11,9 +11,9 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import COARSE_NS, is_touched
-from comity.steps.evidence.sources import sources_form
-from comity.steps.evidence.sources_for_review import sources_in
+from comity.steps.evidence.measurement import COARSE_NS, is_changed_since
+from comity.steps.evidence.sources import build_sources_spec
+from comity.steps.evidence.sources_for_review import find_asset_sources
 from waiting import Wait
 
 FILES = {
@@ -67,7 +67,7 @@ def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
         (root / name).parent.resolve().mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
     sources = DbtSources(root)
-    return {name: sources.lists(name) for name in MODELS.split()}
+    return {name: sources.get_file_lists(name) for name in MODELS.split()}
 
 
 @pytest.mark.mostly_slow(18)
@@ -105,11 +105,18 @@ def test_a_change_concerns_only_the_models_that_it_can_change(
 def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(tmp_path: Path) -> None:
     lists_in(root := tmp_path / "study", FILES)
     sources = DbtSources(root)
-    assert list(map(sources.asset, ("stays", "costs", "wards"))) == ["marts/stays", "money/costs", "wards"]
-    assert (sources.of_node(GRAPH, "a"), sources.of_node(GRAPH, "c")) == (sources.lists("stays"), None)
+    assert list(map(sources.get_default_asset_name, ("stays", "costs", "wards"))) == [
+        "marts/stays",
+        "money/costs",
+        "wards",
+    ]
+    assert (sources.get_node_file_lists(GRAPH, "a"), sources.get_node_file_lists(GRAPH, "c")) == (
+        sources.get_file_lists("stays"),
+        None,
+    )
     (root / "dbt_packages").mkdir()
     (tmp_path / "common").rename(root / "dbt_packages/own")
-    assert DbtSources(root).lists("stays") == sources.lists("stays")
+    assert DbtSources(root).get_file_lists("stays") == sources.get_file_lists("stays")
     for text in ("models: [", "models: [1]", "- 1"):
         with pytest.raises(ConfigError, match="Cannot hash the dbt project"):
             lists_in(root, {"models/schema.yml": text})
@@ -117,29 +124,33 @@ def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(
 
 def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) -> None:
     lists = lists_in(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
-    (found,) = sources_in(tmp_path, ["marts/**"])
+    (found,) = find_asset_sources(tmp_path, ["marts/**"])
     assert (found.assets, found.lists[1:]) == (("marts/stays",), lists["stays"])
     assert list(found.lists[0]) == ["definitions.py"]
-    (renamed,) = sources_in(tmp_path, ["other/name"], [tmp_path / found.entry])
+    (renamed,) = find_asset_sources(tmp_path, ["other/name"], [tmp_path / found.entry])
     assert renamed.digest == found.digest
     # The models of installed packages have one more source.
-    assert sum(bool(each.assets) for each in sources_in(tmp_path, ["**"])) == len(lists) + 1
+    assert sum(bool(each.assets) for each in find_asset_sources(tmp_path, ["**"])) == len(lists) + 1
 
 
 def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
     plan, wait = (
-        DbtPlan({}, [], str(tmp_path / "results"), sources=sources_form({"a": lists["stays"]})),
+        DbtPlan({}, [], str(tmp_path / "results"), sources=build_sources_spec({"a": lists["stays"]})),
         Wait(20.0),
     )
-    while is_touched(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
+    while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
         wait.pause()
-    assert PermitEnforcer(plan).parsed(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
-    assert "macros/gone.sql was added" in PermitEnforcer(plan).parsed(
+    assert PermitEnforcer(plan).check_parsed_project(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
+    assert "macros/gone.sql was added" in PermitEnforcer(plan).check_parsed_project(
         str(root), GRAPH, [("study", "macros/gone.sql")]
     )
     began = PermitEnforcer(plan)
     lists_in(root, {"models/inner/deep.sql": "select 1"})
-    assert "models/inner/deep.sql has changed" in PermitEnforcer(plan).parsed(str(root), GRAPH, [])
+    assert "models/inner/deep.sql has changed" in PermitEnforcer(plan).check_parsed_project(
+        str(root), GRAPH, []
+    )
     lists_in(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
-    assert "deep.sql was modified while dbt was reading it" in began.parsed(str(root), GRAPH, [])
+    assert "deep.sql was modified while dbt was reading it" in began.check_parsed_project(
+        str(root), GRAPH, []
+    )

@@ -12,11 +12,11 @@ import pytest
 
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
+from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import devices
-from comity.steps.evidence.devices import ConfigfsTsmDevice, ProgramDevice, device_of
+from comity.steps.evidence.devices import ConfigfsTsmDevice, ProgramDevice, parse_attester
 from comity.steps.evidence.tpm import Tpm
 
 NONCE, T = bytes(range(32)), 1_750_377_600
@@ -47,7 +47,7 @@ class Kernel:
         provider = {"snp": b"sev_guest\n", "tdx": b"tdx_guest\n"}[kind]
         self.files = {"provider": provider, "generation": b"1\n", "outblob": report, **files}
         try:
-            return device_of(f"{kind}:{self.folder}").quote(NONCE)
+            return parse_attester(f"{kind}:{self.folder}").generate_quote(NONCE)
         finally:
             assert list(self.folder.iterdir()) == []
 
@@ -58,17 +58,21 @@ def kernel(tmp_path, monkeypatch):
 
 
 def test_a_value_names_its_device():
-    assert device_of("tpm2") == Tpm(Path("/dev/tpmrm0"))
-    assert device_of("tpm2:a:b\n") == Tpm(Path("a:b"))
-    assert device_of("snp") == ConfigfsTsmDevice("snp", Path("/sys/kernel/config/tsm/report"))
-    assert device_of(f"tdx:{__file__}") == ProgramDevice("tdx", __file__)
-    assert device_of("tdx:here") == ConfigfsTsmDevice("tdx", Path("here"))
+    assert parse_attester("tpm2") == Tpm(Path("/dev/tpmrm0"))
+    assert parse_attester("tpm2:a:b\n") == Tpm(Path("a:b"))
+    assert parse_attester("snp") == ConfigfsTsmDevice("snp", Path("/sys/kernel/config/tsm/report"))
+    assert parse_attester(f"tdx:{__file__}") == ProgramDevice("tdx", __file__)
+    assert parse_attester("tdx:here") == ConfigfsTsmDevice("tdx", Path("here"))
     for kind in ("nitro", "snp_vtpm"):
-        assert device_of(f"{kind}:my program") == ProgramDevice(kind, "my program")
-    assert device_of("nitro:absent").identity() == device_of("snp:absent").identity() == (b"", b"")
+        assert parse_attester(f"{kind}:my program") == ProgramDevice(kind, "my program")
+    assert (
+        parse_attester("nitro:absent").get_identity()
+        == parse_attester("snp:absent").get_identity()
+        == (b"", b"")
+    )
     for text in ("", "tpm", "tpm2:", "snp:", "nitro", "snp_vtpm:"):
         with pytest.raises(ConfigError, match="Invalid COMITY_ATTESTER value"):
-            device_of(text)
+            parse_attester(text)
 
 
 def test_a_guest_below_an_svsm_asks_for_its_own_level(kernel):
@@ -87,14 +91,17 @@ def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
     quoted = kernel.quote("snp", report, auxblob=table)
     assert kernel.asked == [NONCE + bytes(32)]
     assert quoted.certificates == tuple(files)
-    assert verify("snp", quoted, VerifierContext(T)).tier == 3
+    assert verify_evidence("snp", quoted, VerifierContext(T)).tier == 3
     assert kernel.quote("snp", report).certificates == ()
 
 
 def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
     quoted = kernel.quote("tdx", (vectors / "tdx/dcap_quote.dat").read_bytes())
     collateral = (vectors / "tdx/dcap_quote_collateral.json").read_bytes()
-    assert (quoted.event_log, verify("tdx", quoted, VerifierContext(T, None, (collateral,))).tier) == (b"", 3)
+    assert (
+        quoted.event_log,
+        verify_evidence("tdx", quoted, VerifierContext(T, None, (collateral,))).tier,
+    ) == (b"", 3)
 
 
 @pytest.mark.parametrize("padding", [b"\xff", b"\0"])
@@ -131,18 +138,18 @@ def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
 @pytest.mark.parametrize("advice", ["No such file.*the tdx_guest module", "root.*tdx:PROGRAM"])
 def test_a_machine_without_reports_or_root_is_told_what_it_needs(tmp_path, advice):
     with pytest.raises(ConfigError, match=advice):
-        device_of(f"tdx:{tmp_path}/absent").quote(NONCE)
+        parse_attester(f"tdx:{tmp_path}/absent").generate_quote(NONCE)
 
 
 def program(folder, script):
     path = folder / "my program; true"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o700)
-    return device_of(f"nitro:{path}")
+    return parse_attester(f"nitro:{path}")
 
 
 def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
-    assert program(tmp_path, 'printf "$# $1"').quote(NONCE).report == f"1 {NONCE.hex()}".encode()
+    assert program(tmp_path, 'printf "$# $1"').generate_quote(NONCE).report == f"1 {NONCE.hex()}".encode()
 
 
 @pytest.mark.parametrize(
@@ -157,12 +164,12 @@ def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
 def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
     monkeypatch.setattr(devices, "PROGRAM_S", 0.2 if "time" in said else 30)
     with pytest.raises(ConfigError, match=said):
-        program(tmp_path, script).quote(NONCE)
+        program(tmp_path, script).generate_quote(NONCE)
 
 
 def test_a_missing_program_is_named(tmp_path):
     with pytest.raises(ConfigError, match=r"absent returned no evidence: No such file"):
-        device_of(f"snp_vtpm:{tmp_path}/absent").quote(NONCE)
+        parse_attester(f"snp_vtpm:{tmp_path}/absent").generate_quote(NONCE)
 
 
 @pytest.mark.slow
@@ -171,7 +178,7 @@ def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
     with pytest.raises(ConfigError, match="timed out"):
-        program(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").quote(NONCE)
+        program(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").generate_quote(NONCE)
     select.select([held], [], [], 5)
     assert os.read(held, 1) == b""  # While a writer lives, this raises.
     os.close(held)

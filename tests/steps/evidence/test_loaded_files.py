@@ -53,11 +53,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
     for name in ("a_package", "a_library"):
         importlib.import_module(name)
-    measurement.own_distributions.cache_clear()
-    measurement.own_distributions()
+    measurement.get_process_distributions.cache_clear()
+    measurement.get_process_distributions()
     wait_past(time.time_ns())
     yield found
-    measurement.own_distributions.cache_clear()
+    measurement.get_process_distributions.cache_clear()
     for name in found:
         sys.modules.pop(name, None)
 
@@ -75,7 +75,7 @@ def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change
     {"removed": path.unlink, "touched": path.touch, "linked": lambda: os.link(path, f"{path}.2")}.get(
         change, str
     )()
-    assert loaded.changed() == ("" if change in ("touched", "linked") else str(path))
+    assert loaded.find_changed_file() == ("" if change in ("touched", "linked") else str(path))
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, 
     loaded = LoadedFileMonitor()
     files["a_package"].write_text("a = 2\n")
     os.utime(files["a_package"], (0, 0))
-    assert loaded.changed() == str(files["a_package"])
+    assert loaded.find_changed_file() == str(files["a_package"])
 
 
 @pytest.mark.slow
@@ -92,9 +92,9 @@ def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_chan
 ) -> None:
     unused, used = LoadedFileMonitor(), LoadedFileMonitor()
     install(files["a_later"].parent, "a_later", "a = 2\n")
-    assert unused.changed() == ""
+    assert unused.find_changed_file() == ""
     importlib.import_module("a_later")
-    assert used.changed() == str(files["a_later"])
+    assert used.find_changed_file() == str(files["a_later"])
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: 
 
 def measured(root: Path) -> str:
     root.mkdir(parents=True, exist_ok=True)
-    measurement._lock_of.cache_clear()
+    measurement._hash_lock_file.cache_clear()
     return measure_context(CodeMeasurement(root, "00" * 32, 0)).lock
 
 
@@ -182,13 +182,13 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
     monkeypatch.setattr(measurement, "_taken_over", [])
     # Only the files of this test: other processes may touch those of the environment, by linking to them.
     site = files["a_package"].parent
-    monkeypatch.setattr(measurement, "module_files", lambda: frozenset({str(files["a_package"])}))
+    monkeypatch.setattr(measurement, "get_loaded_module_files", lambda: frozenset({str(files["a_package"])}))
     monkeypatch.setattr(measurement, "sys", SimpleNamespace(path=[str(site)], modules=sys.modules))
     wait_past(max(path.stat().st_ctime_ns for path in site.rglob("*")))
-    measurement.own_distributions.cache_clear()
-    measurement.pass_on_distributions()
-    of_run = measurement.own_distributions()
-    measurement.own_distributions.cache_clear()
+    measurement.get_process_distributions.cache_clear()
+    measurement.export_distributions_to_env()
+    of_run = measurement.get_process_distributions()
+    measurement.get_process_distributions.cache_clear()
     return of_run
 
 
@@ -209,8 +209,8 @@ def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_change
         "old": lambda: monkeypatch.setattr(measurement, "MEASURED_NS_MAX", 0),
         "damaged": lambda: monkeypatch.setenv(measurement.MEASURED_VARIABLE, "a b c d"),
     }[change]()
-    measurement.take_over_distributions()
-    of_step = measurement.own_distributions()
+    measurement.inherit_distributions_from_env()
+    of_step = measurement.get_process_distributions()
     assert (of_step.taken_from_ns is not None) == (change == "none")
     assert (of_step == step_of_a_run) == (change in ("none", "old", "damaged"))
 
@@ -221,8 +221,8 @@ def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_lo
     files: dict[str, Path],
 ) -> None:
     files["a_later"].write_text("a = 22\n")
-    measurement.take_over_distributions()
+    measurement.inherit_distributions_from_env()
     wait_past(files["a_later"].stat().st_ctime_ns)
     loaded = LoadedFileMonitor()
     importlib.import_module("a_later")
-    assert loaded.changed() == str(files["a_later"])
+    assert loaded.find_changed_file() == str(files["a_later"])

@@ -16,7 +16,7 @@ import pytest
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import measurement
 from comity.steps.evidence.measurement import (
-    code_root,
+    find_code_root,
     measure_code,
     measure_context,
     measure_distributions,
@@ -108,19 +108,19 @@ def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.Monk
     (loaded / "steps" / "scratch.py").unlink()
     (loaded / "tests" / "test_it.py").write_text("x = 1\n")
     again = measure_code(loaded, main=main)
-    assert (again, found.changed()) == (found, "")
+    assert (again, found.find_changed_file()) == (found, "")
     # Evidence names all files, as the spec says.
     assert (measure_context(found).code_files, measure_context(again).code_files) == (7, 7)
     assert measure_context(found).code != measure_context(again).code
     # The process does not read these again, but the next one does.
     main.write_text("import cleaning_of_it, notes\n")
-    assert found.changed() == ""
+    assert found.find_changed_file() == ""
     assert measure_code(loaded, main=main) != found
     (loaded / "steps" / "curves.py").write_text("x = 1\n")
-    assert (found.changed(), found.changed(ran=True)) == ("steps/curves.py", "")
+    assert (found.find_changed_file(), found.find_changed_file(ran=True)) == ("steps/curves.py", "")
     monkeypatch.setitem(sys.modules, "steps.curves", ModuleType("steps.curves"))
     sys.modules["steps.curves"].__file__ = str(loaded / "steps" / "curves.py")
-    assert found.changed(ran=True) == "steps/curves.py"
+    assert found.find_changed_file(ran=True) == "steps/curves.py"
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ def test_files_that_run_in_other_ways_are_code(loaded: Path, said: str, counts: 
     main.write_text(said)
     found = measure_code(loaded, main=main)
     (loaded / counts).write_text("changed = 1\n")
-    assert found.changed() == found.changed(ran=True) == counts
+    assert found.find_changed_file() == found.find_changed_file(ran=True) == counts
     assert measure_code(loaded, main=main) != found
 
 
@@ -173,10 +173,10 @@ def test_models_of_dbt_are_code_and_its_results_are_none(tmp_path: Path) -> None
 
 def test_the_root_is_the_topmost_package(tmp_path: Path) -> None:
     root = project(tmp_path)
-    assert code_root(root / "assets" / "b.py") == root
-    assert code_root(root / "__init__.py") == root
+    assert find_code_root(root / "assets" / "b.py") == root
+    assert find_code_root(root / "__init__.py") == root
     alone = tmp_path / "definitions.py"
-    assert code_root(alone) == tmp_path
+    assert find_code_root(alone) == tmp_path
 
 
 def test_a_root_that_is_no_project_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,14 +77,14 @@ def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
 
 def test_a_review_of_a_dag_covers_its_plugins(measure, tmp_path):
     measure("import zq_shaping")
-    assert {str(tmp_path / name) for name in SHAPING} < ProjectCode(tmp_path / "dags/main.py").shared
+    assert {str(tmp_path / name) for name in SHAPING} < ProjectCode(tmp_path / "dags/main.py").shared_files
 
 
 OPERATOR = """
 import sys
-from comity.steps.evidence.caller import measure_running
+from comity.steps.evidence.caller import measure_running_code
 def run(work):
-    print(measure_running(sys._getframe(), None).digest)
+    print(measure_running_code(sys._getframe(), None).digest)
     work()
 """
 DAG = """

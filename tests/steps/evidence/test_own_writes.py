@@ -8,7 +8,12 @@ from functools import partial
 
 import pytest
 
-from comity.steps.evidence.direct_writes import FUNCTIONS_MAX, DirectWrite, own_writes, own_writes_in_block
+from comity.steps.evidence.direct_writes import (
+    FUNCTIONS_MAX,
+    DirectWrite,
+    find_direct_writes,
+    find_direct_writes_in_block,
+)
 
 NUMBERS = itertools.count()
 HEAD = """
@@ -36,7 +41,7 @@ def loaded(tmp_path, monkeypatch):
 
 
 def calls(function):
-    return [write.call for write in own_writes(function)]
+    return [write.call for write in find_direct_writes(function)]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +75,7 @@ def calls(function):
 )
 def test_the_usual_calls_are_known(loaded, statement, call):
     module = loaded(f"{HEAD}def export(df, place):\n    {statement}\n")
-    assert own_writes(module.export) == ([DirectWrite(call, module.__file__, 7)] if call else [])
+    assert find_direct_writes(module.export) == ([DirectWrite(call, module.__file__, 7)] if call else [])
 
 
 PROJECT = """
@@ -152,12 +157,12 @@ def test_no_code_runs_and_nothing_is_raised(loaded):
     )
     assert (calls(module.export), module.RAN) == (["to_csv"], [])
     without_source = eval("lambda df: df.to_csv('a')")  # noqa: S307
-    assert [own_writes(value) for value in (without_source, len, None, partial(print))] == [[]] * 4
+    assert [find_direct_writes(value) for value in (without_source, len, None, partial(print))] == [[]] * 4
 
 
 def test_a_block_is_scanned_without_the_code_around_it():
     def step(*_):
-        return contextlib.nullcontext(own_writes_in_block(sys._getframe(1)))
+        return contextlib.nullcontext(find_direct_writes_in_block(sys._getframe(1)))
 
     def ship(df):
         df.to_parquet("a")

@@ -16,7 +16,7 @@ import pytest
 from comity.node.client import SourceManifest
 from comity.node.client.problems import RequestRefusedError
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.sources_for_review import sources_in
+from comity.steps.evidence.sources_for_review import find_asset_sources
 from dagster_runs import failure
 from fake_node import FakeNode, execute, fake_home
 
@@ -147,7 +147,7 @@ def run(defs: Any) -> dg.ExecuteInProcessResult:
 
 def sent(node: FakeNode) -> dict[str, bytes]:
     forms = [form.sources for form in node.steps if form.sources is not None]
-    return {name: digest for form in forms for name, digest in form.digests(form.assets).items()}
+    return {name: digest for form in forms for name, digest in form.compute_digests(form.assets).items()}
 
 
 @pytest.mark.slow
@@ -155,13 +155,13 @@ def sent(node: FakeNode) -> dict[str, bytes]:
 def test_a_run_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path, layout: str) -> None:
     files, module, expected = LAYOUTS[layout]
     other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
-    found = {asset: sources_in(other, [asset]) for asset in expected}
+    found = {asset: find_asset_sources(other, [asset]) for asset in expected}
     assert {asset: set(one.files) for asset, (one,) in found.items()} == expected
     with pytest.raises(ConfigError, match="produces misspelled"):
-        sources_in(other, ["misspelled"])
+        find_asset_sources(other, ["misspelled"])
     assert run(load(files, module).defs).success
     assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
-    assert {each.digest for each in sources_in(other, ["**"])} == set(sent(node).values())
+    assert {each.digest for each in find_asset_sources(other, ["**"])} == set(sent(node).values())
 
 
 @pytest.mark.slow
@@ -169,9 +169,9 @@ def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
     other = write(tmp_path / "clone", STEPS, "\r\n")
     for asset, beside in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
         load(STEPS, f"ward_{asset}").main()
-        (found,) = sources_in(other, [asset])
+        (found,) = find_asset_sources(other, [asset])
         assert (set(found.files), found.digest) == ({f"ward_{asset}.py", beside}, sent(node)[asset])
-    assert [each.entry for each in sources_in(other, ["computed"], [other / "ward_counts.py"])] == [
+    assert [each.entry for each in find_asset_sources(other, ["computed"], [other / "ward_counts.py"])] == [
         found.entry
     ]
 
@@ -213,7 +213,9 @@ def test_another_assets_file_counts_only_if_it_can_matter(
     tmp_path: Path, file: str, added: str, *, counts: bool
 ) -> None:
     path = f"src/ward/{file}"
-    (found,) = sources_in(write(tmp_path, {**PACKAGE, path: PACKAGE.get(path, "") + added}), ["raw/visits"])
+    (found,) = find_asset_sources(
+        write(tmp_path, {**PACKAGE, path: PACKAGE.get(path, "") + added}), ["raw/visits"]
+    )
     assert (set(found.files) != SHARED | VISITS) == counts
 
 
@@ -227,15 +229,15 @@ def test_a_file_that_registers_code_with_an_assets_file_counts(tmp_path: Path, u
         clean: f"{PACKAGE[clean]}RULES = []\ndef rule(f):\n    {body}\n",
         beds: f"{PACKAGE[beds]}from ward.clean import rule\n{use}",
     }
-    (found,) = sources_in(write(tmp_path, PACKAGE | files), ["raw/visits"])
+    (found,) = find_asset_sources(write(tmp_path, PACKAGE | files), ["raw/visits"])
     assert ("ward/assets/beds.py" in found.files) == counts
 
 
 def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
-    (before,) = sources_in(write(tmp_path / "clone", PACKAGE), ["raw/visits"])
+    (before,) = find_asset_sources(write(tmp_path / "clone", PACKAGE), ["raw/visits"])
     file = tmp_path / "clone/src/ward/clean.py"
     file.symlink_to(shutil.move(file, tmp_path / "kept.py"))
-    assert sources_in(tmp_path / "clone", ["raw/visits"]) == [before]
+    assert find_asset_sources(tmp_path / "clone", ["raw/visits"]) == [before]
 
 
 @pytest.mark.mostly_slow(2)
@@ -264,4 +266,4 @@ def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
 )
 def test_malformed_sources_are_refused(form: SourceManifest) -> None:
     with pytest.raises(RequestRefusedError, match="sources"):
-        form.digests(["a"])
+        form.compute_digests(["a"])

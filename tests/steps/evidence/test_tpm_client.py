@@ -14,12 +14,18 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.attestation.evidence.verifying import verify
-from comity.node.core.tpm_wrapping import wrapped
+from comity.attestation.evidence.verifying import verify_evidence
+from comity.node.core.tpm_wrapping import wrap_secret_for_tpm
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import tpm as client
-from comity.steps.evidence.devices import device_of
-from comity.steps.evidence.tpm import PASSWORD, TpmCommandCode, TpmConnection, connected, sized
+from comity.steps.evidence.devices import parse_attester
+from comity.steps.evidence.tpm import (
+    PASSWORD,
+    TpmCommandCode,
+    TpmConnection,
+    connect_to_tpm,
+    encode_sized_buffer,
+)
 from made_evidence import pem
 from made_tpm import MadeTpm
 from software_tpm import EVICT_CONTROL, OWNER, PCR_EXTEND, software_tpm, store
@@ -34,13 +40,13 @@ def swtpm():
 
 
 def loaded(path):
-    with connected(path) as tpm:
+    with connect_to_tpm(path) as tpm:
         asked = [struct.pack(">III", 1, first, 64) for first in (0x80000000, 0x02000000)]
-        return b"".join(tpm.call(TpmCommandCode.GetCapability, (), each)[9:] for each in asked)
+        return b"".join(tpm.execute_command(TpmCommandCode.GetCapability, (), each)[9:] for each in asked)
 
 
 def tier(quoted, nonce=NONCE):
-    return verify("tpm2", quoted, VerifierContext(0, nonce)).tier
+    return verify_evidence("tpm2", quoted, VerifierContext(0, nonce)).tier
 
 
 @pytest.mark.slow
@@ -54,14 +60,19 @@ def tier(quoted, nonce=NONCE):
 )
 def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
     with software_tpm(elliptic=elliptic, persistent=persistent, high=high) as running:
-        device = device_of(running.attester)
-        certificate, key = device.identity()
+        device = parse_attester(running.attester)
+        certificate, key = device.get_identity()
         assert certificate == running.certificate
-        other_certificate, other_key = MadeTpm().identity()
-        good = wrapped(certificate, key, b"a" * 32)
-        bad = [wrapped(certificate, other_key, b"b"), wrapped(other_certificate, key, b"c"), b"", good[:-1]]
+        other_certificate, other_key = MadeTpm().get_identity()
+        good = wrap_secret_for_tpm(certificate, key, b"a" * 32)
+        bad = [
+            wrap_secret_for_tpm(certificate, other_key, b"b"),
+            wrap_secret_for_tpm(other_certificate, key, b"c"),
+            b"",
+            good[:-1],
+        ]
         bad += [good + b"\0", good[:-1] + bytes([good[-1] ^ 1]), bytes(5000)]
-        quoted = device.quote(NONCE, [good, *bad, wrapped(certificate, key, b"d")])
+        quoted = device.generate_quote(NONCE, [good, *bad, wrap_secret_for_tpm(certificate, key, b"d")])
         assert quoted.secrets == (b"a" * 32, b"d")
         assert (quoted.certificates, quoted.key, tier(quoted)) == ((certificate,), key, 1)
         assert loaded(running.path) == b""
@@ -72,93 +83,99 @@ def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_p
     with software_tpm(elliptic=True) as running:
         store(running.path, 0x1C00100, authorities[:300])
         store(running.path, 0x1C00101, authorities[300:])
-        with connected(running.path) as tpm:
-            point = tpm.primary(client.ENDORSEMENT_KEYS[client.LOW_RSA][1] + sized(bytes(256)))[1][-256:]
+        with connect_to_tpm(running.path) as tpm:
+            point = tpm.create_primary_key(
+                client.ENDORSEMENT_KEYS[client.LOW_RSA][1] + encode_sized_buffer(bytes(256))
+            )[1][-256:]
         given = running.root.endorsing(rsa.RSAPublicNumbers(65537, int.from_bytes(point)).public_key())
         (tmp_path / "ek.pem").write_text(pem(given).decode(), encoding="utf-16", newline="\r\n")
-        device = device_of(running.attester, str(tmp_path / "ek.pem"))
-        quoted = device.quote(NONCE, [wrapped(*device.identity(), b"secret")])
+        device = parse_attester(running.attester, str(tmp_path / "ek.pem"))
+        quoted = device.generate_quote(NONCE, [wrap_secret_for_tpm(*device.get_identity(), b"secret")])
         assert (quoted.certificates, quoted.secrets) == ((given, authorities), (b"secret",))
         for wrong in ("absent", __file__):
             with pytest.raises(ConfigError, match="COMITY_TPM_CERTIFICATE"):
-                device_of(running.attester, wrong).identity()
+                parse_attester(running.attester, wrong).get_identity()
 
 
 def test_a_tpm_without_a_certificate_quotes():
     with software_tpm(None) as running:
-        device = device_of(running.attester)
-        quoted = device.quote(NONCE, [b"anything"])
-        assert device.identity() == (b"", quoted.key)
+        device = parse_attester(running.attester)
+        quoted = device.generate_quote(NONCE, [b"anything"])
+        assert device.get_identity() == (b"", quoted.key)
         assert (quoted.certificates, quoted.secrets, tier(quoted)) == ((), (), 1)
 
 
 def test_another_key_at_the_usual_handle_is_passed_over():
     with software_tpm(elliptic=True, persistent=False) as running:
         stored, template, _ = client.ENDORSEMENT_KEYS[0x1C0000A]
-        with connected(running.path) as tpm:
-            other, _ = tpm.primary(template + sized(b"other") + sized(b""))
-            tpm.call(EVICT_CONTROL, [OWNER, other], stored.to_bytes(4), PASSWORD)
-        device = device_of(running.attester)
-        assert device.quote(NONCE, [wrapped(*device.identity(), b"s")]).secrets == (b"s",)
+        with connect_to_tpm(running.path) as tpm:
+            other, _ = tpm.create_primary_key(
+                template + encode_sized_buffer(b"other") + encode_sized_buffer(b"")
+            )
+            tpm.execute_command(EVICT_CONTROL, [OWNER, other], stored.to_bytes(4), PASSWORD)
+        device = parse_attester(running.attester)
+        assert device.generate_quote(NONCE, [wrap_secret_for_tpm(*device.get_identity(), b"s")]).secrets == (
+            b"s",
+        )
 
 
 def test_many_callers_share_one_tpm(swtpm):
-    device = device_of(swtpm.attester)
+    device = parse_attester(swtpm.attester)
     nonces = [bytes([number]) * 32 for number in range(12)]
     with ThreadPoolExecutor(12) as pool:
-        assert list(map(tier, pool.map(device.quote, nonces), nonces)) == [1] * 12
+        assert list(map(tier, pool.map(device.generate_quote, nonces), nonces)) == [1] * 12
 
 
 def test_nothing_stays_loaded_after_an_error(swtpm):
     with pytest.raises(ConfigError, match="rejected Quote with error code 0x1d5"):
-        device_of(swtpm.attester).quote(bytes(100))
+        parse_attester(swtpm.attester).generate_quote(bytes(100))
     assert loaded(swtpm.path) == b""
 
 
 def test_a_connection_keeps_its_own_keys_when_the_tpm_is_full(swtpm):
-    with connected(swtpm.path) as tpm, pytest.raises(ConfigError, match="code 0x902"):
-        list(map(tpm.primary, [client.ATTESTATION_KEY] * 4))
+    with connect_to_tpm(swtpm.path) as tpm, pytest.raises(ConfigError, match="code 0x902"):
+        list(map(tpm.create_primary_key, [client.ATTESTATION_KEY] * 4))
 
 
 def test_the_handles_of_a_killed_process_are_flushed(swtpm):
-    device = device_of(swtpm.attester)
-    secret = wrapped(*device.identity(), b"s")
+    device = parse_attester(swtpm.attester)
+    secret = wrap_secret_for_tpm(*device.get_identity(), b"s")
     with socket.socket(socket.AF_UNIX) as stream:
         stream.connect(str(swtpm.path))
         killed = TpmConnection(swtpm.path, stream.fileno())
         for _ in range(3):
-            killed.primary(client.ATTESTATION_KEY)
-            policy = sized(bytes(16)) + bytes.fromhex("0000 01 0010 000b")
-            killed.call(TpmCommandCode.StartAuthSession, [client.NULL] * 2, policy)
-    assert device.quote(NONCE, [secret]).secrets == (b"s",)
+            killed.create_primary_key(client.ATTESTATION_KEY)
+            policy = encode_sized_buffer(bytes(16)) + bytes.fromhex("0000 01 0010 000b")
+            killed.execute_command(TpmCommandCode.StartAuthSession, [client.NULL] * 2, policy)
+    assert device.generate_quote(NONCE, [secret]).secrets == (b"s",)
     assert loaded(swtpm.path) == b""
 
 
 @pytest.mark.parametrize("changes", [client.QUOTES_MAX - 1, client.QUOTES_MAX])
 def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
-    left, read = [None] * changes, TpmConnection.registers
+    left, read = [None] * changes, TpmConnection.read_pcrs
 
     def read_and_extend(tpm):
         values = read(tpm)
         if left:
             left.pop()
-            tpm.call(PCR_EXTEND, [15], struct.pack(">IH", 1, 0xB) + NONCE, PASSWORD)
+            tpm.execute_command(PCR_EXTEND, [15], struct.pack(">IH", 1, 0xB) + NONCE, PASSWORD)
         return values
 
-    monkeypatch.setattr(TpmConnection, "registers", read_and_extend)
+    monkeypatch.setattr(TpmConnection, "read_pcrs", read_and_extend)
     if changes < client.QUOTES_MAX:
-        assert tier(device_of(swtpm.attester).quote(NONCE)) == 1
+        assert tier(parse_attester(swtpm.attester).generate_quote(NONCE)) == 1
     else:
         with pytest.raises(ConfigError, match="changed during all 5 attempts"):
-            device_of(swtpm.attester).quote(NONCE)
+            parse_attester(swtpm.attester).generate_quote(NONCE)
 
 
 def test_a_password_of_the_hierarchy_is_named():
     with software_tpm(None) as running:
-        with connected(running.path) as tpm:
-            tpm.call(0x129, [client.ENDORSEMENT], sized(b"password"), PASSWORD)
+        with connect_to_tpm(running.path) as tpm:
+            tpm.execute_command(0x129, [client.ENDORSEMENT], encode_sized_buffer(b"password"), PASSWORD)
         with pytest.raises(ConfigError, match="Clear the endorsement hierarchy's password"):
-            device_of(running.attester).identity()
+            parse_attester(running.attester).get_identity()
 
 
 @contextmanager
@@ -198,27 +215,27 @@ def answer(code, body=b""):
 def test_a_bad_answer_is_explained(monkeypatch, answers, said):
     monkeypatch.setattr(client, "PATIENCE_S", 0.1 if "time" in said else 30)
     with answering(answers) as path, pytest.raises(ConfigError, match=said):
-        device_of(f"tpm2:{path}").identity()
+        parse_attester(f"tpm2:{path}").get_identity()
 
 
 def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
     monkeypatch.setattr(client, "PATIENCE_S", 0.05)
-    with answering([None]) as path, connected(path) as tpm:
+    with answering([None]) as path, connect_to_tpm(path) as tpm:
         for message in ("timed out", "an earlier command"):
             with pytest.raises(OSError, match=message):
-                tpm.registers()
+                tpm.read_pcrs()
 
 
 def test_a_tpm_without_the_bank_is_explained():
-    with answering([answer(0, bytes(18))] * 2) as path, connected(path) as tpm:  # noqa: SIM117
+    with answering([answer(0, bytes(18))] * 2) as path, connect_to_tpm(path) as tpm:  # noqa: SIM117
         with pytest.raises(ConfigError, match="no SHA-256 PCR bank"):
-            tpm.registers()
+            tpm.read_pcrs()
 
 
 def test_a_path_that_is_no_tpm_is_left_alone(tmp_path):
     with pytest.raises(ConfigError, match=r"No such file.*COMITY_ATTESTER=tpm2:PATH"):
-        device_of(f"tpm2:{tmp_path}/file").identity()
+        parse_attester(f"tpm2:{tmp_path}/file").get_identity()
     (tmp_path / "file").write_text("mine")
     with pytest.raises(ConfigError, match="neither a device nor a socket"):
-        device_of(f"tpm2:{tmp_path}/file").identity()
+        parse_attester(f"tpm2:{tmp_path}/file").get_identity()
     assert (tmp_path / "file").read_text() == "mine"

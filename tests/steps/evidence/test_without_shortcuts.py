@@ -11,11 +11,11 @@ from houses import draft, make_member
 pytestmark = pytest.mark.slow
 LOADED_MODULES = """
 import importlib.util, sys
-from comity.steps.evidence.caller import measure_running
-from comity.steps.evidence.measurement import module_files
+from comity.steps.evidence.caller import measure_running_code
+from comity.steps.evidence.measurement import get_loaded_module_files
 
 def loaded():
-    return {file.rpartition("/")[2] for file in module_files() if file.startswith(sys.path[0])}
+    return {file.rpartition("/")[2] for file in get_loaded_module_files() if file.startswith(sys.path[0])}
 
 assert loaded() == set()
 import first
@@ -29,12 +29,12 @@ spec.loader = importlib.util.LazyLoader(spec.loader)
 sys.modules["lazy"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(sys.modules["lazy"])
 assert loaded() == {"second.py", "lazy.py"}
-measure_running(sys._getframe(), None)
+measure_running_code(sys._getframe(), None)
 """
 NEW_FILES = """
 import pathlib, sys
 from comity.node.client import OutputSpec, StepRequest
-from comity.steps.evidence.caller import measure_caller, with_source
+from comity.steps.evidence.caller import measure_caller, attach_step_source
 
 entry = pathlib.Path(sys.argv[1])
 sys.path.append(str(entry.parents[1] / "plugins"))
@@ -44,7 +44,7 @@ def measured():
     exec("frame = sys._getframe()", names)
     code = measure_caller(names, None)
     form = StepRequest("script", "run", "step", "job", "00" * 32, [OutputSpec("made")], [])
-    lists = with_source(form, code, names["frame"])[0].sources.lists
+    lists = attach_step_source(form, code, names["frame"])[0].sources.lists
     return {path for files in lists for path in files}, {pathlib.Path(path).name for path in code.outside}
 
 assert measured() == ({"job.py", "sql/first.sql"}, {"plugin.py"})
@@ -56,12 +56,12 @@ assert measured() == ({"job.py", "sql/first.sql", "sql/second.sql", "macros/thir
 """
 REPLACED_FILE = """
 import pathlib, sys
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import read_coalition_file
 
 file, other = map(pathlib.Path, sys.argv[1:])
-before, expected = read_coalition(file), read_coalition(other)
+before, expected = read_coalition_file(file), read_coalition_file(other)
 other.replace(file)
-assert before != read_coalition(file) == expected
+assert before != read_coalition_file(file) == expected
 """
 
 
@@ -91,5 +91,5 @@ def test_a_later_step_of_a_process_measures_new_files_and_imports(tmp_path):
 def test_a_coalition_file_is_read_anew_after_it_was_replaced(tmp_path):
     files = {member: tmp_path / f"{member}.toml" for member in ("north.example", "south.example")}
     for member, path in files.items():
-        coalition_file.write_coalition(path, draft([make_member(tmp_path, member)]))
+        coalition_file.write_coalition_file(path, draft([make_member(tmp_path, member)]))
     run(tmp_path, REPLACED_FILE, {}, *files.values())

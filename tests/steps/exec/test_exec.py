@@ -19,13 +19,13 @@ from comity.node.client import ReadRequest, RefusalRequest, SourceManifest, Star
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 from comity.steps.exec.command_measurement import (
-    is_this_python,
+    explain_unreviewable_source,
+    hash_source_for_review,
+    is_current_interpreter,
     measure_process,
-    reviewed_source,
-    unreviewable,
 )
 from comity.steps.exec.intent_file import read_plan
-from comity.steps.storage.disk.asset_folder import kept_versions, sidecar_of
+from comity.steps.storage.disk.asset_folder import get_sidecar_path, list_earlier_versions
 from comity_process import DEVNULL, PIPE, ComityProcess
 from exec_runs import INTENT, PATIENTS, WORK, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
@@ -48,14 +48,19 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     assert [each.asset for each in form.inputs] == ["patients"]
     command = [sys.executable, str(bench.work)]
     assert form.sources == SourceManifest(
-        lists := reviewed_source(bench.intent, command), {"released": [0, 1]}
+        lists := hash_source_for_review(bench.intent, command), {"released": [0, 1]}
     )
-    assert (list(lists[1]), lists == reviewed_source(bench.intent, [*command, "-x"])) == (["work.py"], False)
-    assert "does not list" in unreviewable(["python", str(bench.patients)], bench.folder, lists)
+    assert (list(lists[1]), lists == hash_source_for_review(bench.intent, [*command, "-x"])) == (
+        ["work.py"],
+        False,
+    )
+    assert "does not list" in explain_unreviewable_source(
+        ["python", str(bench.patients)], bench.folder, lists
+    )
     (made,) = node.actuations
     digest = hashlib.sha256(PATIENTS.encode()).hexdigest()
     assert (made.digest, made.rows, made.columns, made.media_type) == (digest, 3, COLUMNS, "text/csv")
-    assert json.loads(sidecar_of(bench.released).read_text())["digest"] == digest
+    assert json.loads(get_sidecar_path(bench.released).read_text())["digest"] == digest
     report = done.json
     assert (report["outcome"], report["status"], report["inputs"]) == ("execute", 0, {"patients": "ac" * 32})
     assert report["outputs"]["released"]["became"] == "promoted"
@@ -99,7 +104,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     bench.intent.write_text(plain)
     assert bench.run().status == 0
     assert bench.released.read_text().replace('"', "").split() == ["time", "1", "2", "3", "4"]
-    assert [version.read_text() for version in kept_versions(bench.released)] == [PATIENTS]
+    assert [version.read_text() for version in list_earlier_versions(bench.released)] == [PATIENTS]
 
 
 def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:
@@ -157,7 +162,7 @@ def test_without_a_policy_the_files_are_put_in_place_and_no_record_is_made(
     node: FakeNode, bench: Bench
 ) -> None:
     node.otherwise = ungoverned
-    sidecar_of(bench.patients).unlink()
+    get_sidecar_path(bench.patients).unlink()
     node.ledger.clear()
     done = bench.run("--json")
     # A node that does not say which inputs are governed has all of them verified.
@@ -368,7 +373,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
         node.otherwise = refused
         assert bench.run().status == 1
         assert bench.released.read_text() == before + "4,4\n"
-        assert json.loads(sidecar_of(bench.released).read_text())["digest"] == new
+        assert json.loads(get_sidecar_path(bench.released).read_text())["digest"] == new
         node.otherwise = execute
     bench.work.write_text(script)
     assert bench.run("--run", "night-1").status == 0
@@ -422,12 +427,12 @@ def test_only_a_link_to_the_whole_environment_gives_this_python(
     link = tmp_path / "venv" / linked
     link.parent.mkdir(parents=True, exist_ok=True)
     link.symlink_to(Path(sys.prefix, linked))
-    assert is_this_python(tmp_path / "venv/bin/python") == is_same
+    assert is_current_interpreter(tmp_path / "venv/bin/python") == is_same
 
 
 def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: Bench) -> None:
-    assert is_this_python(Path(sys.executable))
-    assert not is_this_python(Path("/bin/sh"))
+    assert is_current_interpreter(Path(sys.executable))
+    assert not is_current_interpreter(Path("/bin/sh"))
     bench.run()
     bench.run(command=("sh", "-c", 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'))
     with_context, without = node.steps
@@ -559,7 +564,7 @@ def test_a_hostile_plan_is_a_plan_or_an_error_of_ours(values: dict[str, Any]) ->
     except ConfigError:
         return
     for output in plan.outputs.values():
-        path = plan.path(output.file)
+        path = plan.resolve_path(output.file)
         assert path.name not in ("", ".", "..")
         assert "\0" not in str(path)
 

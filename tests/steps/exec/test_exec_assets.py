@@ -12,10 +12,10 @@ from comity.node.client import CodedReason, ReadResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.toml_document import parse_toml
-from comity.steps.exec.governed_process import require_assets
+from comity.steps.exec.governed_process import validate_plan_assets
 from comity.steps.exec.intent_file import read_plan
-from comity.steps.storage.disk.asset_folder import VERSIONS_FOLDER, sidecar_of
-from comity.steps.storage.input_asset import why_refused
+from comity.steps.storage.disk.asset_folder import VERSIONS_FOLDER, get_sidecar_path
+from comity.steps.storage.input_asset import list_rejection_causes
 from sidecars import sidecar
 from specimens import specimens
 
@@ -33,7 +33,7 @@ def check(
     given += '[outputs.costs]\nasset = "costs"\nfile = "costs.csv"\n'
     given += f'[{kind}.x]\nasset = "{asset}"\npartition = "{partition}"\nfile = "own/x.csv"\n'
     document = parse_toml(given.encode(), 10_000, "costs.toml")
-    require_assets(read_plan(document), document)
+    validate_plan_assets(read_plan(document), document)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def file(tmp_path: Path) -> Path:
     (tmp_path / "own").mkdir()
     made = tmp_path / "own/x.csv"
     made.write_text("a\n1\n")
-    sidecar_of(made).write_bytes(sidecar(1))
+    get_sidecar_path(made).write_bytes(sidecar(1))
     return made
 
 
@@ -67,7 +67,7 @@ def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
 ) -> None:
     before = file.parent / VERSIONS_FOLDER / f"{file.name}.{1:016x}"
     before.parent.mkdir()
-    sidecar_of(file).rename(sidecar_of(before))
+    get_sidecar_path(file).rename(get_sidecar_path(before))
     check(tmp_path, "biling")
     before.write_text("a\n0\n")
     with pytest.raises(ConfigError, match=f"this file contains .*{MADE.asset}"):
@@ -75,7 +75,7 @@ def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
 
 
 def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: Path, file: Path) -> None:
-    sidecar_of(file).write_bytes(sidecar(1)[:-9])
+    get_sidecar_path(file).write_bytes(sidecar(1)[:-9])
     with pytest.raises(ConfigError, match=r"Cannot read .*x\.csv\.comity"):
         check(tmp_path, "biling")
     # The node refuses the input, with its own reason.
@@ -84,6 +84,9 @@ def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: P
 
 def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
     answer = ReadResponse(admitted=False, causes=[CodedReason("content_changed", message="the bytes differ")])
-    (own,), (partners,) = why_refused(answer, partners=False), why_refused(answer, partners=True)
+    (own,), (partners,) = (
+        list_rejection_causes(answer, partners=False),
+        list_rejection_causes(answer, partners=True),
+    )
     assert own.message == "the bytes differ. Materialize the asset again, or restore the recorded data."
     assert partners.message == "the bytes differ"

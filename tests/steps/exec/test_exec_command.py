@@ -108,7 +108,7 @@ def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: Path, *, left: bool
 ) -> None:
     """As on macOS."""
-    monkeypatch.setattr(process_command, "_adopts", lambda: False)
+    monkeypatch.setattr(process_command, "_try_become_subreaper", lambda: False)
     monkeypatch.setattr(process_command, "LEFT_WAIT_S", 0.0)
     monkeypatch.setattr(process_command, "_UNSAID_S", 0.0 if left else 60.0)
     written = tmp_path / "written"
@@ -156,10 +156,10 @@ def test_a_signal_that_is_ignored_stays_so() -> None:
 
 
 def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
-    with process_command._passing_on() as signals:
+    with process_command._forward_signals() as signals:
         os.kill(os.getpid(), signal.SIGUSR1)
         assert select.select([signals.woken], [], [], END_S)[0]
-        signals.wait()
+        signals.wait_for_signal()
         assert signals._waiting == [signal.SIGUSR1]
 
 

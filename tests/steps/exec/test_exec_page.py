@@ -20,7 +20,7 @@ import trio
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.protocol.bodies.governance import Policy
-from comity.steps.storage.disk.asset_folder import sidecar_of
+from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import problem_of
 from exec_runs import INTENT, Bench, Done, ended
@@ -104,7 +104,7 @@ def test_the_example_of_the_page_under_a_real_node(place: Path) -> None:
             done = trio.run(work.run, step.command)
             step.require_shown(done.output + done.errors)
         assert work.written().to_dict("list") == {"ward": ["n"], "days": [3]}
-        assert sidecar_of(work.folder / "data/partner_export.csv").is_file()
+        assert get_sidecar_path(work.folder / "data/partner_export.csv").is_file()
         report: Any = json.loads(trio.run(work.run, EXPORT.replace(" -- ", " --wait 600 --json -- ")).output)
         assert (report["outcome"], report["outputs"]["export"]["became"]) == ("restrict", "promoted")
 

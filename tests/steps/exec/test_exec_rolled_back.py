@@ -37,7 +37,7 @@ async def run(bench: Bench, asset: str, script: str, inputs: str = "") -> Any:
 
 async def fail(house: RunningHouse, version: str) -> None:
     form = VerificationRequest(version, "failed")
-    assert (await house.ask(lambda client: client.verify_version(form), "operator")).counts
+    assert (await house.ask(lambda client: client.publish_verification(form), "operator")).counts
 
 
 async def test_a_version_that_was_found_wrong_gives_way(place: Path) -> None:

@@ -88,7 +88,7 @@ async def test_a_process_works_in_every_way(place: Path) -> None:
         assert became(done) == ("dry_run", "taken_away")
         assert "dry_run" in done.errors, "the command is told"
         assert here.lies() == {}
-        said = await house.ask(lambda c: c.record(done.json["outputs"]["made"]["actuation"]), "reader")
+        said = await house.ask(lambda c: c.get_record(done.json["outputs"]["made"]["actuation"]), "reader")
         assert decode_record(base64.b64decode(said["record"])).header.outcome == "staged"
         assert became(await here.run("a", "sampled")) == ("sampled", "kept_apart")
         assert became(await here.run("a", "isolated")) == ("isolated", "kept_apart")

@@ -60,8 +60,8 @@ def prune(node, stored, status=0):
 def refusal(node, stored):
     with pytest.raises(comity.WriteRefused, match="The current files of") as refused:
         write(node, stored, None)
-    assert MARKER not in str(refused.value)
-    return str(refused.value)
+    assert MARKER not in str(refused.to_json)
+    return str(refused.to_json)
 
 
 # The check of a step
@@ -293,7 +293,7 @@ def test_pruning_spares_the_files_of_another_table(node, table_in):
     (file,) = stored.files()
     if stored.format == "iceberg":
         (task,) = stored.load().scan().plan_files()
-        with clone.load().transaction() as change:
+        with clone.load().open_transaction() as change:
             change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
         clone.commit({"add": stored.last("add") | {"path": f"file:{file}"}})
@@ -324,7 +324,7 @@ def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(
     history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
     stored.write(stored.table(), "overwrite")
     with pytest.raises(comity.ConfigError, match="changed while the command was running"):
-        history.remove(print)
+        history.prune_snapshots(print)
     assert "does not match the recorded version" in node.says(*words(stored), "--yes", status=1)
     assert len(stored.files()) == 2
 
@@ -342,7 +342,7 @@ def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in,
         save=partial(stored.write, mode="overwrite"),
         classes={"ward": "identifier"},
     )
-    monkeypatch.setattr(CommonOptions, "can_ask", True)
+    monkeypatch.setattr(CommonOptions, "is_interactive", True)
     assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.files())) == (True, 3)
     assert [finding["columns"] for finding in prune(node, stored, 1)["findings"]] == [["ward"]]
 
@@ -365,5 +365,5 @@ def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):
         re.sub(r'"size":\d+', f'"size":{file.stat().st_size}', log.read_text())
     )
     lake = DeltaSnapshot(deltalake.DeltaTable(tmp_path), None, {})
-    assert lake.table().equals(rows)
-    assert next(iter(lake.seen_with_deleted_rows().parts(["valid_to"]))).equals(rows)
+    assert lake.read_table().equals(rows)
+    assert next(iter(lake.as_table_view_with_deleted_rows().parts(["valid_to"]))).equals(rows)

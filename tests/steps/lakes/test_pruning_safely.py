@@ -111,7 +111,7 @@ def test_every_current_row_stays_under_awkward_partition_values(stored, seed):
     make_old(stored.path)
     is_delta = stored.format == "delta"
     history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
-    history.remove(lambda *_: None)
+    history.prune_snapshots(lambda *_: None)
     assert stored.table().sort_by("id") == current
     assert len([file for file in stored.files() if "_delta_log" not in file.parts]) == len(current) == 15
 
@@ -124,10 +124,10 @@ def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, sto
     before = contents(stored.path)
     with monkeypatch.context() as patched:
         for kind in (DeltaHistory, IcebergHistory):
-            listing = kind._file_times
+            listing = kind._iter_modified_times
             patched.setattr(
                 kind,
-                "_file_times",
+                "_iter_modified_times",
                 lambda self, listing=listing: (
                     (n.replace("=paris", "=Paris"), at) for n, at in listing(self)
                 ),
@@ -150,11 +150,13 @@ def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
 @pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
 def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, setting):
     stored.write(visits())
-    stored.load().transaction().set_properties({setting: f"file://{tmp_path}/other"}).commit_transaction()
+    stored.load().open_transaction().set_properties(
+        {setting: f"file://{tmp_path}/other"}
+    ).commit_transaction()
     stored.write(visits(1))
     assert "are outside its directory" in prune(node, stored, 2)
 
-    stored.load().transaction().remove_properties(setting).commit_transaction()
+    stored.load().open_transaction().remove_properties(setting).commit_transaction()
     stored.write(blank(2), "overwrite")
     stored.write(blank(3), "overwrite")
     before, answer = contents(stored.path), prune(node, stored, 1)
@@ -166,7 +168,7 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
     assert (stored.column("id"), len(stored.files())) == ([3], 1)
 
     if setting == "write.data.path":
-        stored.load().transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
+        stored.load().open_transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
         assert "Not scanned: the directory" in prune(node, stored, 1)
 
 

@@ -15,15 +15,15 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from comity.steps.enforcement import copy_matching
-from comity.steps.enforcement.copy_matching import LoadedColumns, matches
+from comity.steps.enforcement.copy_matching import LoadedColumns, find_copied_columns
 from comity.steps.tables.column_values import (
-    columns_computed,
-    columns_in_memory,
-    hashes_of,
-    read_twice,
-    spelled,
+    hash_strings,
+    iter_computed_columns,
+    iter_in_memory_columns,
+    normalize_to_strings,
+    tee_table,
 )
-from comity.steps.tables.contact_values import contact_columns
+from comity.steps.tables.contact_values import find_contact_columns
 from comity.steps.tables.formats import UnwritableError
 from duckdb_tables import EVERY_TYPE
 
@@ -56,16 +56,16 @@ SOME = PEOPLE.sample(60, random_state=1)
 def compared(output, classed=PEOPLE, *plain):
     loaded = LoadedColumns()
     for number, table in enumerate((*plain, classed)):
-        loaded.add(
+        loaded.add_table(
             str(number),
-            columns_in_memory(table, unchanging=True),
+            iter_in_memory_columns(table, unchanging=True),
             lambda _, is_classed=table is classed: is_classed,
         )
     columns = list(loaded.columns.values())
     sources = [column for column in columns if column.asset == str(len(plain))]
     return {
         (match.source.name, match.extent)
-        for match in matches(columns_computed(output), columns, lambda _: sources)
+        for match in find_copied_columns(iter_computed_columns(output), columns, lambda _: sources)
     }
 
 
@@ -243,7 +243,7 @@ def test_no_type_of_column_stops_the_comparison():
 
 
 def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
-    table, again = read_twice(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
+    table, again = tee_table(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
     assert (len(table), again.fetchall()) == (1, [(1,)])
     with pytest.raises(UnwritableError, match="only once"):
         compared(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
@@ -253,13 +253,17 @@ def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
 def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_max, monkeypatch):
     monkeypatch.setattr(copy_matching, "KEPT_CELLS_MAX", cells_max)
     frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
-    loaded.add("people", columns_in_memory(frame, unchanging=True), {"email", "mobile"}.__contains__)
+    loaded.add_table(
+        "people", iter_in_memory_columns(frame, unchanging=True), {"email", "mobile"}.__contains__
+    )
     frame.loc[:, "name"] = frame.email
     frame.loc[:, "email"] = ""
-    loaded.add("next", (), bool)
+    loaded.add_table("next", (), bool)
     email, name, mobile, _ = columns = list(loaded.columns.values())
     assert bool(name.unhashed) == bool(cells_max)
-    copies = matches(columns_computed(frame[["name", "twin"]]), columns, lambda _: [email, mobile])
+    copies = find_copied_columns(
+        iter_computed_columns(frame[["name", "twin"]]), columns, lambda _: [email, mobile]
+    )
     assert [(match.column, match.source) for match in copies if match.extent == "all"] == [("name", email)]
 
 
@@ -267,9 +271,9 @@ def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_ma
 @seed(1)
 @given(st.lists(st.text("ab@\0 ß.0-", max_size=150) | st.text(max_size=9) | st.none()))
 def test_equal_spellings_and_only_these_have_equal_hashes(values):
-    texts = spelled(pa.chunked_array([values], pa.string()))
-    hashes = hashes_of(texts).tolist()
-    assert hashes == [hashes_of([text])[0] for text in texts.to_pylist()]
+    texts = normalize_to_strings(pa.chunked_array([values], pa.string()))
+    hashes = hash_strings(texts).tolist()
+    assert hashes == [hash_strings([text])[0] for text in texts.to_pylist()]
     assert len(set(hashes)) == len(set(texts.to_pylist()))
     table = column(values)
     assert len(compared(table, table)) <= 2
@@ -285,7 +289,7 @@ def test_contact_data_are_told_by_their_form():
         "change": "+1234.56789",
         "handle": "@ada",
     }
-    assert contact_columns(PEOPLE.assign(**more).astype(str)) == {
+    assert find_contact_columns(PEOPLE.assign(**more).astype(str)) == {
         "email": "e-mail addresses",
         "account": "IBANs",
         **dict.fromkeys(["mobile", "landline", "american"], "telephone numbers"),

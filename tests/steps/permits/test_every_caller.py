@@ -17,16 +17,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
-from comity.protocol.decision_inputs.column_classes import column_key, key_in_policy
-from comity.protocol.decision_inputs.value_obligations import text_in_term
-from comity.steps.agent_queries.extracts import permitted_part
+from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_policy_column_key
+from comity.protocol.decision_inputs.value_obligations import escape_mask_text
+from comity.steps.agent_queries.extracts import apply_permit_to_table
 from comity.steps.dbt.governed_models import BuiltRelation
-from comity.steps.dbt.restricting import narrow
-from comity.steps.enforcement.checking import require_within, result_in
-from comity.steps.enforcement.column_names import allowed_names, any_case
-from comity.steps.enforcement.restriction import restricted
+from comity.steps.dbt.restricting import restrict_model_query
+from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.column_names import any_case, find_allowed_columns
+from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.stored_table import within_permit
+from comity.steps.project_stores.stored_table import verify_stored_table
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
@@ -34,8 +34,8 @@ from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion, WrittenFile
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.original_types import typed
-from comity.steps.tables.table_inspection import seen_in
+from comity.steps.tables.original_types import restore_original_types
+from comity.steps.tables.table_inspection import inspect_table_value
 from dbt_adapter import Adapted
 from permits import permit_of
 from visits import COUNTED, by_persons, visits
@@ -50,8 +50,10 @@ BY_WARD, BY_DAY = (CodedReason("min_group_rows", {"column": name, "rows": 2}) fo
 BY_BOTH = CodedReason("min_group_rows", {"columns": "ward|the_x0020_day", "rows": 2})
 PAIRS = {"ward": [*"xxyyxyxx"], "The day": [1, 1, 2, 2, 2, 1, None, None]}
 MASK = " n/ä, (😀) _x0041_"
-HIDE_CLASS = CodedReason("fixed", {"class": "personal", "_keys": key_in_policy("*email").hex(), "value": "x"})
-FLAG_CLASS = CodedReason("without_flagged", {"class": "opt_out", "_keys": column_key("out").hex()})
+HIDE_CLASS = CodedReason(
+    "fixed", {"class": "personal", "_keys": compute_policy_column_key("*email").hex(), "value": "x"}
+)
+FLAG_CLASS = CodedReason("without_flagged", {"class": "opt_out", "_keys": compute_column_key("out").hex()})
 
 
 def permit(columns: str, *obligations: CodedReason) -> PermittedOutput:
@@ -64,7 +66,7 @@ def chain(links: int) -> Columns:
     return {"ward": [ward for ward, _ in rows], "day": [day for _, day in rows]}
 
 
-NO_EMAIL = replace(permit(""), all_columns=False, withheld_keys=column_key("email").hex())
+NO_EMAIL = replace(permit(""), all_columns=False, withheld_keys=compute_column_key("email").hex())
 NO_DATABASE = {"dbt", "written table"}
 """DuckDB takes no two columns whose names differ only in letter case."""
 
@@ -102,7 +104,7 @@ APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "two columns, one missing": ({"ward": [*"xx"]}, permit("", BY_BOTH), "obligation_column_missing"),
     "any text": (
         {"a": ["e"]},
-        permit("a", CodedReason("fixed", {"columns": "a", "text": text_in_term(MASK)})),
+        permit("a", CodedReason("fixed", {"columns": "a", "text": escape_mask_text(MASK)})),
         {"a": [MASK]},
     ),
     "half a character": (
@@ -145,17 +147,17 @@ CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
 
 
 def in_class(make: Callable[[pa.Table], Any]) -> Caller:
-    return lambda table, permitted, _: restricted(make(table), permitted, keeps_class=True).value
+    return lambda table, permitted, _: restrict_table(make(table), permitted, keeps_class=True).value
 
 
 def in_arrow(make: Callable[[pa.Table], Any]) -> Caller:
-    return lambda table, permitted, _: batches.whole(restricted(make(table), permitted).table)
+    return lambda table, permitted, _: batches.collect_table(restrict_table(make(table), permitted).table)
 
 
 def adopted(form: Any, table: pa.Table, permitted: PermittedOutput, folder: Path, *, narrows: bool) -> Any:
     (pq.write_table if form == "parquet" else pyarrow.csv.write_csv)(table, folder / "written")
     storage = FilesStorage(AssetFolder(folder / "own", shared=False), form, narrows)
-    staged = storage.stage(SLOT, storage.adopt(WrittenFile(folder / "written"), permitted))
+    staged = storage.stage(SLOT, storage.import_written_table(WrittenFile(folder / "written"), permitted))
     try:
         columns = storage.verify(staged, permitted, NOTHING).columns
         return (pq.read_table if form == "parquet" else pyarrow.csv.read_csv)(staged.beside).select(columns)
@@ -167,7 +169,7 @@ def written_table(table: pa.Table, permitted: PermittedOutput, folder: Path) -> 
     with duckdb.connect(folder / "written.duckdb") as connection:
         connection.from_arrow(table).create("made")
     storage = DuckDBStorage(folder / "own.duckdb")
-    prepared = storage.adopt(WrittenTable(folder / "written.duckdb", "made"), permitted)
+    prepared = storage.import_written_table(WrittenTable(folder / "written.duckdb", "made"), permitted)
     return storage.verify(storage.stage(SLOT, prepared), permitted, NOTHING).columns
 
 
@@ -175,20 +177,20 @@ def dbt_builds(table: pa.Table, permitted: PermittedOutput, _: Path) -> pa.Table
     with duckdb.connect(config={"threads": 1}) as connection:
         connection.from_arrow(table).create("given")
         model = Adapted("duckdb", connection).model("select * from given")
-        narrow(model, permitted)
+        restrict_model_query(model, permitted)
         return pa.table(connection.sql(model.sql))
 
 
 def dbt_checks(table: pa.Table, permitted: PermittedOutput, _: Path) -> list[str]:
     with duckdb.connect() as connection:
         connection.from_arrow(table).create("built")
-        return require_within(BuiltRelation(Adapted("duckdb", connection).model("")), permitted)
+        return require_within_permit(BuiltRelation(Adapted("duckdb", connection).model("")), permitted)
 
 
 def older_rows(table: pa.Table, permitted: PermittedOutput, _: Path) -> Any:
     held = OutputUnderPermit(StepResponse("", "restrict"), permitted, (), None)
-    return within_permit(
-        MeasuredVersion("", 0, ""), seen_in(table), held, ValueSummary(had_data=True)
+    return verify_stored_table(
+        MeasuredVersion("", 0, ""), inspect_table_value(table), held, ValueSummary(had_data=True)
     ).columns
 
 
@@ -257,12 +259,12 @@ def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
 def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
     assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
-    assert allowed_names(["EMAIL"], permit("email"), any_case, withheld=["Email"]) == {}
+    assert find_allowed_columns(["EMAIL"], permit("email"), any_case, withheld=["Email"]) == {}
 
 
 def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
     with pytest.raises(UnwritableError, match="the table has no such column"):
-        require_within(result_in(pa.table({"id": ["a"]})), permit("id PATIENTS", AT_LEAST))
+        require_within_permit(wrap_arrow_table(pa.table({"id": ["a"]})), permit("id PATIENTS", AT_LEAST))
 
 
 def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:
@@ -281,20 +283,22 @@ def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, t
     assert all(isinstance(each, UnwritableError) for each in found.values())
     assert "'patient' is withheld or masked" in str(found["own store"])
     with duckdb.connect() as connection, pytest.raises(UnwritableError, match="materialized='table'"):
-        narrow(Adapted("duckdb", connection).model("select 1", materialized="view"), permit("", by_persons()))
+        restrict_model_query(
+            Adapted("duckdb", connection).model("select 1", materialized="view"), permit("", by_persons())
+        )
 
 
 def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
     made, rows = pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}), permit("ward", by_persons())
-    assert permitted_part(made, rows, [by_persons()]).num_rows == 2
+    assert apply_permit_to_table(made, rows, [by_persons()]).num_rows == 2
     for permitted, met in ((rows, [BY_WARD]), (permit("ward", by_persons(), FLAG), [by_persons()])):
         with pytest.raises(UnwritableError, match="counts the people in each group by 'patient'"):
-            permitted_part(made, permitted, met)
+            apply_permit_to_table(made, permitted, met)
 
 
 def test_an_extract_counts_by_the_columns_that_its_table_still_has() -> None:
-    assert permitted_part(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
-    assert permitted_part(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
+    assert apply_permit_to_table(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
+    assert apply_permit_to_table(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
 
 
 def test_a_class_hides_neither_in_a_field_nor_in_older_rows(tmp_path: Path) -> None:
@@ -311,13 +315,15 @@ def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Pat
     found = results(callers, "", ({"id": [{"email": "e"}]}, permit("id")), tmp_path)
     assert {each.cause.code for each in found.values()} == {"column_not_restrictable"}
     frame = pd.DataFrame({"id": ["a"], "email": ["e"]}).set_index("email")
-    assert restricted(frame, permit("id"), keeps_class=True).value.to_dict() == {"id": {0: "a"}}
-    assert restricted(frame, permit("id")).table.to_pydict() == {"id": ["a"]}
+    assert restrict_table(frame, permit("id"), keeps_class=True).value.to_dict() == {"id": {0: "a"}}
+    assert restrict_table(frame, permit("id")).table.to_pydict() == {"id": ["a"]}
 
 
 def test_the_enum_of_a_written_table_loses_the_values_of_withheld_rows(tmp_path: Path) -> None:
     with duckdb.connect(tmp_path / "written.duckdb") as connection:
         connection.execute("create table made as select 'x'::enum('x', 'rare') as ward from range(2)")
     written = WrittenTable(tmp_path / "written.duckdb", "made")
-    prepared = DuckDBStorage(tmp_path / "own.duckdb").adopt(written, permit("ward", BY_WARD))
-    assert typed(prepared.table, prepared.types)["ward"].chunk(0).dictionary.to_pylist() == ["x"]
+    prepared = DuckDBStorage(tmp_path / "own.duckdb").import_written_table(written, permit("ward", BY_WARD))
+    assert restore_original_types(prepared.table, prepared.types)["ward"].chunk(0).dictionary.to_pylist() == [
+        "x"
+    ]

@@ -12,10 +12,10 @@ import duckdb
 import pandas as pd
 import pytest
 
-from comity.steps.enforcement.copy_matching import LoadedColumns, matches
+from comity.steps.enforcement.copy_matching import LoadedColumns, find_copied_columns
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
-from comity.steps.engines.contact_search import contacts_in
-from comity.steps.tables.column_values import columns_in_memory
+from comity.steps.engines.contact_search import scan_rows_for_pii
+from comity.steps.tables.column_values import iter_in_memory_columns
 from comity.steps.tables.contact_values import PiiScanner
 
 FOLDER = os.environ.get("COMITY_PUBLIC_TABLES", "")
@@ -57,7 +57,9 @@ def test_only_true_copies_are_found(name):
         table = table.astype({column: float for column in table if isinstance(table[column][0], Decimal)})
         stem = file.stem.removeprefix("raw_")
         tables[stem] = table.add_prefix(f"{stem}.")
-        loaded.add(stem, columns_in_memory(tables[stem]), lambda column: column.startswith(CLASSED))
+        loaded.add_table(
+            stem, iter_in_memory_columns(tables[stem]), lambda column: column.startswith(CLASSED)
+        )
     wide = tables[JOINS[name].partition(".")[0]]
     for left, right in (join.split("=") for join in JOINS[name].split()):
         wide = wide.merge(tables[right.partition(".")[0]], left_on=left, right_on=right)
@@ -66,7 +68,7 @@ def test_only_true_copies_are_found(name):
     copies = {
         (match.column, match.source.name)
         for result in results(wide)
-        for match in matches(columns_in_memory(result), columns, lambda _: sources)
+        for match in find_copied_columns(iter_in_memory_columns(result), columns, lambda _: sources)
         if match.extent != "doubtful"
     }
     assert (NAMES[name], NAMES[name]) in copies
@@ -79,7 +81,7 @@ def test_the_search_of_values_finds_nothing(name):
     with duckdb.connect() as connection:
         for file in sorted(Path(FOLDER, name).iterdir()):
             texts = connection.sql(query := f"select columns(*)::text from '{file}'")
-            assert contacts_in(DuckDBEngine(connection), f"({query})", texts.columns) == {}
-            for column in columns_in_memory(texts.df()):
+            assert scan_rows_for_pii(DuckDBEngine(connection), f"({query})", texts.columns) == {}
+            for column in iter_in_memory_columns(texts.df()):
                 (search := PiiScanner()).add(column.read())
-                assert search.findings() == {}, column.name
+                assert search.count_findings() == {}, column.name

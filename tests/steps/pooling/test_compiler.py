@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import AggregateRow, Count, PooledQueryError, SiteResponse, Sum
-from comity.steps.pooling.compiler import compile_question, site_sql
-from comity.steps.pooling.result_table import require_runs, result_table
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.pooling.compiler import compile_pooled_query, format_site_sql
+from comity.steps.pooling.result_table import build_result_table, require_evaluable_expressions
+from comity.steps.tables.duckdb_types import quote_identifier
 from pooled_visits import VISITS, compiled
 
 GROUPS = """\
@@ -72,7 +72,7 @@ QUESTIONS = [
 
 @pytest.fixture(scope="module")
 def database():
-    columns = ", ".join(f"{quoted(column.name)} {column.sql_type}" for column in VISITS.columns)
+    columns = ", ".join(f"{quote_identifier(column.name)} {column.sql_type}" for column in VISITS.columns)
     with duckdb.connect(config={"threads": 1}) as connection:
         yield connection.execute(f"""
             CREATE TABLE visits (patient INT, {columns}); CREATE TABLE extremes AS FROM visits;
@@ -121,11 +121,11 @@ def run_on_extremes(database, plan):
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("sql", QUESTIONS)
 def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql):
-    question = compile_question(sql, [replace(VISITS, zeros=True)])
+    question = compile_pooled_query(sql, [replace(VISITS, zeros=True)])
     given = {
         site: unchecked_answer(database, question.plan, site) for site in ("patient < 20", "patient >= 20")
     }
-    result = result_table(question, given)
+    result = build_result_table(question, given)
     values = [
         value for row in result.table.select(result.headings[:-2]).to_pylist() for value in row.values()
     ]
@@ -148,7 +148,7 @@ def test_the_plan_has_one_text_and_its_explanation_runs(database):
         '("age" // 10 * 10)',
     )
     assert [figure.kind for figure in plan.figures] == ["sum", "squares", "bins"]
-    assert database.execute(site_sql(plan, VISITS)).fetchall()
+    assert database.execute(format_site_sql(plan, VISITS)).fetchall()
 
 
 REFUSED = {
@@ -252,7 +252,7 @@ REFUSED = {
 @pytest.mark.parametrize("sql", REFUSED)
 def test_a_refusal_says_what_to_write(sql):
     with pytest.raises(PooledQueryError, match=re.escape(REFUSED[sql])):
-        require_runs(compiled(sql))
+        require_evaluable_expressions(compiled(sql))
 
 
 @pytest.mark.slow

@@ -135,9 +135,9 @@ def test_correction_is_not_revealed_through_a_related_measure(site, released):
 def test_concurrent_drafts_cannot_complete_a_relation(site):
     offer(site, make_trial())
     for name in ("change", "pulse"):
-        site.memory.hold(name, site.draft(f"SELECT avg({name}) FROM t").entry)
+        site.memory.save_draft(name, site.draft(f"SELECT avg({name}) FROM t").entry)
     site.ask("avg(before), avg(after)")
-    assert (site.memory.commit("change"), site.memory.commit("pulse")) == (False, True)
+    assert (site.memory.commit_draft("change"), site.memory.commit_draft("pulse")) == (False, True)
 
 
 def test_officer_can_release_a_related_sum_but_no_others_follow(site):
@@ -157,8 +157,8 @@ def test_sums_released_by_0_5_count_toward_a_relation(site, released):
 
 def test_pending_sum_from_0_5_is_drafted_again(site):
     offer(site, make_trial())
-    site.memory.hold("old", msgspec.msgpack.encode(draft_as_0_5(site, "SELECT avg(change) FROM t")))
-    assert not site.memory.commit("old")
+    site.memory.save_draft("old", msgspec.msgpack.encode(draft_as_0_5(site, "SELECT avg(change) FROM t")))
+    assert not site.memory.commit_draft("old")
 
 
 CODE = Column("code", "integer", key=True, measure=True)

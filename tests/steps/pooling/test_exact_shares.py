@@ -57,7 +57,7 @@ def fates(
             database.register("t", table)
             for turn, sql in enumerate(questions):
                 answer = site.answer(sql)
-                for part in (answer, *map(answer.of_part, range(len(answer.parts)))):
+                for part in (answer, *map(answer.get_part_response, range(len(answer.parts)))):
                     for figure, cause in large_figures(database, part):
                         causes[*figure, turn][place] = cause
     return {figure: max(at_sites.values()) for figure, at_sites in causes.items() if len(at_sites) == SITES}

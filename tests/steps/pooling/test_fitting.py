@@ -13,7 +13,7 @@ import pytest
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
-from comity.steps.pooling.column_conversion import ConvertedColumns, fit, read_offered
+from comity.steps.pooling.column_conversion import ConvertedColumns, convert_to_table_terms, read_offered_file
 from comity.steps.tables.pandas_types import pa
 
 terms_of = partial(TableTerms, least_group=5, questions_per_day=500, name="t")
@@ -21,7 +21,7 @@ terms_of = partial(TableTerms, least_group=5, questions_per_day=500, name="t")
 
 def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> ConvertedColumns:
     terms = terms_of(columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
-    return fit(pa.table({"A": cells}), terms, {}, {"a": mapping})
+    return convert_to_table_terms(pa.table({"A": cells}), terms, {}, {"a": mapping})
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_file_of_another_program_is_refused_as_such(
 ) -> None:
     (tmp_path / "t").write_bytes(beginning + b"\x81\x8d" * 50)
     with pytest.raises(ConfigError, match=rf": The file is {kind}.* the table as CSV\.$"):
-        read_offered(tmp_path / "t", encoding)
+        read_offered_file(tmp_path / "t", encoding)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
@@ -131,7 +131,7 @@ def test_a_file_of_another_program_is_refused_as_such(
 def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "t.csv").write_bytes(text.encode(encoding))
     terms = terms_of(person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float")))
-    table = fit(read_offered(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
+    table = convert_to_table_terms(read_offered_file(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
     assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}
 
 
@@ -141,5 +141,5 @@ def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding:
 def test_a_file_without_one_reading_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "t.csv").write_bytes(data)
     with pytest.raises(ConfigError) as refusal:
-        read_offered(tmp_path / "t.csv")
+        read_offered_file(tmp_path / "t.csv")
     assert "set `" not in str(refusal.value).lower()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from comity.node.cli.running.offer import _local_zone
+from comity.node.cli.running.offer import _detect_local_time_zone
 
 
 @pytest.mark.parametrize(
@@ -11,4 +11,4 @@ from comity.node.cli.running.offer import _local_zone
 def test_reads_the_zone_from_the_localtime_link(tmp_path, monkeypatch, folder):
     (tmp_path / "localtime").symlink_to(tmp_path / folder / "Europe/Berlin")
     monkeypatch.setenv("TZ", f":{tmp_path / 'localtime'}")
-    assert _local_zone() == "Europe/Berlin"
+    assert _detect_local_time_zone() == "Europe/Berlin"

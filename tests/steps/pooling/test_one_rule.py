@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import span_cache, spans
-from comity.steps.pooling.disclosure_checks import in_fifth_edition
+from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition
 from comity.steps.pooling.isolation import IsolationCheck
 from comity.steps.pooling.layers import GROUPS
 from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
@@ -84,9 +84,9 @@ def test_a_figure_that_fails_in_its_own_span_leaves_no_group_behind(site):
     site.ask("sum(x)", "n < 50")
     site.offer(people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
     site.ask("sum(x)", "n < 20")
-    before = site.memory.latest
+    before = site.memory.latest_layer_id
     assert site.ask("sum(x)", "n BETWEEN 0 AND 49") == ["earlier"]
-    assert site.memory.latest == before
+    assert site.memory.latest_layer_id == before
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -102,7 +102,7 @@ def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatc
         projection = np.linalg.pinv(vectors) @ vectors
         _, examples, atom = np.unique(vectors.T, axis=0, return_index=True, return_inverse=True)
         on_atoms = projection[np.ix_(examples, examples)]
-        passes = IsolationCheck(atom.ravel(), person, len(examples), 3).passes(
+        passes = IsolationCheck(atom.ravel(), person, len(examples), 3).is_safe(
             np.arange(len(examples)), on_atoms.diagonal(), lambda atoms, p=on_atoms: p[np.ix_(atoms, atoms)]
         )
         pairs = (np.isin(person, [0, *pair]) for pair in itertools.combinations(set(person) - {0}, 2))
@@ -136,8 +136,8 @@ def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apa
     site.offer(table, replace(TERMS, columns=(*TERMS.columns, *bits)))
     for column in bits:
         assert is_exact(site.ask(ROWS, by=column.name))
-    name = span_cache.span_name(1, 0, 5, GROUPS)
-    assert len(site.memory.cached_span(name)["coordinates"]) < 1_000
+    name = span_cache.compute_span_key(1, 0, 5, GROUPS)
+    assert len(site.memory.load_cached_span(name)["coordinates"]) < 1_000
     assert site.ask(ROWS, "n < 20") == ["20"]
     for end in range(5_996, 6_000):
         assert site.ask(ROWS, f"n < {end}") == ["5996 to 5999"]
@@ -151,7 +151,7 @@ def test_beyond_the_limits_new_counts_are_ranges_and_known_ones_leave(site, monk
     assert first[4:] == ["20 to 25", "full", "20 to 25", "full", "20 to 25", "full"]
     assert is_exact(site.ask(ROWS, by="sex") + site.ask(ROWS, "n < 42") + site.ask("sum(x)", "n >= 42"))
     assert site.ask("sum(x)", "n < 10") == ["full"]
-    assert site.memory.figures_held(site.table.numbering, 5, GROUPS) == 4
+    assert site.memory.count_independent_aggregates(site.table.numbering, 5, GROUPS) == 4
 
 
 @pytest.mark.slow
@@ -173,8 +173,8 @@ def test_the_cache_of_spans_changes_no_answer(tmp_path):
 
 def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_open_the_memory(site):
     entry = msgspec.msgpack.decode(site.draft("SELECT count(*) FROM t").entry, type=HistoryEntry)
-    site.memory.hold("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
-    assert not site.memory.commit("old")
+    site.memory.save_draft("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
+    assert not site.memory.commit_draft("old")
     site.memory.close()
     with sqlite3.connect(site.path) as database:
         database.execute("PRAGMA user_version = 1")
@@ -185,7 +185,7 @@ def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_op
 
 def test_the_fifth_edition_gets_only_its_own_causes(site):
     answer = site.draft("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").answer
-    written, older = msgspec.json.encode(answer), msgspec.json.encode(in_fifth_edition(answer))
+    written, older = msgspec.json.encode(answer), msgspec.json.encode(downgrade_to_fifth_edition(answer))
     for word in (b"remainder", b"rounded", b"one_row_each"):
         assert word in written
         assert word not in older

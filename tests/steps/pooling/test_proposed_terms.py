@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.cli.membership.sample_tables import generate_table_definitions
 from comity.node.coalition.governance_files import read_policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import TableTerms
@@ -22,14 +22,14 @@ MANY = [40 + row * 7 % 61 for row in ROWS]
 def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[TableTerms, str]:
     """The terms as a policy reads them, and the notes."""
     pq.write_table(pa.table({"sex": ["F", "F", "M", "M"] * 50, **columns}), folder / "t.parquet")
-    text, notes = proposed_tables([str(folder / "t.parquet")], persons, "")
+    text, notes = generate_table_definitions([str(folder / "t.parquet")], persons, "")
     (folder / "policy.toml").write_text(text, encoding="utf-8")
     return read_policy(folder / "policy.toml").policy.tables[0], " ".join(notes)
 
 
 def roles(folder: Path, name: str, cells: Any) -> str:
     terms, notes = proposed(folder, {"patient_id": PATIENTS, name: cells})
-    column = terms.column(name)
+    column = terms.find_column(name)
     if column is None:
         return notes.rpartition("(")[2].removesuffix(").")
     return " ".join([*["key"] * column.key, *["measure"] * column.measure, *column.values])

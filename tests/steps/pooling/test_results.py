@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.aggregates import AggregateRow, Bins, Count, InexactCause, Sum, WithheldCell
-from comity.protocol.pooling.display_tables import figure_table
-from comity.protocol.pooling.merging import pool_answers, quantile_bounds
-from comity.protocol.pooling.response_validation import decode_answer_file
-from comity.steps.pooling.result_table import result_table, write_result
+from comity.protocol.pooling.display_tables import build_display_table
+from comity.protocol.pooling.merging import compute_quantile_bounds, pool_responses
+from comity.protocol.pooling.response_validation import decode_site_response
+from comity.steps.pooling.result_table import build_result_table, write_result
 from pooled_visits import VISITS, answers, compiled
 
 
@@ -30,7 +30,7 @@ def by_ward(items, rest=""):
 
 def result_of(items, *sites, rest="", **options):
     question = by_ward(items, rest)
-    return result_table(question, answers(question, *sites), **options)
+    return build_result_table(question, answers(question, *sites), **options)
 
 
 def test_small_groups_and_missing_sites_make_ranges():
@@ -55,7 +55,7 @@ def test_small_groups_and_missing_sites_make_ranges():
     )
     assert "No response was received from z" in partial.notes[0]
     each_row = msgspec.structs.replace(VISITS, person=None)
-    assert pool_answers(each_row, answers(by_ward(items), *sites)).rows[0].cells[1].high == "48"
+    assert pool_responses(each_row, answers(by_ward(items), *sites)).rows[0].cells[1].high == "48"
 
 
 def test_one_sites_sum_is_not_divided_by_the_count_of_two():
@@ -98,20 +98,25 @@ def test_a_share_takes_its_total_from_the_sites():
         name: replace(answer, parts=((AggregateRow((), (Count("50", "50"),)),),))
         for name, answer in given.items()
     }
-    assert [row[:3] for row in result_table(question, whole).texts] == [
+    assert [row[:3] for row in build_result_table(question, whole).texts] == [
         ("x", "77", "100"),
         ("y", "18 to 23", "100"),
     ]
-    assert [row[:3] for row in result_table(question, whole, by_site=True).texts[4:]] == [
+    assert [row[:3] for row in build_result_table(question, whole, by_site=True).texts[4:]] == [
         ("a", "y", "36"),
         ("b", "y", "0 to 6"),
     ]
-    assert result_table(question, whole, ["z"]).texts[0][1:3] == ("0 to 100", "at least 100")
-    pooled = pool_answers(VISITS, whole)
-    assert [cell.text for cell in figure_table(VISITS, pooled).rows[-1]] == ["(all)", "100", "2 of 2", "yes"]
+    assert build_result_table(question, whole, ["z"]).texts[0][1:3] == ("0 to 100", "at least 100")
+    pooled = pool_responses(VISITS, whole)
+    assert [cell.text for cell in build_display_table(VISITS, pooled).rows[-1]] == [
+        "(all)",
+        "100",
+        "2 of 2",
+        "yes",
+    ]
     filtered = replace(pooled.parts[0], plan=replace(pooled.parts[0].plan, where="died"))
     with pytest.raises(DecodeError):
-        figure_table(VISITS, replace(pooled, parts=(filtered,)))
+        build_display_table(VISITS, replace(pooled, parts=(filtered,)))
 
 
 def rounded_bins(ages, ends, cause="rounded"):
@@ -131,7 +136,7 @@ def test_the_intervals_of_a_histogram_hold_their_true_counts():
         sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
         ends = [sorted(dice.sample(range(4), dice.randint(3, 4))) for _ in sites]
         given = answers(question, *({"x": [rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True)))
-        rows = result_table(question, given, by_site=True).table.to_pylist()
+        rows = build_result_table(question, given, by_site=True).table.to_pylist()
         assert len(rows) == 3 * (len({*ends[0]} & {*ends[1]}) + 1)
         for row, ages in zip(rows, cycle([sites[0] + sites[1], *sites]), strict=False):
             assert (
@@ -152,7 +157,7 @@ def test_the_intervals_of_a_histogram_hold_their_true_counts():
 @pytest.mark.parametrize("cause", ["rounded", "threshold"])
 def test_rounded_bins_get_no_note_and_no_middle_run_looks_exact(cause):
     site = {"x": [rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
-    table = figure_table(VISITS, pool_answers(VISITS, answers(by_ward("median(age)"), site)))
+    table = build_display_table(VISITS, pool_responses(VISITS, answers(by_ward("median(age)"), site)))
     assert [cell.text for cell in table.rows[0][1:]] == [
         "40",
         "below 40: 5 to 9; from 40 to below 41: 26 to 34; from 41: 5 to 9",
@@ -191,8 +196,8 @@ def test_pooled_bytes_depend_on_no_order_and_no_context():
         {"x": [Sum("6000000006", "6"), Sum("5", "6")]},
     )
     with decimal.localcontext(prec=2):
-        pooled = pool_answers(VISITS, dict(reversed(given.items())))
-    assert pooled == pool_answers(VISITS, given)
+        pooled = pool_responses(VISITS, dict(reversed(given.items())))
+    assert pooled == pool_responses(VISITS, given)
     assert msgspec.json.encode(pooled.rows) == (
         b'[[["x"],[{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11000000006","values":"11"},'
         b'{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11.'
@@ -218,8 +223,10 @@ def test_the_range_of_a_quantile_holds_it_however_sites_join_bins():
             )
             sites.append({"x": [Bins(tuple(runs))]})
         share = Fraction(dice.randint(1, 9), 10)
-        low, high = quantile_bounds(
-            VISITS.column("age"), pool_answers(VISITS, answers(question, *sites)).rows[0].cells[0], share
+        low, high = compute_quantile_bounds(
+            VISITS.find_column("age"),
+            pool_responses(VISITS, answers(question, *sites)).rows[0].cells[0],
+            share,
         )
         place = share * (len(ages) - 1)
         assert (low or 0) <= sorted(ages)[math.floor(place)] <= sorted(ages)[math.ceil(place)] <= (high or 99)
@@ -231,7 +238,7 @@ SITE = {"x\x1b": [Count("20", "23", "earlier"), Sum("50", "20"), Sum("76", "20")
 
 
 def test_an_officer_sees_all_of_an_answer():
-    table = figure_table(VISITS, pool_answers(VISITS, answers(by_ward(ITEMS), SITE)))
+    table = build_display_table(VISITS, pool_responses(VISITS, answers(by_ward(ITEMS), SITE)))
     assert dict(zip(table.headings, (cell.text for cell in table.rows[0]), strict=True)) == {
         "ward": "x_x001B_",
         "rows": "20 to 23",
@@ -270,9 +277,9 @@ def test_an_officer_sees_all_of_an_answer():
 def test_an_inconsistent_answer_is_refused(true, false):
     honest = answers(by_ward(ITEMS), SITE)["a"]
     data = msgspec.json.encode(honest)
-    assert decode_answer_file(data) == honest
+    assert decode_site_response(data) == honest
     with pytest.raises(DecodeError):
-        pool_answers(VISITS, {"a": honest, "b": decode_answer_file(data.replace(true, false, 1))})
+        pool_responses(VISITS, {"a": honest, "b": decode_site_response(data.replace(true, false, 1))})
 
 
 def test_files_have_distinct_names_and_no_formulas(tmp_path):
@@ -298,8 +305,8 @@ import sys; sys.path[:0] = {sys.path!r}
 from pooled_visits import answers, compiled
 question = compiled("SELECT date, count(*) FROM visits GROUP BY 1")
 assert not {{"duckdb", "pyarrow"}} & sys.modules.keys()
-from comity.steps.pooling.result_table import result_table
-result_table(question, answers(question, {{"2024-01-01": [5]}}))
+from comity.steps.pooling.result_table import build_result_table
+build_result_table(question, answers(question, {{"2024-01-01": [5]}}))
 assert "pandas" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)

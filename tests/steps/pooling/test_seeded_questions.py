@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from comity.protocol.pooling.aggregates import Count
-from comity.protocol.pooling.merging import pool_answers, quotient
+from comity.protocol.pooling.merging import compute_mean_or_variance, pool_responses
 from comity.steps.tables.pandas_types import pc
 from pooling_sites import VISITS, made_up_visits, open_site
 
@@ -82,7 +82,7 @@ def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None
             site.offer(table.filter(places == place))
         for _ in range(12):
             sql, groups, where = generated(chance, figures)
-            pooled = pool_answers(VISITS, {site.path.name: site.answer(sql) for site in sites})
+            pooled = pool_responses(VISITS, {site.path.name: site.answer(sql) for site in sites})
             rows = by_group(database, groups, where, "list(visits)")
             for row in pooled.rows:
                 for figure, cell in zip(pooled.plan.figures, row.cells, strict=True):
@@ -107,8 +107,10 @@ def check_cell(database: Any, figure: Any, cell: Any, rows: list[Any]) -> None:
         query = "SELECT sum(v), var_pop(v - $2) FROM unnest($1) AS t(v)"
         total, variance = database.execute(query, [values, values[0]]).fetchone()
         if figure.kind == "squares":
-            assert quotient(cell) == pytest.approx(variance, rel=1e-9)
-            assert quotient(cell) == pytest.approx(float(statistics.pvariance(values)), rel=1e-12)
+            assert compute_mean_or_variance(cell) == pytest.approx(variance, rel=1e-9)
+            assert compute_mean_or_variance(cell) == pytest.approx(
+                float(statistics.pvariance(values)), rel=1e-12
+            )
         elif figure.column == "bmi":
             assert float(cell.total) == pytest.approx(total, rel=1e-12)
         else:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from comity.protocol.pooling.aggregates import PooledQueryError
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import response_history
-from comity.steps.pooling.column_conversion import read_offered
+from comity.steps.pooling.column_conversion import read_offered_file
 from comity.steps.pooling.response_history import HOLD_S, ResponseHistory
 from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import KEY, Site, made_up_visits, open_site
@@ -75,7 +75,7 @@ def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, 
 
 
 def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
-    assert site.memory._value("PRAGMA fullfsync") == 1
+    assert site.memory._fetch_scalar("PRAGMA fullfsync") == 1
 
 
 def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
@@ -226,7 +226,7 @@ def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site
     site.offer(table)
     first = site.answer(sql)
     table.take(pc.sort_indices(table["cost"])).to_pandas().to_csv(tmp_path / "visits.csv")
-    site.offer(read_offered(tmp_path / "visits.csv"))
+    site.offer(read_offered_file(tmp_path / "visits.csv"))
     assert site.answer(sql) == first
     assert " to " in site.ask(ROWS, "admitted > DATE '2020-01-08'")[0]
 
@@ -261,13 +261,13 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
     for end in (80, 79, 50, 20):
         draft = site.draft(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
         assert not draft.withheld
-        site.memory.hold(str(end), draft.entry)
+        site.memory.save_draft(str(end), draft.entry)
     site.memory.close()
     now = [time.time()]
     reopened = ResponseHistory.open(site.path, KEY, lambda: now[0])
     assert reopened
     site.memory = reopened
-    assert list(map(reopened.commit, ["80", "79", "50", "80", "other"])) == [
+    assert list(map(reopened.commit_draft, ["80", "79", "50", "80", "other"])) == [
         True,
         False,
         True,
@@ -275,7 +275,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
         False,
     ]
     now[0] += HOLD_S + 1
-    assert not reopened.commit("20")
+    assert not reopened.commit_draft("20")
     assert site.path.stat().st_mode & 0o777 == 0o600
     assert not any(word in site.path.read_bytes() for word in (b"female", b"patient"))
 

@@ -19,11 +19,11 @@ from comity.protocol.pooling.aggregates import (
     Sum,
     WithheldCell,
 )
-from comity.protocol.pooling.display_tables import cut_notes, figure_table
-from comity.protocol.pooling.merging import pool_answers
+from comity.protocol.pooling.display_tables import build_display_table, iter_data_cut_notes
+from comity.protocol.pooling.merging import pool_responses
 from comity.protocol.pooling.terms import Column
-from comity.steps.pooling.compiler import compile_question, site_sql
-from comity.steps.pooling.result_table import result_table, write_result
+from comity.steps.pooling.compiler import compile_pooled_query, format_site_sql
+from comity.steps.pooling.result_table import build_result_table, write_result
 from pooled_visits import VISITS, compiled
 
 QUESTION = compiled("DESCRIBE SELECT age, ward FROM visits GROUP BY sex")
@@ -62,11 +62,11 @@ def test_the_plan_has_each_column_overall_and_by_the_key():
     assert [group.sql for group in plan.parts[6].groups] == ['"sex"', 'year("date")']
     assert [figure.kind for figure in plan.parts[3].figures] == ["values", "sum", "squares", "bins"]
     assert (plan.parts[3].columns, plan.parts[4].columns) == (("age", "died"), ("sex", "age", "died"))
-    assert site_sql(plan, VISITS).count("SELECT") == 1 + len(plan.parts)
+    assert format_site_sql(plan, VISITS).count("SELECT") == 1 + len(plan.parts)
 
 
 def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
-    result = result_table(QUESTION, thin())
+    result = build_result_table(QUESTION, thin())
     assert result.headings[:4] == ("characteristic", "all", "all_sites", "female")
     assert [(row[0], *row[3:]) for row in result.texts] == [
         ("n", "44 (52.4%)", "2 of 2", "40 (47.6%)", "2 of 2"),
@@ -87,13 +87,13 @@ def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
 
 
 def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path):
-    result = result_table(QUESTION, thin())
+    result = build_result_table(QUESTION, thin())
     figures = {tuple(row.values())[:4]: tuple(row.values())[4:] for row in result.table.to_pylist()}
     assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
     assert figures["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
     assert figures["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
     assert figures["ward", "=icu", "male", "count"] == (None, 0, 4, "2 of 2", False)
-    assert result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
+    assert build_result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
     write_result(result, tmp_path / "t.parquet")
     write_result(result, tmp_path / "t.csv")
     assert pq.read_table(tmp_path / "t.parquet") == result.table
@@ -106,19 +106,22 @@ def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path
 def test_mean_and_sd_are_each_labeled_with_their_own_sites():
     no_sd = answer((*PARTS[:2], {(): [40, Sum("1600", "40"), WithheldCell("values"), BINS]}, *PARTS[3:]))
     label = "mean 2 of 2, SD 1 of 2"
-    assert result_table(QUESTION, {"a": answer(), "b": no_sd}).texts[2][1:3] == (
+    assert build_result_table(QUESTION, {"a": answer(), "b": no_sd}).texts[2][1:3] == (
         f"40.00 (2.00) ({label})",
         label,
     )
-    assert result_table(QUESTION, {"a": no_sd, "b": no_sd}).texts[2][1:3] == ("40.00 (withheld)", "2 of 2")
+    assert build_result_table(QUESTION, {"a": no_sd, "b": no_sd}).texts[2][1:3] == (
+        "40.00 (withheld)",
+        "2 of 2",
+    )
 
 
 def describe_level(column, reported, arms=("a", "b")):
     """Return a Table 1 of 42 rows in which one site reports one level and one arm."""
     terms = replace(VISITS, person=None, columns=(column, Column("arm", "text", key=True, values=arms)))
-    question = compile_question("DESCRIBE SELECT x FROM visits GROUP BY arm", [terms])
+    question = compile_pooled_query("DESCRIBE SELECT x FROM visits GROUP BY arm", [terms])
     parts = ({(): [42]}, {("a",): [40]}, {(reported,): [39]}, {})
-    return result_table(question, {"a": answer(parts, question)})
+    return build_result_table(question, {"a": answer(parts, question)})
 
 
 @pytest.mark.parametrize(
@@ -146,7 +149,7 @@ def test_omits_unreported_levels_if_the_table_would_be_too_large():
 
 
 def test_without_a_site_no_figure_looks_whole():
-    result = result_table(QUESTION, {"a": answer()}, ["z"])
+    result = build_result_table(QUESTION, {"a": answer()}, ["z"])
     assert not any(result.table["exact"].to_pylist())
     assert [row[1] for row in result.texts[::2]] == [
         "at least 42",
@@ -157,9 +160,9 @@ def test_without_a_site_no_figure_looks_whole():
 
 
 def test_an_officer_sees_the_same_table_and_all_that_is_behind_it():
-    pooled = pool_answers(VISITS, {"a": answer()})
-    paper = result_table(QUESTION, {"a": answer()}).texts
-    full = [tuple(cell.text for cell in row) for row in figure_table(VISITS, pooled).rows]
+    pooled = pool_responses(VISITS, {"a": answer()})
+    paper = build_result_table(QUESTION, {"a": answer()}).texts
+    full = [tuple(cell.text for cell in row) for row in build_display_table(VISITS, pooled).rows]
     assert tuple(row[:-1] for row in full[: len(paper)]) == paper
     assert {row[0]: row[3] for row in full[len(paper) :]} == {
         "values of age": "20",
@@ -175,10 +178,12 @@ def test_an_officer_sees_the_same_table_and_all_that_is_behind_it():
 @pytest.mark.parametrize("group", ["", "GROUP BY sex", "GROUP BY days >= 3"])
 def test_each_plan_of_the_compiler_is_read_back(person, items, group):
     terms = replace(VISITS, person=person)
-    question = compile_question(f"DESCRIBE SELECT {items} FROM visits {group}", [terms])
+    question = compile_pooled_query(f"DESCRIBE SELECT {items} FROM visits {group}", [terms])
     empty = {"a": answer([{}] * (1 + len(question.plan.parts)), question)}
     missing = [
-        row for row in figure_table(terms, pool_answers(terms, empty)).rows if "missing" in row[0].text
+        row
+        for row in build_display_table(terms, pool_responses(terms, empty)).rows
+        if "missing" in row[0].text
     ]
     assert len(missing) == len(question.plan.parts) // (2 if group else 1)
 
@@ -196,18 +201,18 @@ def test_each_plan_of_the_compiler_is_read_back(person, items, group):
 def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
     plan = replace(QUESTION.plan, parts=change(QUESTION.plan.parts))
     with pytest.raises(DecodeError, match="not a valid Table 1 plan"):
-        figure_table(
-            VISITS, pool_answers(VISITS, {"a": SiteResponse(plan, 5, (), parts=((),) * len(plan.parts))})
+        build_display_table(
+            VISITS, pool_responses(VISITS, {"a": SiteResponse(plan, 5, (), parts=((),) * len(plan.parts))})
         )
 
 
 def test_counts_above_their_total_are_refused():
     with pytest.raises(DecodeError, match="more than their total"):
-        result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
+        build_result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
 
 
 def test_the_notes_name_each_data_cut():
-    assert list(cut_notes({"b": 0, "a": 86_400})) == [
+    assert list(iter_data_cut_notes({"b": 0, "a": 86_400})) == [
         "Data cut: a on 1970-01-02. Rows added later are excluded.",
         "There is no data cut at b, so new rows are included immediately.",
     ]
@@ -222,7 +227,7 @@ def test_the_figures_of_real_sites_hold_the_truth(tmp_path):
             site.offer(table)
             given[name] = site.answer(sql)
     everybody = pd.concat(table.to_pandas() for table in tables)
-    for row in result_table(compile_question(sql, [pooling_sites.VISITS]), given).table.to_pylist():
+    for row in build_result_table(compile_pooled_query(sql, [pooling_sites.VISITS]), given).table.to_pylist():
         rows = everybody[everybody.sex == row["group"]] if row["group"] else everybody
         if row["column"] is None:
             continue

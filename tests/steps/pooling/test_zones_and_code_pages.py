@@ -11,11 +11,11 @@ import duckdb
 import pytest
 from msgspec.structs import replace
 
-from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.cli.membership.sample_tables import generate_table_definitions
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, TableTerms
-from comity.steps.pooling.column_conversion import fit, read_offered
-from comity.steps.pooling.offered_files import assumed_encoding
+from comity.steps.pooling.column_conversion import convert_to_table_terms, read_offered_file
+from comity.steps.pooling.offered_files import describe_assumed_encoding
 from comity.steps.tables.arrow import pa, pq
 from pooling_sites import open_site
 
@@ -24,7 +24,7 @@ INSTANTS = ["2023-12-31 23:00:00+00", "2024-06-30 22:30:00.5+00", "1960-03-04 03
 
 
 def days(cells: Any, zone: str) -> list[str]:
-    fitted = fit(pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone)
+    fitted = convert_to_table_terms(pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone)
     assert (fitted.misfits, fitted.zoned) == ({}, ["at"])
     return fitted.table["at"].cast(pa.string()).to_pylist()
 
@@ -45,8 +45,8 @@ def test_both_formats_give_the_same_day(
         database.execute(f"SET TimeZone = '{written_in}'")
         for file in (tmp_path / "t.csv", tmp_path / "t.parquet"):
             database.execute(f"COPY (SELECT unnest({INSTANTS})::TIMESTAMPTZ AS \"at\") TO '{file}'")
-            assert days(read_offered(file)["at"], zone) == expected
-    assert days(read_offered(file)["at"].cast(pa.timestamp("us", written_in)), zone) == expected
+            assert days(read_offered_file(file)["at"], zone) == expected
+    assert days(read_offered_file(file)["at"].cast(pa.timestamp("us", written_in)), zone) == expected
 
 
 def test_only_times_with_a_zone_move_and_an_open_end_stays() -> None:
@@ -72,7 +72,7 @@ def test_the_instants_of_spark_have_a_zone(tmp_path: Path) -> None:
     table = pa.table({"id": range(5), "at": [datetime.fromisoformat("2023-12-31 23:00")] * 5}, metadata=notes)
     pq.write_table(table, tmp_path / "t.parquet", use_deprecated_int96_timestamps=True)
     with open_site(tmp_path / "memory") as site:
-        site.offer(read_offered(tmp_path / "t.parquet"), TERMS, zone="Europe/Berlin")
+        site.offer(read_offered_file(tmp_path / "t.parquet"), TERMS, zone="Europe/Berlin")
         assert site.ask("count(*)", 'year("at") = 2024') == ["5"]
 
 
@@ -102,10 +102,12 @@ def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, firs
 def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
     with open_site(tmp_path / "memory") as site:
         site.offer(visits_by_month(), TERMS, zone="UTC")
-        site.memory.hold("waits", site.draft('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry)
+        site.memory.save_draft(
+            "waits", site.draft('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry
+        )
         site.offer(visits_by_month(), TERMS, zone="Europe/Berlin")
         assert site.ask("count(*)", by='month("at")') == ["20", "21", "28"]
-        assert not site.memory.commit("waits")
+        assert not site.memory.commit_draft("waits")
 
 
 def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -> None:
@@ -113,14 +115,14 @@ def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -
     (file := tmp_path / "t.csv").write_text(text, "cp1250")
     assert (
         "is cp1252. If it uses a different encoding, specify it with --encoding"
-        in assumed_encoding(read_offered(file))[0]
+        in describe_assumed_encoding(read_offered_file(file))[0]
     )
-    assert "assumed that it is cp1252" in proposed_tables([str(file)], ["id"], "")[1][0]
+    assert "assumed that it is cp1252" in generate_table_definitions([str(file)], ["id"], "")[1][0]
     for encoding in ("cp1250", "utf-8", "utf-16"):
         file.write_text(text, encoding)
-        table = read_offered(file, "cp1250")
-        assert (table["town"][0].as_py(), assumed_encoding(table)) == ("Łódź", [])
-        terms, guesses = proposed_tables([str(file)], ["id"], "", "cp1250")
+        table = read_offered_file(file, "cp1250")
+        assert (table["town"][0].as_py(), describe_assumed_encoding(table)) == ("Łódź", [])
+        terms, guesses = generate_table_definitions([str(file)], ["id"], "", "cp1250")
         assert ("Łódź" in terms, guesses) == (True, [])
 
 
@@ -128,4 +130,4 @@ def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -
 def test_a_letter_of_another_code_page_names_the_option(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "t.csv").write_text("id,town\n1,Šaštín\n2,Piešťany\n", "cp1250")
     with pytest.raises(ConfigError, match=r"Line \d, column 2.*--encoding"):
-        read_offered(file, encoding)
+        read_offered_file(file, encoding)

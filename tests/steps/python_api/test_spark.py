@@ -105,18 +105,24 @@ def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, mo
     warehouse.run("create table {s}.export as select 1 as id")
     killed, engine = Killed(warehouse.connection()), adapter.SparkEngine(warehouse.connection())
     name = engine.find_table((warehouse.schema, "export"))
-    killed.replace(name, ["id"], "(select 2 as id)", "")
+    killed.replace_rows(name, ["id"], "(select 2 as id)", "")
     ((_, commit),) = killed._pending.values()
     if has_switched:
         commit()
     killed.is_dead = True
-    with engine.transaction(writes=True):
-        engine.replace(name, ["id"], "(select 3 as id)", "id = 3")
+    with engine.open_transaction(writes=True):
+        engine.replace_rows(name, ["id"], "(select 3 as id)", "id = 3")
     killed.drop_temporaries()
     assert warehouse.rows("export") == [(2 if has_switched else 1,), (3,)]
     assert tables_in(warehouse) == ["export"]
     assert (
-        len(list(Path(urlsplit(engine._about(engine.named(name))["Location"]).path).parent.glob("export*")))
+        len(
+            list(
+                Path(
+                    urlsplit(engine._read_table_metadata(engine.quote_table_name(name))["Location"]).path
+                ).parent.glob("export*")
+            )
+        )
         == 1
     )
 
@@ -127,9 +133,9 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
 
     def write(number):
         engine = adapter.SparkEngine(warehouse.connection())
-        with engine.transaction(writes=True):
+        with engine.open_transaction(writes=True):
             name = engine.find_table((warehouse.schema, "export"))
-            engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
+            engine.replace_rows(name, ["id"], f"(select {number} as id)", f"id = {number}")
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(write, (1, 2)))
@@ -152,7 +158,7 @@ def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
 
     def hashes(texts, copies=2):
         rows = f"(select {time} t, array({time}) ts, 0.00000001 d, array({texts}) texts from range({copies}))"
-        return engine.group_hashes(rows, engine.columns(rows))
+        return engine.compute_group_hashes(rows, engine.get_column_types(rows))
 
     first = hashes("'a, b'")
     session.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
@@ -171,8 +177,8 @@ def test_a_large_table_is_hashed_in_more_tasks_to_the_specified_digest(warehouse
     )
     hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
     groups = [list(group) for _, group in itertools.groupby(hashes, lambda entry: entry[:3])]
-    assert engine._tasks(rows) == "8, "
-    assert sorted(engine.group_hashes(rows, {"n": "bigint"})) == sorted(
+    assert engine._build_task_count_hint(rows) == "8, "
+    assert sorted(engine.compute_group_hashes(rows, {"n": "bigint"})) == sorted(
         (hashlib.sha256("".join(group).encode()).hexdigest(), 2 * len(group)) for group in groups
     )
 
@@ -183,8 +189,8 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
             return __import__, ("comity.absent",)
 
     engine, lacking = adapter.SparkEngine(warehouse.connection()), Lacking()
-    with engine.transaction(writes=False):
-        computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
+    with engine.open_transaction(writes=False):
+        computed = engine.apply_python_function("range(1)", "id", lambda _: lacking, "string")
         with pytest.raises(EngineFailedError, match="comity package is not installed on the Spark executors"):
             engine.run(f"select {computed.expression} from range(1) comity_rows")
 
@@ -197,9 +203,9 @@ def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_ta
             return super().run(sql)
 
     engine, name = Glue(warehouse.connection()), (warehouse.schema, "export")
-    with pytest.raises(EngineFailedError) as raised, engine.transaction(writes=True):
-        engine.create(name, "select 1 as id")
+    with pytest.raises(EngineFailedError) as raised, engine.open_transaction(writes=True):
+        engine.create_table(name, "select 1 as id")
     warehouse.run(str(raised.value).partition("Create it first by running: ")[2])
-    with engine.transaction(writes=True):
-        engine.replace(engine.find_table(name), ["id"], "(select 1 as id)", "")
+    with engine.open_transaction(writes=True):
+        engine.replace_rows(engine.find_table(name), ["id"], "(select 1 as id)", "")
     assert warehouse.rows("export") == [(1,)]

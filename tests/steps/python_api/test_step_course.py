@@ -20,7 +20,7 @@ import pytest
 
 import comity
 from comity.node.client import CodedReason, NotPermittedError
-from comity.node.messages.catalog import pages
+from comity.node.messages.catalog import load_catalog
 from houses import DEADLINE_S
 from lineage_events import checked, names
 from scripted import NAMES, copy, files, make, patients
@@ -88,7 +88,7 @@ def test_the_block_of_a_refused_step_does_not_run(outputs):
     refused = caught(comity.StepRefused, inside, lambda _: pytest.fail("the block runs"), outputs=outputs)
     assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
     assert refused.causes[0].rule
-    assert refused.causes[0].in_words() in str(refused)
+    assert refused.causes[0].describe() in str(refused)
 
 
 @pytest.mark.quick
@@ -145,7 +145,10 @@ def test_runs_that_begin_the_same_step_together_may_be_retried():
 @pytest.mark.quick
 def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
     stopping = [
-        page for listed in pages().values() for page in listed if page.family in ("cause", "node", "bridge")
+        page
+        for listed in load_catalog().values()
+        for page in listed
+        if page.family in ("cause", "node", "bridge")
     ]
     assert {page.effect for page in stopping if page.retryable is None} == {"explains", "restricts"}
     assert NotPermittedError("", code="permit_of_another_run").retryable
@@ -285,7 +288,7 @@ def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(cl
         with pytest.raises(comity.ReadRefused):
             step.read("patients")
         step.write("released", table)
-    lineage = {each["actuation"] for each in clinic.node.reader().lineage("released")["actuations"]}
+    lineage = {each["actuation"] for each in clinic.node.reader().get_lineage("released")["actuations"]}
     assert (read in lineage, newer in lineage) == (True, False)
 
 

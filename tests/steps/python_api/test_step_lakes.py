@@ -10,7 +10,7 @@ import pytest
 
 import comity
 from comity.node.client import NodeClient
-from comity.steps.lakes import lake_in
+from comity.steps.lakes import load_lake_snapshot
 from lake_clinic import Stored, asset_in, read, running_lake_clinic, vector, visits, withdraw, write
 
 pytestmark = [
@@ -40,7 +40,7 @@ def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatc
     stored, opened = table_in("own/several"), []
     stored.write(visits())
     write(node, stored, visits(1, 2))
-    old, kind = stored.files()[-1].name, type(lake_in(stored.load(), {}))
+    old, kind = stored.files()[-1].name, type(load_lake_snapshot(stored.load(), {}))
     for name in ("_open", "parts"):
         real = getattr(kind, name)
         monkeypatch.setattr(
@@ -156,16 +156,18 @@ def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
             {"add": added | {"deletionVector": vector(row)}},
         ]
         log.with_stem(f"{int(log.stem) + 1:020}").write_text("\n".join(map(json.dumps, lines)))
-        found = lake_in(stored.load(), {})
-        assert found.table()["id"].to_pylist() == [2 - row, 3]
-        digests.add(found.content().digest)
+        found = load_lake_snapshot(stored.load(), {})
+        assert found.read_table()["id"].to_pylist() == [2 - row, 3]
+        digests.add(found.measure_content().digest)
     assert len(digests) == 2
 
 
 def test_a_column_without_old_values_has_no_class_to_keep(node, table_in, monkeypatch):
     stored, said = table_in("own/plain"), []
     stored.write(visits(1).set_column(1, "email", pa.nulls(1, pa.string())))
-    actuate = NodeClient.actuate
-    monkeypatch.setattr(NodeClient, "actuate", lambda self, form: said.append(form) or actuate(self, form))
+    actuate = NodeClient.record_materialization
+    monkeypatch.setattr(
+        NodeClient, "record_materialization", lambda self, form: said.append(form) or actuate(self, form)
+    )
     write(node, stored, visits(2))
     assert said[0].older_columns == ["id", "ward", "days", "born", "out"]

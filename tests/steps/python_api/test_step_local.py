@@ -12,7 +12,7 @@ import pytest
 
 import comity
 from comity.dagster_bridge import govern
-from comity.node.client.local_node import local_node_for
+from comity.node.client.local_node import find_local_node_for_code
 from command_line import comity as command
 from houses import short_folder
 from local_nodes import processes
@@ -56,7 +56,7 @@ def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project
         assert copy(asset, "own/next", **here).versions[0].columns == ("days",)
     make("free", **here)
     assert (files(), saved) == (held, [])
-    assert NAMES[0].encode() not in (local_node_for(project).data / "released").read_bytes()
+    assert NAMES[0].encode() not in (find_local_node_for_code(project).data_dir / "released").read_bytes()
 
 
 def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
@@ -86,7 +86,7 @@ def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, capl
 
 
 def test_a_tampered_result_is_not_unpickled(project, here):
-    (local_node_for(project).data / "patients").write_bytes(b"no pickle")
+    (find_local_node_for_code(project).data_dir / "patients").write_bytes(b"no pickle")
     with pytest.raises(comity.ReadRefused):
         copy("patients", "released", **here)
 
@@ -112,5 +112,7 @@ def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partiti
     assert job.execute_in_process(asset_selection=[passed_on.key], partition_key=partition or None).success
     step = copy(comity.Asset(f"own/{second}", partition=partition), "released", **here)
     assert step.versions[0].columns_withheld == ("name",)
-    shown = command("lineage", "show", "released", "--home", local_node_for(project).home, "--json").json
+    shown = command(
+        "lineage", "show", "released", "--home", find_local_node_for_code(project).home, "--json"
+    ).json
     assert len(shown["actuations"]) == 4

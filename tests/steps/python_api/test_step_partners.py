@@ -31,7 +31,7 @@ def test_a_partner_reads_what_a_script_has_published(tmp_path, monkeypatch):
         )
 
         assert copy(RELEASED, "pooled", **theirs).versions[0].columns == ("days",)
-        lineage = institute.reader().lineage("pooled")["actuations"]
+        lineage = institute.reader().get_lineage("pooled")["actuations"]
         assert RELEASED in {each["asset"] for each in lineage}
         by_file = comity.Asset(RELEASED, file=f"shared/{RELEASED}.parquet")
         assert copy(by_file, "pooled", **theirs).versions[0].rows == 3

@@ -335,7 +335,7 @@ def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partiti
     by_dagster(managers()[store], first, second, partition or None)
     step = copy(comity.Asset(second, partition=partition), third, store=store)
     assert step.versions[0].columns_withheld == ("name",)
-    lineage = clinic.node.reader().lineage(third)["actuations"]
+    lineage = clinic.node.reader().get_lineage(third)["actuations"]
     assert {each["asset"].partition("/")[2] for each in lineage} == {"patients", first, second, third}
 
 

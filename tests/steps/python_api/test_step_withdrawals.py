@@ -94,12 +94,14 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     copy(RELEASED, "pooled", **theirs)
     cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
     with pytest.raises(NodeError, match="must be an out-of-date version written by your organization"):
-        north.bridge.deleted(DeletionRequest(north.version("released", "study")["actuation"], "store", 1))
+        north.bridge.record_deletion(
+            DeletionRequest(north.version("released", "study")["actuation"], "store", 1)
+        )
 
     withdraw(ours, GONE.decode())
-    eventually(lambda: institute.bridge.out_of_date("exchange"))
+    eventually(lambda: institute.bridge.list_out_of_date_versions("exchange"))
     assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
-    assert (holding("shared"), north.bridge.out_of_date("exchange")) == ([], [])
+    assert (holding("shared"), north.bridge.list_out_of_date_versions("exchange")) == ([], [])
     assert not sensor.evaluate_tick(dg.build_sensor_context()).run_requests
     assert [each.key.path[-1] for each in partner_assets(institute.home, exchange="shared")] == ["released"]
     kept = holding("north")
@@ -178,7 +180,7 @@ def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(here):
     assert len(holding("north/.results")) == 1
     withdraw(ours, GONE.decode())
     store.copy_approved(north.bridge)
-    assert holding("north/.results") == north.reader().waiting() == []
+    assert holding("north/.results") == north.reader().list_waiting_intents() == []
 
     north.comity("observe", "start", "released")
     make("released", **ours)
@@ -227,7 +229,7 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
     copied = make("released", **ours).versions[0].record
     file = backup(north)
     release = ReleaseRequest(copied, INSTITUTE, copying=True)
-    lost = north.bridge.releasable(release).record
+    lost = north.bridge.check_release(release).record
     (record,) = (
         observation for observation in north.records("study", "observation") if observation.id.hex() == lost
     )
@@ -235,18 +237,18 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
     restore(here, north, file)
     north.comity("node", "restore", "--confirm")
     # The node records the same copy again, and then gets its first record back.
-    assert north.bridge.releasable(release).record != lost
-    north.reader("study").submit_record(record.encoded())
+    assert north.bridge.check_release(release).record != lost
+    north.reader("study").submit_record(record.to_bytes())
     assert len(north.comity("uses", "released", "--coalition", "study")["copies"]) == 1
 
     withdraw(ours, GONE.decode())
     Path("shared").mkdir()
     kept = csv_files(exchange={INSTITUTE: "shared"})
     assert "Check that it is mounted" in kept.copy_approved(north.bridge)[1][0]
-    assert north.bridge.out_of_date("exchange")
+    assert north.bridge.list_out_of_date_versions("exchange")
     Path("shared", NORTH).mkdir()
     assert kept.copy_approved(north.bridge) == ([], [])
-    assert north.bridge.out_of_date("exchange") == []
+    assert north.bridge.list_out_of_date_versions("exchange") == []
     assert old(north, RELEASED)[RELEASED][:4] == (2, [INSTITUTE, NORTH], 1, 1)
     north.comity("audit", "--out", "report", "--coalition", "study")
     page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
@@ -272,10 +274,10 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
         connection.execute("CREATE TABLE notes AS SELECT 'mine' AS text")
     withdraw(lists, GONE.decode())
     make(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
-    eventually(lambda: len(north.bridge.out_of_date("store")) == 6)
+    eventually(lambda: len(north.bridge.list_out_of_date_versions("store")) == 6)
 
     def deleted() -> int:
-        return sum(version.is_deleted for version in north.bridge.out_of_date("store"))
+        return sum(version.is_deleted for version in north.bridge.list_out_of_date_versions("store"))
 
     listed = north.comity(*words)
     assert [len(version["files"]) for version in listed["versions"]] == [1, 1, 0, 1, 1]
@@ -304,8 +306,8 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
 
     # A killed step has left a table, which may have the rows of a version.
     withdraw(lists, GONE.decode(), "Cy_zq")
-    eventually(lambda: len(north.bridge.out_of_date("store")) == 7)
-    storage = ours["store"].in_place
+    eventually(lambda: len(north.bridge.list_out_of_date_versions("store")) == 7)
+    storage = ours["store"].primary_storage
     storage.stage(AssetPartition(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
     assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]
     assert deleted() == 5

@@ -12,7 +12,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 
-from comity.steps.storage.content_digest import content_digest
+from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.tables.formats import UnhashableError
 
 SAME: list[list[Any]] = [
@@ -31,7 +31,7 @@ SAME: list[list[Any]] = [
 
 
 def digest_of(value: Any) -> str:
-    return content_digest(value).digest
+    return compute_content_digest(value).digest
 
 
 def test_a_value_has_one_digest_in_every_type_that_a_store_may_return() -> None:
@@ -102,4 +102,4 @@ def test_other_values_are_hashed_by_their_structure() -> None:
     endless.append(endless)
     for wrong in (endless, (each for each in endless)):
         with pytest.raises(UnhashableError):
-            content_digest(wrong)
+            compute_content_digest(wrong)

@@ -16,7 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.steps.tables.column_checks import count_outside, same_type, split, type_names
+from comity.steps.tables.column_checks import (
+    count_rows_outside_partition,
+    get_column_type_names,
+    matches_declared_type,
+    split_into_partitions,
+)
 from comity.steps.tables.formats import UnwritableError, pluralize
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted
@@ -119,10 +124,10 @@ def test_a_file_without_types_is_held_to_none(node: FakeNode, tmp_path: Path) ->
     ],
 )
 def test_types_are_compared_by_their_meaning(kind: Any, fits: str, differs: str) -> None:
-    (found,) = type_names(pa.schema([("c", kind)])).values()
+    (found,) = get_column_type_names(pa.schema([("c", kind)])).values()
     names = fits.replace(", ", ",").split()
-    assert [same_type(found, name) for name in names] == [True] * len(names)
-    assert [same_type(found, name) for name in differs.split()] == [False] * len(differs.split())
+    assert [matches_declared_type(found, name) for name in names] == [True] * len(names)
+    assert [matches_declared_type(found, name) for name in differs.split()] == [False] * len(differs.split())
 
 
 # Partitions
@@ -185,15 +190,21 @@ def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> No
     )
     windows = {key: tuple(hours.time_window_for_partition_key(key)) for key in hours.get_partition_keys()}
     times = pa.table({"at": [local("2023-10-29T02:30:00")]})
-    inside = [key for key, (start, end) in windows.items() if not count_outside(times, "at", (start, end))]
+    inside = [
+        key
+        for key, (start, end) in windows.items()
+        if not count_rows_outside_partition(times, "at", (start, end))
+    ]
     assert inside == ["2023-10-29-02:00", "2023-10-29-02:00+0100"]
     # One table is split so that each row is in one partition.
-    parts = split(times, {key: {"at": (start, end)} for key, (start, end) in windows.items()})
+    parts = split_into_partitions(times, {key: {"at": (start, end)} for key, (start, end) in windows.items()})
     assert [key for key, part in parts.items() if part.num_rows] == inside[:1]
     moments = pa.table(
         {"at": pa.array([datetime(2023, 10, 29, 1, 30, tzinfo=UTC)], pa.timestamp("us", "UTC"))}
     )
-    assert [key for key, window in windows.items() if not count_outside(moments, "at", window)] == inside[1:]
+    assert [
+        key for key, window in windows.items() if not count_rows_outside_partition(moments, "at", window)
+    ] == inside[1:]
 
 
 @pytest.mark.parametrize("form", ["parquet", "csv"])
@@ -238,14 +249,14 @@ def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode
 @given(st.lists(st.one_of(st.none(), st.integers(-3, 3)), max_size=30), st.integers(-3, 3))
 def test_rows_outside_are_counted_as_in_words(values: list[int | None], wanted: int) -> None:
     table = pa.table({"n": pa.array(values, pa.int64())})
-    assert count_outside(table, "n", str(wanted)) == sum(each != wanted for each in values)
-    assert count_outside(table, "none", str(wanted)) == 0
+    assert count_rows_outside_partition(table, "n", str(wanted)) == sum(each != wanted for each in values)
+    assert count_rows_outside_partition(table, "none", str(wanted)) == 0
 
 
 @pytest.mark.quick
 def test_what_is_no_time_is_unwritable() -> None:
     with pytest.raises(UnwritableError):
-        count_outside(
+        count_rows_outside_partition(
             pa.table({"at": ["yesterday"]}),
             "at",
             (local("2026-01-01T00:00:00"), local("2026-01-02T00:00:00")),

@@ -11,12 +11,16 @@ import pytest
 import comity
 from comity.node.client import ReadResponse
 from comity.protocol.serialization.encoding import pack
-from comity.steps.project_stores.stored_content import ProjectStoreInput, declared_content, file_content
+from comity.steps.project_stores.stored_content import (
+    ProjectStoreInput,
+    measure_declared_location,
+    measure_path,
+)
 from comity.steps.storage.disk.asset_folder import AssetFolder
-from comity.steps.storage.disk.file_names import are_aliases, slot_of_file
-from comity.steps.storage.exchange.location import FolderExchange, name_of
+from comity.steps.storage.disk.file_names import are_aliases, parse_asset_file_path
+from comity.steps.storage.exchange.location import FolderExchange, build_copy_name
 from comity.steps.storage.files.storage import FilesStorage, PreparedFile
-from comity.steps.storage.input_asset import InputRejectedError, admitted
+from comity.steps.storage.input_asset import InputRejectedError, find_accepted_version
 from comity.steps.storage.interfaces import AssetPartition, FileError
 from scripted import make, running_clinic
 
@@ -59,24 +63,30 @@ def test_partitions_that_differ_in_case_have_separate_files(tmp_path, monkeypatc
     storage = FilesStorage(AssetFolder(tmp_path, shared=False), "csv")
     slots = [AssetPartition(("wards",), key + suffix) for key in ("North", "north", "NORTH")]
     if existing:
-        storage.place.write(tmp_path / name_of(["wards"], existing + suffix, "csv"), b"old")
+        storage.place.write(tmp_path / build_copy_name(["wards"], existing + suffix, "csv"), b"old")
     with monkeypatch.context() as patch:
         ignore_case(patch, tmp_path)
         staged = [storage.stage(slot, PreparedFile(slot.partition.encode())) for slot in slots]
         if existing:
-            assert storage.find(AssetPartition(("wards",), existing + suffix), "").content.file.data == b"old"
+            assert (
+                storage.read_current(AssetPartition(("wards",), existing + suffix), "").content.file.data
+                == b"old"
+            )
         for slot, file in zip(slots, staged, strict=True):
-            storage.promote(slot, file, b"")
+            storage.commit_version(slot, file, b"")
         for slot in slots:
-            assert storage.find(slot, "").content.file.data == slot.partition.encode()
+            assert storage.read_current(slot, "").content.file.data == slot.partition.encode()
     # The same folder also works on a case-sensitive disk.
     for slot in slots:
-        assert storage.path(slot).read_bytes() == slot.partition.encode()
-        assert slot_of_file(storage.path(slot).relative_to(tmp_path), ["csv"]) == (slot.path, slot.partition)
+        assert storage.get_path(slot).read_bytes() == slot.partition.encode()
+        assert parse_asset_file_path(storage.get_path(slot).relative_to(tmp_path), ["csv"]) == (
+            slot.path,
+            slot.partition,
+        )
 
 
 def test_exchanges_keep_the_names_that_older_partners_expect():
-    assert name_of(["a.example", "Wards"], "North", "csv") == "a.example/Wards/partition=North.csv"
+    assert build_copy_name(["a.example", "Wards"], "North", "csv") == "a.example/Wards/partition=North.csv"
     assert are_aliases("\u00c4rzte", "a\u0308rzte")
 
 
@@ -114,9 +124,9 @@ def test_an_asset_or_a_copy_does_not_overwrite_its_alias(tmp_path, monkeypatch):
 )
 def test_only_files_of_file_managers_are_left_out_of_a_digest(tmp_path, name, content, is_ignored):
     (tmp_path / "rows.csv").write_text("n\n1\n")
-    before = file_content(tmp_path)
+    before = measure_path(tmp_path)
     (tmp_path / name).write_bytes(content)
-    assert (file_content(tmp_path) == before) == is_ignored
+    assert (measure_path(tmp_path) == before) == is_ignored
 
 
 def test_a_digest_that_includes_ds_store_is_still_admitted(tmp_path):
@@ -125,9 +135,12 @@ def test_a_digest_that_includes_ds_store_is_still_admitted(tmp_path):
         (tmp_path / name).write_bytes(content)
     entries = {name: [hashlib.sha256(content).digest(), len(content)] for name, content in files.items()}
     recorded = hashlib.sha256(pack(entries)).hexdigest()
-    asset = ProjectStoreInput("rows", partial(declared_content, tmp_path))
+    asset = ProjectStoreInput("rows", partial(measure_declared_location, tmp_path))
     read = partial(
-        admitted, asset, "", lambda version: ReadResponse(admitted=version.digest == recorded, causes=[])
+        find_accepted_version,
+        asset,
+        "",
+        lambda version: ReadResponse(admitted=version.digest == recorded, causes=[]),
     )
     assert read().digest == recorded
     (tmp_path / "rows.csv").write_text("n\n2\n")

@@ -19,7 +19,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
-from comity.steps.tables.digest import LargeTableHasher, table_form
+from comity.steps.tables.digest import LargeTableHasher, iter_canonical_bytes
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize
 from duckdb_tables import RELEASED, Own, ReadFailedError, consumed, returning
@@ -53,20 +53,23 @@ def node() -> Iterator[FakeNode]:
 def make(own: Own, value: Any) -> Any:
     """Write a version without a node."""
     storage = own.storage()
-    staged = storage.stage(RELEASED, storage.prepare(batches.returned_table(value)))
+    staged = storage.stage(RELEASED, storage.prepare(batches.convert_step_output(value)))
     found = storage.verify(staged, PERMITTED, NOTHING)
-    storage.promote(RELEASED, staged, b"{}")
+    storage.commit_version(RELEASED, staged, b"{}")
     return found
 
 
 @pytest.mark.parametrize("rows", [1, 5_000, ROWS])
 def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
     with LargeTableHasher(TABLE.schema) as digest:
-        assert sum(map(len, digest.through(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
-        said = digest.result()
+        assert (
+            sum(map(len, digest.hash_batches(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
+        )
+        said = digest.compute_digest()
     table = TABLE.slice(0, 9 * rows)
     groups = [
-        b"".join(table_form(table.slice(at, GROUP_ROWS))) for at in range(0, table.num_rows, GROUP_ROWS)
+        b"".join(iter_canonical_bytes(table.slice(at, GROUP_ROWS)))
+        for at in range(0, table.num_rows, GROUP_ROWS)
     ]
     fields = [["n", "int64"], ["ward", "text"], ["empty", "int32"]]
     form = msgpack.packb(["comity-table-2", table.num_rows, fields]) + b"".join(
@@ -78,16 +81,16 @@ def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
 def test_a_large_table_comes_back_as_it_was(own: Own) -> None:
     found = make(own, TABLE.to_reader(3_000))
     assert (found.rows, found.media_type) == (ROWS, "application/vnd.comity.table.v2")
-    kept = own.storage().current(RELEASED)
+    kept = own.storage().load_current_table(RELEASED)
     assert kept is not None
     assert kept.digest.digest == found.digest
-    assert kept.table.whole().cast(TABLE.schema).equals(TABLE)
+    assert kept.table.read_all().cast(TABLE.schema).equals(TABLE)
     assert kept.table.schema.equals(TABLE.schema)
     assert list(own.path.parent.iterdir()) == [own.path], "the copy has no name"
     # Types that somebody has changed are no reason to refuse the values.
     name = kept.version.name
     own.do(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
-    again = own.storage().current(RELEASED)
+    again = own.storage().load_current_table(RELEASED)
     assert again is not None
     assert (again.digest, again.table.schema.field("ward").type) == (kept.digest, pa.string())
 
@@ -149,10 +152,10 @@ def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: Own) -
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
     storage, written = own.storage(), WrittenTable(own.scratch, "t")
-    staged = storage.stage(RELEASED, storage.adopt(written, PERMITTED))
+    staged = storage.stage(RELEASED, storage.import_written_table(written, PERMITTED))
     assert storage.verify(staged, PERMITTED, NOTHING).rows == ROWS
     narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
-    beyond = storage.stage(RELEASED, storage.adopt(written, narrow))
+    beyond = storage.stage(RELEASED, storage.import_written_table(written, narrow))
     assert (beyond.name, beyond.digest) == ("", staged.digest), "it is recorded, and not written"
     with pytest.raises(UnwritableError, match="does not allow: 'ward'"):
         storage.verify(beyond, narrow, NOTHING)

@@ -17,13 +17,18 @@ import pytest
 from comity.node.client import PermittedOutput, StartResponse
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.declared_columns import NOTHING
-from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of, opened, translated
+from comity.steps.storage.duckdb.connection import (
+    DatabaseBusyError,
+    get_catalog_name,
+    open_duckdb,
+    translate_duckdb_errors,
+)
 from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.duckdb.versions import write_rows
 from comity.steps.storage.interfaces import AssetPartition, FileError
-from comity.steps.tables.arrow import arrow_table
-from comity.steps.tables.digest import table_digest
+from comity.steps.tables.arrow import convert_to_arrow
+from comity.steps.tables.digest import compute_table_digest
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize
 from duckdb_tables import (
@@ -170,7 +175,7 @@ def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
     def write(slot: AssetPartition) -> None:
         staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
         storage.verify(staged, PERMITTED, NOTHING)
-        storage.promote(slot, staged, b"{}")
+        storage.commit_version(slot, staged, b"{}")
 
     with ThreadPoolExecutor(len(slots)) as pool:
         list(pool.map(write, slots))
@@ -194,10 +199,10 @@ def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
         assert f"PID {holder.pid}" in text
         assert "Close the database in that process, or increase the IO manager's `busy_max_s`" in text
         with pytest.raises(DatabaseBusyError):
-            own.storage(busy_max_s=0.1).current(RELEASED)
+            own.storage(busy_max_s=0.1).load_current_table(RELEASED)
         release = threading.Timer(0.3, holder.communicate)
         release.start()
-        assert own.storage(busy_max_s=30.0).current(RELEASED) is not None
+        assert own.storage(busy_max_s=30.0).load_current_table(RELEASED) is not None
         release.join()
     assert shown(own) == 1
 
@@ -222,13 +227,13 @@ print(sorted(seen))
 
 def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
     """Locks of files do not keep two engines of one process apart."""
-    with opened(own.path, writes=True):
+    with open_duckdb(own.path, writes=True):
         pass
     with (
         duckdb.connect(str(own.path)),
         pytest.raises(DatabaseBusyError, match="another connection in this process"),
     ):
-        opened(own.path, writes=True).__enter__()
+        open_duckdb(own.path, writes=True).__enter__()
 
 
 @pytest.mark.skipif(
@@ -240,13 +245,13 @@ def test_one_engine_serves_all_connections_to_small_tables(own: Own, monkeypatch
         duckdb, "connect", lambda *args, **more: started.append(args) or connect(*args, **more)
     )
     for writes in (True, False, True):
-        with opened(own.path, writes=writes) as connection, pytest.raises(duckdb.PermissionException):
+        with open_duckdb(own.path, writes=writes) as connection, pytest.raises(duckdb.PermissionException):
             connection.execute(f"SELECT * FROM read_text('{__file__}')")
     assert len(started) == 1
     # A large table changes the settings of its engine.
-    with opened(own.path, writes=False) as connection:
+    with open_duckdb(own.path, writes=False) as connection:
         assert StoredTable(connection, "(SELECT 1 AS a)").schema.names == ["a"]
-    with opened(own.path, writes=False):
+    with open_duckdb(own.path, writes=False):
         assert len(started) == 2
 
 
@@ -278,11 +283,11 @@ def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: O
 def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) -> None:
     storage, slot = own.storage(), AssetPartition(path, "it's; --")
     for _ in range(2):
-        storage.require_place(slot)
-        storage.promote(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
-    kept = storage.current(slot)
+        storage.require_valid_names(slot)
+        storage.commit_version(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
+    kept = storage.load_current_table(slot)
     assert kept is not None
-    assert kept.digest == table_digest(EVERY_TYPE)
+    assert kept.digest == compute_table_digest(EVERY_TYPE)
     schema = "/".join(path[:-1]) or "main"
     found = own.ask("SELECT schema_name, view_name FROM duckdb_views() WHERE NOT internal")
     assert found == [(schema, path[-1])]
@@ -303,13 +308,13 @@ def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) 
 )
 def test_names_that_are_not_for_assets_are_refused(own: Own, path: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
-        own.storage().require_place(AssetPartition(path))
+        own.storage().require_valid_names(AssetPartition(path))
 
 
 def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: Own) -> None:
     made_often(node, own, 1)
     with pytest.raises(ConfigError, match="DuckDB treats their names as identical"):
-        own.storage().require_place(AssetPartition(("Released",)))
+        own.storage().require_valid_names(AssetPartition(("Released",)))
     # Also where it is noticed only when it is staged.
     with pytest.raises(ConfigError):
         own.storage().stage(AssetPartition(("RELEASED",)), own.storage().prepare(EVERY_TYPE))
@@ -318,7 +323,7 @@ def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode,
 
 def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
     with pytest.raises(ConfigError, match="cannot be used in a view"):
-        own.storage().require_place(AssetPartition(("released",), "a\x00b"))
+        own.storage().require_valid_names(AssetPartition(("released",), "a\x00b"))
 
 
 @pytest.mark.parametrize(
@@ -335,7 +340,7 @@ def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anythin
     tmp_path: Path, file: str, path: tuple[str, ...]
 ) -> None:
     storage = DuckDBStorage(tmp_path / file)
-    for check in (storage.require_place, lambda slot: storage.stage(slot, storage.prepare(EVERY_TYPE))):
+    for check in (storage.require_valid_names, lambda slot: storage.stage(slot, storage.prepare(EVERY_TYPE))):
         with pytest.raises(ConfigError, match=r"conflicts with the schema .*\. Rename the file"):
             check(AssetPartition(path))
     assert list(tmp_path.iterdir()) == []
@@ -347,7 +352,9 @@ def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anythin
 )
 def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) -> None:
     with duckdb.connect(str(tmp_path / file)) as connection:
-        assert connection.execute("SELECT current_database()").fetchall() == [(catalog_of(tmp_path / file),)]
+        assert connection.execute("SELECT current_database()").fetchall() == [
+            (get_catalog_name(tmp_path / file),)
+        ]
 
 
 def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
@@ -355,11 +362,11 @@ def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
     staged = storage.stage(AssetPartition(("Released",)), storage.prepare(EVERY_TYPE))
     with pytest.raises(ConfigError, match="treats their names as identical"):
         storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
-    storage.promote(AssetPartition(("Released",)), staged, b"{}")
+    storage.commit_version(AssetPartition(("Released",)), staged, b"{}")
     # A writer that ended long ago keeps nobody from its name.
     storage.stage(AssetPartition(("other",)), storage.prepare(EVERY_TYPE))
     own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
-    storage.require_place(AssetPartition(("Other",)))
+    storage.require_valid_names(AssetPartition(("Other",)))
 
 
 # What somebody has put in the way
@@ -380,8 +387,8 @@ def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_fro
     storage = own.storage()
     staged = storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
     own.do("CREATE TABLE released AS SELECT 7 AS mine")
-    storage.promote(RELEASED, staged, b"{}")
-    kept = storage.current(RELEASED)
+    storage.commit_version(RELEASED, staged, b"{}")
+    kept = storage.load_current_table(RELEASED)
     assert kept is not None
     assert kept.digest == staged.digest
     assert own.ask("SELECT * FROM released") == [(7,)]
@@ -392,7 +399,7 @@ def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(ow
 
     def make(name: str) -> str:
         staged = storage.stage(slots[name], storage.prepare(EVERY_TYPE))
-        storage.promote(slots[name], staged, b"{}")
+        storage.commit_version(slots[name], staged, b"{}")
         return staged.name
 
     dropped = make("a")
@@ -410,7 +417,7 @@ def test_a_changed_or_unreadable_version_is_not_put_back(node: FakeNode, own: Ow
     digests = made_often(node, own, 1, 2)
     ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
     own.do(sql.format(f"comity_versions.{old}"))
-    assert not own.storage().put_back(RELEASED, digests[0])
+    assert not own.storage().restore_version(RELEASED, digests[0])
     assert shown(own) == 2
     # The node wants the one before back at each start after a rollback: that keeps nobody from writing.
     node.starts.append(lambda _: StartResponse("57" * 32, 1, put_back=digests[0]))
@@ -425,7 +432,7 @@ import os, signal, sys
 from pathlib import Path
 import pyarrow as pa
 from comity.steps.storage.duckdb import storage as duckdb_storage
-from comity.steps.storage.duckdb.connection import transaction
+from comity.steps.storage.duckdb.connection import run_in_transaction
 from comity.steps.storage.interfaces import AssetPartition
 
 os.umask(0o022)
@@ -433,7 +440,7 @@ os.umask(0o022)
 def killed(connection):
     class Context:
         def __enter__(self):
-            self.inner = transaction(connection)
+            self.inner = run_in_transaction(connection)
             return self.inner.__enter__()
         def __exit__(self, *raised):
             self.inner.__exit__(*raised)
@@ -455,20 +462,20 @@ def test_what_a_killed_writer_leaves_is_its_owners_alone(own: Own) -> None:
         assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [0o600, 0o600]
     # An older program's is made private as soon as the database is opened, and nothing is left of one that is done.
     log.chmod(0o644)
-    with opened(own.path, writes=False):
+    with open_duckdb(own.path, writes=False):
         assert log.stat().st_mode & 0o777 == 0o600
-    with opened(own.path, writes=True):
+    with open_duckdb(own.path, writes=True):
         pass
     assert list(own.path.parent.iterdir()) == [own.path]
     # Rights that somebody gives to the database stay, and the log has the same.
     own.path.chmod(0o604)
     for group, mode in ((False, 0o604), (True, 0o644)):
-        with opened(own.path, writes=True, group=group):
+        with open_duckdb(own.path, writes=True, group=group):
             assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [mode, mode]
 
 
 def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: Own) -> None:
-    with opened(own.path, writes=True):
+    with open_duckdb(own.path, writes=True):
         pass
     header = own.path.read_bytes()[:20]
     # DuckDB 1.3 reads the storage versions 64 to 66.
@@ -489,7 +496,10 @@ def test_a_full_disk_is_called_one(own: Own) -> None:
         def unregister(self, *_: object) -> None:
             raise duckdb.TransactionException("Current transaction is aborted")
 
-    with pytest.raises(FileError, match=r"study.duckdb: .* No space left on device"), translated(own.path):
+    with (
+        pytest.raises(FileError, match=r"study.duckdb: .* No space left on device"),
+        translate_duckdb_errors(own.path),
+    ):
         write_rows(Full(), EVERY_TYPE)
 
 
@@ -516,9 +526,9 @@ def test_types_of_which_a_part_would_be_lost_are_refused(own: Own, value: str) -
         )
         # A function that returns a relation loses as much, whatever it is kept in.
         with pytest.raises(UnwritableError, match=LOST):
-            arrow_table(connection.table("t"))
-        assert arrow_table(connection.sql("SELECT {'BIT': 1, 'a': [1, 2]::INT[2]} AS v")).num_rows == 1
+            convert_to_arrow(connection.table("t"))
+        assert convert_to_arrow(connection.sql("SELECT {'BIT': 1, 'a': [1, 2]::INT[2]} AS v")).num_rows == 1
     with pytest.raises(UnwritableError, match=LOST):
-        own.storage().adopt(WrittenTable(own.scratch, "t"))
-    whole = own.storage().adopt(WrittenTable(own.scratch, "whole")).table
+        own.storage().import_written_table(WrittenTable(own.scratch, "t"))
+    whole = own.storage().import_written_table(WrittenTable(own.scratch, "whole")).table
     assert whole.column("v").to_pylist() == [-(2**127)]

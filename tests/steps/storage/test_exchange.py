@@ -26,7 +26,7 @@ from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange import bucket as buckets
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import Exchange, FolderExchange
-from comity.steps.storage.exchange.settings import shared_locations
+from comity.steps.storage.exchange.settings import parse_shared_locations
 from comity.steps.storage.interfaces import FileError
 from s3_server import SECRET, all_contents, bucket, client, s3_server, set_versioning
 from sidecars import sidecar
@@ -173,16 +173,16 @@ def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(store, 1)
-    received, later = buckets._received, iter((2, 3, 4))
+    received, later = buckets._download, iter((2, 3, 4))
 
     def slow(*given: Any) -> bytes:
         for number in later:
             write(store, number)
         return received(*given)
 
-    monkeypatch.setattr(buckets, "_received", slow)
+    monkeypatch.setattr(buckets, "_download", slow)
     assert there(store) == 4
-    assert list(store.names()) == [NAME]
+    assert list(store.iter_copy_names()) == [NAME]
     files: Any = s3fs.S3FileSystem(use_listings_cache=False, **store.options)
     # The bytes of the version before stay, and no others.
     assert len(files.ls(f"{store.address}/{NAME}.versions")) == 2
@@ -201,7 +201,7 @@ def test_each_folder_is_listed_once_whatever_partners_put_there(
     root = store.address.removeprefix("s3://")
     for key in ("/", "//x", "/clinic-north.example/", "/clinic-north.example//y.parquet.comity", "/empty/"):
         files.call_s3("put_object", Bucket=root.partition("/")[0], Key=f"study{key}", Body=b"")
-    assert sorted(store.names()) == names
+    assert sorted(store.iter_copy_names()) == names
     whole = s3fs.S3FileSystem.ls
 
     def twice(self: Any, path: str, **options: Any) -> Any:
@@ -209,7 +209,7 @@ def test_each_folder_is_listed_once_whatever_partners_put_there(
         return [{"name": path, "type": "directory"}, *2 * whole(self, path, **options)]
 
     monkeypatch.setattr(s3fs.S3FileSystem, "ls", twice)
-    assert sorted(store.names()) == names
+    assert sorted(store.iter_copy_names()) == names
 
 
 def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,14 +231,14 @@ def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.
         store.read(NAME, LARGE)
     monkeypatch.setattr(LocalFileSystem, "ls", refuses)
     with pytest.raises(FileError, match=r"Cannot list .*: PermissionError: Access Denied"):
-        list(store.names())
+        list(store.iter_copy_names())
 
 
 def test_a_folder_that_cannot_be_listed_is_not_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     shared = FolderExchange(tmp_path / "shared")
-    assert list(shared.names()) == []
+    assert list(shared.iter_copy_names()) == []
     write(shared, 1)
     whole, errors = os.scandir, dict[Path, OSError]()
 
@@ -252,12 +252,12 @@ def test_a_folder_that_cannot_be_listed_is_not_empty(
     closed = shared.root / "clinic-south.example"
     closed.mkdir()
     errors[closed] = PermissionError(errno.EACCES, "Permission denied")
-    assert list(shared.names()) == [NAME]
+    assert list(shared.iter_copy_names()) == [NAME]
     assert f"Skipping {closed}, which cannot be listed" in caplog.text
     for folder, error in ((closed, OSError(errno.EIO, "I/O error")), (shared.root, errors[closed])):
         errors[folder] = error
         with pytest.raises(FileError, match=f"^Cannot list {folder}: {error.strerror}"):
-            list(shared.names())
+            list(shared.iter_copy_names())
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
 def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
     missing = BucketExchange("s3://there-is-none/study", server)
     with pytest.raises(FileError, match="there-is-none/study, because the bucket does not exist"):
-        list(missing.names())
+        list(missing.iter_copy_names())
     with pytest.raises(FileError, match=r"Cannot write .*: ") as raised:
         write(missing, 1)
     assert (SECRET in repr(missing), raised.value.__cause__) == (False, None)
@@ -317,15 +317,17 @@ def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: 
     monkeypatch.setenv("PASSWORD_OF_SOUTH", SECRET)
     south, board = "s3://for-south/study", "board.example"
     options = {"anon": False, f"{south}/": {"secret": {"env": "PASSWORD_OF_SOUTH"}}}
-    shared = shared_locations({"clinic-south.example": south, board: str(tmp_path)}, options)
-    assert shared.of("clinic-south.example") == BucketExchange(south, {"anon": False, "secret": SECRET})
-    assert shared.of(board) == FolderExchange(tmp_path)
+    shared = parse_shared_locations({"clinic-south.example": south, board: str(tmp_path)}, options)
+    assert shared.get_for_member("clinic-south.example") == BucketExchange(
+        south, {"anon": False, "secret": SECRET}
+    )
+    assert shared.get_for_member(board) == FolderExchange(tmp_path)
     monkeypatch.delenv("PASSWORD_OF_SOUTH")
     GovernedFilesIOManager(base="own", exchange=dg.EnvVar("PASSWORD_OF_SOUTH"))
     with pytest.raises(ConfigError, match=r"variable PASSWORD_OF_SOUTH is required .* not set"):
-        shared_locations(south, options)
+        parse_shared_locations(south, options)
     with pytest.raises(ConfigError, match=r"shared location for institute\.example\. Add one to `exchange`"):
-        shared.of("institute.example")
+        shared.get_for_member("institute.example")
     for wrong in (
         {"south": south},
         f"s3://key:{SECRET}@bucket",
@@ -334,7 +336,7 @@ def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: 
         "s4://a",
     ):
         with pytest.raises(ConfigError, match=r"^exchange") as raised:
-            shared_locations(wrong)
+            parse_shared_locations(wrong)
         assert SECRET not in str(raised.value)
 
 
@@ -392,7 +394,7 @@ def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monke
             answering(patched, **answers)
             with pytest.raises(FileError, match=r"deletion was not recorded.*s3:DeleteObjectVersion"):
                 store.delete(NAME, [FIRST], with_sidecar=True)
-    assert store.sidecar(NAME)
+    assert store.read_sidecar(NAME)
 
 
 @pytest.mark.slow

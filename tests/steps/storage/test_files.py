@@ -14,9 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, read_file, sidecar_of
-from comity.steps.storage.disk.file_names import slot_of_file
-from comity.steps.storage.disk.local_paths import require_room
+from comity.steps.storage.disk.asset_folder import (
+    AssetFolder,
+    get_sidecar_path,
+    list_earlier_versions,
+    read_file,
+)
+from comity.steps.storage.disk.file_names import parse_asset_file_path
+from comity.steps.storage.disk.local_paths import require_writable_path
 from comity.steps.storage.interfaces import FileError
 from sidecars import sidecar
 
@@ -31,51 +36,51 @@ SHORT_KEYS = st.text(min_size=1, max_size=18)
 )
 def test_a_key_that_is_no_plain_name_is_refused(key: list[str]) -> None:
     with pytest.raises(ConfigError, match="cannot be used as a file name"):
-        PLACE.path(key, "", "csv")
+        PLACE.resolve_path(key, "", "csv")
 
 
 def test_a_name_that_is_too_long_with_its_sidecar_is_refused() -> None:
     longest = 255 - len(".csv.comity")
-    assert len(sidecar_of(PLACE.path(["a" * longest], "", "csv")).name) == 255
+    assert len(get_sidecar_path(PLACE.resolve_path(["a" * longest], "", "csv")).name) == 255
     with pytest.raises(ConfigError, match="too long"):
-        PLACE.path(["a" * (longest + 1)], "", "csv")
+        PLACE.resolve_path(["a" * (longest + 1)], "", "csv")
 
 
 def test_partitions_lie_where_earlier_releases_have_put_them() -> None:
     assert (
-        PLACE.path(["visits"], "Москва/1", "csv").name
+        PLACE.resolve_path(["visits"], "Москва/1", "csv").name
         == "partition=%D0%9C%D0%BE%D1%81%D0%BA%D0%B2%D0%B0%2F1.csv"
     )
     longest = "a" * (255 - len(f"partition=.csv.{16 * '0'}.comity"))
-    assert PLACE.path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
+    assert PLACE.resolve_path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
 
 
 @pytest.mark.slow
 @given(st.text(min_size=40, max_size=255))
 def test_law_partitions_in_every_script_have_a_file_and_are_found_by_it(partition: str) -> None:
-    path = PLACE.path(["visits"], partition, "parquet")
-    assert max(len(os.fsencode(part)) for part in sidecar_of(path).parts) <= 255
-    assert slot_of_file(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), partition)
+    path = PLACE.resolve_path(["visits"], partition, "parquet")
+    assert max(len(os.fsencode(part)) for part in get_sidecar_path(path).parts) <= 255
+    assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), partition)
 
 
 @pytest.mark.parametrize("partition", ["東" * 85, "a" * 226], ids=["three bytes a letter", "one byte"])
 def test_a_partition_with_a_long_name_has_versions(tmp_path: Path, partition: str) -> None:
     place = AssetFolder(tmp_path, shared=False, versions=2)
-    path = place.path(["visits"], partition, "csv")
+    path = place.resolve_path(["visits"], partition, "csv")
     for number in (1, 2):
         put(place, path, number)
     assert path.read_bytes() == b"\2"
-    assert place.put_back(path, sha256(b"\1").hexdigest())
+    assert place.restore_version(path, sha256(b"\1").hexdigest())
     assert path.read_bytes() == b"\1"
 
 
 def test_a_folder_in_which_nobody_may_write_is_named_before_the_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    require_room(tmp_path / "new" / "a.csv")
+    require_writable_path(tmp_path / "new" / "a.csv")
     monkeypatch.setattr(os, "access", lambda path, _: path != tmp_path)
     with pytest.raises(ConfigError, match=rf"has no write access to {tmp_path}\. "):
-        require_room(tmp_path / "new" / "a.csv")
+        require_writable_path(tmp_path / "new" / "a.csv")
 
 
 # Rights
@@ -89,7 +94,7 @@ def rights(path: Path) -> tuple[int, int, int]:
 def put(place: AssetFolder, path: Path, number: int) -> None:
     staged, lock = place.stage(path, bytes([number]))
     assert stat.S_IMODE(staged.stat().st_mode) & 0o007 == 0
-    assert place.promote(path, staged, sidecar(number))
+    assert place.commit_version(path, staged, sidecar(number))
     lock.release()
 
 
@@ -109,10 +114,10 @@ def test_a_new_version_keeps_the_rights_that_somebody_gave(tmp_path: Path, *, gr
     given = rights(path), os.listxattr(path)
     put(place, path, 2)
     assert (rights(path), os.listxattr(path)) == given
-    assert rights(sidecar_of(path)) == given[0]
+    assert rights(get_sidecar_path(path)) == given[0]
     place.write(path, b"ungoverned")
     assert (rights(path), os.listxattr(path)) == given
-    assert place.put_back(path, sha256(b"\1").hexdigest())
+    assert place.restore_version(path, sha256(b"\1").hexdigest())
     assert rights(path) == given[0]
     # A right that was taken away stays away, unless the group is to read.
     path.chmod(0o600)
@@ -164,7 +169,7 @@ def test_new_files_are_private_unless_somebody_wants_otherwise(tmp_path: Path) -
 @pytest.mark.slow
 @given(SHORT_KEYS, SHORT_KEYS)
 def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str, right: str) -> None:
-    paths = [PLACE.path(["visits"], partition, "csv") for partition in (left, right)]
+    paths = [PLACE.resolve_path(["visits"], partition, "csv") for partition in (left, right)]
     for path in paths:
         assert path.parent == ROOT / "visits"
         assert not path.name.startswith(".")
@@ -174,20 +179,20 @@ def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str,
 @pytest.mark.slow
 @given(st.text(min_size=1, max_size=20))
 def test_law_a_partition_and_an_asset_below_never_share_a_file(name: str) -> None:
-    path = PLACE.path(["visits"], name, "csv")
+    path = PLACE.resolve_path(["visits"], name, "csv")
     with pytest.raises(ConfigError, match="asset key segment"):
-        PLACE.path(["visits", path.stem], "", "csv")
-    assert slot_of_file(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
+        PLACE.resolve_path(["visits", path.stem], "", "csv")
+    assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
 
 
 def test_a_key_that_begins_like_a_partition_is_refused() -> None:
     with pytest.raises(ConfigError, match="reserved for partition files"):
-        PLACE.path(["visits", "partition=north"], "", "csv")
+        PLACE.resolve_path(["visits", "partition=north"], "", "csv")
 
 
 def test_a_write_replaces_a_file_whole_or_leaves_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = AssetFolder(tmp_path / "own", shared=False)
-    path = place.path(["b", "a"], "", "csv")
+    path = place.resolve_path(["b", "a"], "", "csv")
     place.write(path, b"before")
     place.write(path, b"one")
     assert list(path.parent.iterdir()) == [path]
@@ -230,10 +235,10 @@ def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None
 
 def test_a_writer_that_keeps_no_versions_deletes_the_earlier_ones(tmp_path: Path) -> None:
     keeping, lowered = (AssetFolder(tmp_path, shared=False, versions=count) for count in (2, 0))
-    path = keeping.path(["visits"], "", "csv")
+    path = keeping.resolve_path(["visits"], "", "csv")
     for number in (1, 2, 3):
         put(keeping, path, number)
-    lowered.finish(path)
-    assert len(kept_versions(path)) == 2
+    lowered.commit_pending(path)
+    assert len(list_earlier_versions(path)) == 2
     put(lowered, path, 4)
-    assert kept_versions(path) == []
+    assert list_earlier_versions(path) == []

@@ -124,4 +124,4 @@ def test_a_command_reads_and_writes_files_of_this_machine(tmp_path: Path) -> Non
             read_plan(TomlDocument("intent.toml", "", given | files))
     there = {"there": {"asset": "orders", "file": f"file://{tmp_path}/orders.parquet"}}
     plan = read_plan(TomlDocument("intent.toml", "", given | {"outputs": there}))
-    assert plan.path(plan.outputs["there"].file) == tmp_path / "orders.parquet"
+    assert plan.resolve_path(plan.outputs["there"].file) == tmp_path / "orders.parquet"

@@ -8,10 +8,15 @@ from pathlib import Path
 import pytest
 
 from comity.node.client import NodeClient, ReadRequest
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, unfinished, writer_has_ended
-from comity.steps.storage.disk.locks import WriterLock, is_left, lock_of, part_of
+from comity.steps.storage.disk.asset_folder import (
+    NEXT_FOLDER,
+    AssetFolder,
+    has_writer_exited,
+    list_staged_files,
+)
+from comity.steps.storage.disk.locks import WriterLock, get_lock_path, get_partial_path, is_lock_abandoned
 from comity.steps.storage.files.named_file import NamedFileStore
-from comity.steps.storage.input_asset import finish_recorded
+from comity.steps.storage.input_asset import recover_interrupted_writes
 from fake_node import MEMBER, FakeNode
 
 DATA = b"n\n1\n"
@@ -30,14 +35,18 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     path = place.root / "a.csv"
     beside, lock = place.stage(path, DATA)
     # However long it takes.
-    assert not writer_has_ended(beside, time.time() + 86_401)
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    assert not has_writer_exited(beside, time.time() + 86_401)
+    recover_interrupted_writes(
+        NodeClient.from_directory(node.home),
+        NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
+        "",
     )
     assert beside.read_bytes() == DATA
     del lock
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    recover_interrupted_writes(
+        NodeClient.from_directory(node.home),
+        NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
+        "",
     )
     assert staged_in(place) == []
 
@@ -51,8 +60,10 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
     writers = [lock]
     del lock
     node.on_read = lambda _: writers.clear()
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    recover_interrupted_writes(
+        NodeClient.from_directory(node.home),
+        NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
+        "",
     )
     assert (writers, beside.read_bytes()) == ([], DATA)
 
@@ -61,28 +72,28 @@ def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder
     path = place.root / "a.csv"
     beside = path.parent / NEXT_FOLDER / f"{path.name}.{'0' * 16}"
     beside.parent.mkdir(parents=True)
-    lock = WriterLock(lock_of(beside))
-    part_of(beside).write_bytes(DATA[:2])
-    place.finish(path)
-    assert part_of(beside).exists()
+    lock = WriterLock(get_lock_path(beside))
+    get_partial_path(beside).write_bytes(DATA[:2])
+    place.commit_pending(path)
+    assert get_partial_path(beside).exists()
     del lock
-    assert is_left(lock_of(beside))
-    place.finish(path)
+    assert is_lock_abandoned(get_lock_path(beside))
+    place.commit_pending(path)
     assert staged_in(place) == []
 
 
 def test_who_cannot_tell_whether_a_writer_lives_waits_a_day(place: AssetFolder) -> None:
     """As of a writer of an earlier version, or on a file system without locks."""
-    beside = place.write_beside(place.root / "a.csv", DATA)
-    assert not writer_has_ended(beside, time.time())
-    assert writer_has_ended(beside, time.time() + 86_401)
+    beside = place.stage_without_lock(place.root / "a.csv", DATA)
+    assert not has_writer_exited(beside, time.time())
+    assert has_writer_exited(beside, time.time() + 86_401)
 
 
 def test_of_a_writer_on_another_machine_nobody_can_tell(place: AssetFolder) -> None:
     beside, lock = place.stage(place.root / "a.csv", DATA)
     del lock
-    lock_of(beside).write_text("elsewhere")
-    assert not writer_has_ended(beside, time.time())
+    get_lock_path(beside).write_text("elsewhere")
+    assert not has_writer_exited(beside, time.time())
 
 
 def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, place: AssetFolder) -> None:
@@ -97,7 +108,9 @@ def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, pla
             node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
 
     node.on_read = recorded
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFileStore(path.parent, name=path.name).own("a", ["a"]), ""
+    recover_interrupted_writes(
+        NodeClient.from_directory(node.home),
+        NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
+        "",
     )
-    assert (path.read_bytes(), unfinished(path), staged_in(place)) == (DATA, [], [])
+    assert (path.read_bytes(), list_staged_files(path), staged_in(place)) == (DATA, [], [])

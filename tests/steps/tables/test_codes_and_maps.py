@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.storage.files.storage import written_cells
-from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.csv_normalization import uniform_csv
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.storage.files.storage import read_written_cells
+from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
+from comity.steps.tables.csv_normalization import normalize_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 CODES = ["250.1", "250.10"]
@@ -43,15 +43,18 @@ def column_x(data: bytes) -> list[Any]:
     ],
 )
 def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal: str, values: Any) -> None:
-    data = uniform_csv(text.encode(), CsvSettings(decimal=decimal))
+    data = normalize_csv(text.encode(), CsvSettings(decimal=decimal))
     assert column_x(data) == values
     only_x = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
-    assert column_x(table_bytes(restricted(written_cells(data, "csv"), only_x).table, "csv")) == values
+    assert (
+        column_x(serialize_table(restrict_table(read_written_cells(data, "csv"), only_x).table, "csv"))
+        == values
+    )
 
 
 def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
     with pytest.raises(UnwritableError, match=r"line 2, column 2 \('x'\).*Set `decimal"):
-        uniform_csv(b"n;x\n1;,5\n2;3\n", CsvSettings())
+        normalize_csv(b"n;x\n1;,5\n2;3\n", CsvSettings())
 
 
 @pytest.mark.parametrize(
@@ -65,7 +68,7 @@ def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
 def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None:
     maps = pa.array(rows, pa.map_(pa.string(), item))
     frame = pa.table({"n": range(len(rows)), "x": maps}).to_pandas()
-    back: Any = parse_table(table_bytes(arrow_table(frame), "parquet"), "parquet", as_arrow=True)
+    back: Any = parse_table(serialize_table(convert_to_arrow(frame), "parquet"), "parquet", as_arrow=True)
     assert (back.column_names, back["x"].to_pylist()) == (["n", "x"], rows)
 
 
@@ -83,5 +86,5 @@ def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None
 )
 def test_lists_that_are_no_map_are_refused_for_what_they_hold(cell: Any, said: str) -> None:
     with pytest.raises(UnwritableError, match=f"Cannot write column 'x', .*{said}") as raised:
-        arrow_table(pd.DataFrame({"x": [cell]}))
+        convert_to_arrow(pd.DataFrame({"x": [cell]}))
     assert "Ada" not in str(raised.value)

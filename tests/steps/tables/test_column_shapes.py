@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape
-from comity.steps.tables.column_shapes import shapes_in
+from comity.steps.tables.column_shapes import compute_column_shapes
 from comity.steps.tables.parquet_batches import ParquetTable
 
 ROWS = range(100)
@@ -58,12 +58,12 @@ def in_parquet(table):
     ],
 )
 def test_every_kind_of_table_has_the_same_shapes(kind):
-    assert shapes_in(kind(TABLE)) == EXPECTED
-    assert shapes_in(kind(TABLE), {"ward", "absent"}) == EXPECTED[1:2]
+    assert compute_column_shapes(kind(TABLE)) == EXPECTED
+    assert compute_column_shapes(kind(TABLE), {"ward", "absent"}) == EXPECTED[1:2]
 
 
 def test_shapes_in_words():
-    assert [shape.in_words() for shape in EXPECTED[:3]] == [
+    assert [shape.describe() for shape in EXPECTED[:3]] == [
         "text containing email addresses, nearly all distinct",
         "text, 2 distinct values in 50 rows",
         "integers with 10 digits, nearly all distinct",
@@ -72,14 +72,14 @@ def test_shapes_in_words():
 
 @pytest.mark.parametrize("kind", [pa.table, in_parquet])
 def test_the_sample_is_bounded_and_spread(kind):
-    (shape,) = shapes_in(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
+    (shape,) = compute_column_shapes(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
     assert SHAPE_ROWS / 2 <= shape.rows <= SHAPE_ROWS
     assert shape.distinct == 151
 
 
 def test_a_reader_keeps_its_rows():
     reader = TABLE.to_reader()
-    assert [(shape.name, shape.rows) for shape in shapes_in(reader)] == [
+    assert [(shape.name, shape.rows) for shape in compute_column_shapes(reader)] == [
         (name, 0) for name in TABLE.schema.names
     ]
     assert reader.read_all() == TABLE
@@ -91,7 +91,7 @@ def test_odd_data_raises_nothing():
             raise RuntimeError
 
     frame = pd.DataFrame({"odd": [Odd()], "id": [uuid.UUID(int=1)], "none": [None], "nan": [float("nan")]})
-    assert [shape.type for shape in shapes_in(frame)] == ["other", "text", "other", "fraction"]
-    assert shapes_in(object()) == shapes_in(None) == []
+    assert [shape.type for shape in compute_column_shapes(frame)] == ["other", "text", "other", "fraction"]
+    assert compute_column_shapes(object()) == compute_column_shapes(None) == []
     failing = pl.LazyFrame({"a": ["x"]}).cast(pl.Int64)
-    assert shapes_in(failing) == [ColumnShape("a", "other", 0, 0)]
+    assert compute_column_shapes(failing) == [ColumnShape("a", "other", 0, 0)]

@@ -11,7 +11,7 @@ import pytest
 from stdnum import luhn
 
 from comity.node.client.column_schemas import FINDINGS_MAX
-from comity.steps.tables.contact_values import PiiScanner, contact_columns
+from comity.steps.tables.contact_values import PiiScanner, find_contact_columns
 from contact_cases import CARD, CLEAN, FINDINGS, IBAN, MAIL, PHONE
 
 
@@ -19,7 +19,7 @@ def findings(*batches, harmless=()):
     search = PiiScanner(harmless)
     for batch in batches:
         search.add(pa.array(batch) if isinstance(batch, list) else batch)
-    return search.findings()
+    return search.count_findings()
 
 
 def ids(count, length, signs=string.digits, start=""):
@@ -152,7 +152,9 @@ def test_random_ids_are_no_ibans(start, length, signs):
 def test_the_advice_of_audit_mode_reads_all_rows():
     remarks = [f"remark {n}" for n in range(5_000)]
     remarks[1] = "paid with 4111 1111 1111 1111"
-    assert contact_columns(pa.table({"remark": remarks, "logo": ["logo@2x.png"] * 5_000})) == {"remark": CARD}
+    assert find_contact_columns(pa.table({"remark": remarks, "logo": ["logo@2x.png"] * 5_000})) == {
+        "remark": CARD
+    }
 
 
 @pytest.mark.slow

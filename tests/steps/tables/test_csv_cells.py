@@ -9,8 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.steps.tables.arrow import arrow_table, csv_summary, parse_table, table_bytes, written_table
-from comity.steps.tables.csv_cells import BLOCK_BYTES, cells, column_names, csv_bytes
+from comity.steps.tables.arrow import (
+    convert_to_arrow,
+    parse_table,
+    parse_written_table,
+    serialize_table,
+    summarize_csv,
+)
+from comity.steps.tables.csv_cells import (
+    BLOCK_BYTES,
+    read_csv_header,
+    read_csv_strings,
+    serialize_frame_to_csv,
+)
 from comity.steps.tables.formats import UnwritableError
 
 NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=4)
@@ -24,8 +35,8 @@ def frame_of(data: bytes) -> pd.DataFrame:
 
 
 def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
-    names = column_names(data)
-    found: dict[str, list[str | None]] = cells(data, names, names, **options).to_pydict()
+    names = read_csv_header(data)
+    found: dict[str, list[str | None]] = read_csv_strings(data, names, names, **options).to_pydict()
     return found
 
 
@@ -34,7 +45,9 @@ def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
 def test_law_what_is_written_comes_back_to_the_letter(rows: list[tuple[str, str]], names: list[str]) -> None:
     """Line ends, quotes and commas included."""
     frame = pd.DataFrame(rows, columns=names, dtype=object)
-    assert texts(csv_bytes(frame)) == {name: [row[place] for row in rows] for place, name in enumerate(names)}
+    assert texts(serialize_frame_to_csv(frame)) == {
+        name: [row[place] for row in rows] for place, name in enumerate(names)
+    }
 
 
 @pytest.mark.parametrize(
@@ -51,9 +64,9 @@ def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: byt
     for read in (
         lambda: parse_table(data, "csv", as_arrow=False),
         lambda: parse_table(data, "csv", as_arrow=True),
-        lambda: written_table(data, "csv"),
-        lambda: csv_summary(data, [], adopted=True),
-        lambda: csv_summary(data, ["time"]),
+        lambda: parse_written_table(data, "csv"),
+        lambda: summarize_csv(data, [], adopted=True),
+        lambda: summarize_csv(data, ["time"]),
     ):
         with pytest.raises(UnwritableError, match="as many fields") as caught:
             read()
@@ -68,15 +81,15 @@ def test_a_header_after_empty_lines_is_no_row(before: str) -> None:
 def test_two_columns_of_one_name_are_two_columns() -> None:
     """A permit for the name is not one for both."""
     with pytest.raises(UnwritableError, match="both named"):
-        csv_summary(b"time,time\n1,anna\n", [], adopted=True)
+        summarize_csv(b"time,time\n1,anna\n", [], adopted=True)
 
 
 def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
     """`write.csv` of R writes the names of rows so."""
     data = b'"","time"\n"1",7\n'
     table = frame_of(data)
-    assert column_names(data) == list(table.columns) == ["Unnamed: 0", "time"]
-    assert csv_summary(data, [], adopted=True).names == ("Unnamed: 0", "time")
+    assert read_csv_header(data) == list(table.columns) == ["Unnamed: 0", "time"]
+    assert summarize_csv(data, [], adopted=True).names == ("Unnamed: 0", "time")
 
 
 def test_a_cell_is_its_text_and_an_empty_one_may_be_none() -> None:
@@ -129,7 +142,7 @@ def test_texts_that_a_step_returns_are_the_same_texts_in_the_next(*, as_arrow: b
     }
     others = {"n": [1, 2, 3], "gap": [None, 1.5, 2.5], "ok": [True, False, True]}
     frame = pd.DataFrame(texts | others)
-    table: Any = parse_table(table_bytes(arrow_table(frame), "csv"), "csv", as_arrow=as_arrow)
+    table: Any = parse_table(serialize_table(convert_to_arrow(frame), "csv"), "csv", as_arrow=as_arrow)
     found = (
         table.to_pylist() if as_arrow else table.astype(object).where(table.notna(), None).to_dict("records")
     )

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.steps.tables.arrow import csv_summary, parse_table
-from comity.steps.tables.csv_normalization import uniform_csv
+from comity.steps.tables.arrow import parse_table, summarize_csv
+from comity.steps.tables.csv_normalization import normalize_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 PLAIN = """site,name,opened,share,remark
@@ -33,7 +33,7 @@ CELLS = st.text('a1,; \t"#.\n-', max_size=5) | st.sampled_from(["12", "1,5", "20
 
 def uniform(text: str | bytes, **settings: object) -> str:
     data = text.encode() if isinstance(text, str) else text
-    return uniform_csv(data, CsvSettings(**settings)).decode()
+    return normalize_csv(data, CsvSettings(**settings)).decode()
 
 
 SAME = {
@@ -351,7 +351,7 @@ def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
     data = uniform(text).encode()
     frame = pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False)
     assert frame.to_numpy().tolist() == [["NA", "01067", "1\r\n2"], ["1E10", " 7", long]]
-    assert csv_summary(data, [], adopted=True).rows == 2
+    assert summarize_csv(data, [], adopted=True).rows == 2
 
 
 def test_what_a_reader_gets_has_the_types_of_its_cells() -> None:

@@ -16,10 +16,10 @@ import pytest
 
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.interfaces import AssetPartition
-from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import RequestedTableType, kind_of, with_kind
+from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
+from comity.steps.tables.data_frames import RequestedTableType, get_default_table_kind, with_table_kind
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.original_types import typed
+from comity.steps.tables.original_types import restore_original_types
 
 BERLIN = ZoneInfo("Europe/Berlin")
 SLOT = AssetPartition(("released",))
@@ -88,15 +88,17 @@ KINDS: dict[str, Any] = {
 
 def passed_on(value: Any, store: str, folder: Path) -> Any:
     """A returned table as the next step gets it."""
-    table = with_kind(arrow_table(value), kind_of(value))
+    table = with_table_kind(convert_to_arrow(value), get_default_table_kind(value))
     if store != "duckdb":
         form: Any = store
-        return AS_RETURNED.table(parse_table(table_bytes(table, form), form, as_arrow=store == "parquet"))
+        return AS_RETURNED.convert_table(
+            parse_table(serialize_table(table, form), form, as_arrow=store == "parquet")
+        )
     database = DuckDBStorage(folder / "study.duckdb")
-    database.promote(SLOT, database.stage(SLOT, database.prepare(table)), b"")
-    kept = database.current(SLOT)
+    database.commit_version(SLOT, database.stage(SLOT, database.prepare(table)), b"")
+    kept = database.load_current_table(SLOT)
     assert kept is not None
-    return AS_RETURNED.table(typed(kept.table, kept.types))
+    return AS_RETURNED.convert_table(restore_original_types(kept.table, kept.types))
 
 
 def meaning(value: Any) -> Any:
@@ -113,12 +115,12 @@ def meaning(value: Any) -> Any:
 
 
 def cells(value: Any) -> dict[str, list[Any]]:
-    return {name: meaning(column) for name, column in arrow_table(value).to_pydict().items()}
+    return {name: meaning(column) for name, column in convert_to_arrow(value).to_pydict().items()}
 
 
 def types_of(value: Any) -> list[Any]:
     """pandas has no type for categories of nothing, as in a column of gaps or without rows."""
-    types = arrow_table(value).schema.types
+    types = convert_to_arrow(value).schema.types
     if not isinstance(value, pd.DataFrame):
         return types
     return [

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.steps.pooling.offered_files import read_offered
-from comity.steps.project_stores.stored_content import declared_content
+from comity.steps.pooling.offered_files import read_offered_file
+from comity.steps.project_stores.stored_content import measure_declared_location
 from comity.steps.tables import parquet_reader
-from comity.steps.tables.arrow import ReadLimits, pa, parse_table, pd, pq, written_table
-from comity.steps.tables.data_frames import concatenated
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of, relation_of
-from comity.steps.tables.table_inspection import seen_at
+from comity.steps.tables.arrow import ReadLimits, pa, parse_table, parse_written_table, pd, pq
+from comity.steps.tables.data_frames import concat_partition_tables
+from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, to_duckdb_relation
+from comity.steps.tables.table_inspection import inspect_table_path
 from machine_tools import ROOT
 
 TIMES = [
@@ -52,15 +52,15 @@ def int96(table: Any, **options: Any) -> bytes:
 def readings(data: bytes, folder: Path) -> list[Any]:
     """The table as steps, partners, commands, offers and checks get it."""
     (file := folder / "t.parquet").write_bytes(data)
-    seen = seen_at(file)
+    seen = inspect_table_path(file)
     assert seen is not None
     return [
         parse_table(data, "parquet", as_arrow=True),
         parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(10**6)),
-        written_table(data, "parquet"),
-        ParquetTable(data).whole(),
-        reader_of(ParquetTable(data)).read_all(),
-        read_offered(file),
+        parse_written_table(data, "parquet"),
+        ParquetTable(data).read_all(),
+        to_batch_reader(ParquetTable(data)).read_all(),
+        read_offered_file(file),
         *seen.parts(seen.names),
     ]
 
@@ -75,10 +75,10 @@ def test_no_other_code_opens_a_table_file() -> None:
 def test_int96_times_arrive_unchanged(tmp_path: Path, columns: dict[str, Any]) -> None:
     table = pa.table(columns)
     data = int96(table, row_group_size=2)
-    for read in (*readings(data, tmp_path), pa.table(relation_of(ParquetTable(data)))):
+    for read in (*readings(data, tmp_path), pa.table(to_duckdb_relation(ParquetTable(data)))):
         assert read.equals(table)
     last = table.column_names[-1]
-    assert ParquetTable(data).select([last]).whole().equals(table.select([last]))
+    assert ParquetTable(data).select([last]).read_all().equals(table.select([last]))
 
 
 def test_a_frame_has_the_year_9999() -> None:
@@ -111,23 +111,23 @@ def test_a_negative_time_of_day_of_older_writers_is_read(first: int) -> None:
     noon, day = 12 * 3_600 * 10**9, date(1960, 3, 4).toordinal() + 1_721_425
     older = data.replace(struct.pack("<qi", noon, day), struct.pack("<qi", -noon, day + 1))
     assert older != data
-    assert written_table(older, "parquet")["at"].to_pylist() == TIMES[first:]
+    assert parse_written_table(older, "parquet")["at"].to_pylist() == TIMES[first:]
 
 
 def test_partitions_with_and_without_far_times_are_one_table() -> None:
-    parts = [written_table(int96(pa.table({"at": part})), "parquet") for part in (FAR[:3], FAR[3:])]
-    assert concatenated(parts)["at"].to_pylist() == TIMES
+    parts = [parse_written_table(int96(pa.table({"at": part})), "parquet") for part in (FAR[:3], FAR[3:])]
+    assert concat_partition_tables(parts)["at"].to_pylist() == TIMES
     with pytest.raises(pa.ArrowInvalid):
-        concatenated([parts[0], pa.table({"at": FINE})])
+        concat_partition_tables([parts[0], pa.table({"at": FINE})])
 
 
 @pytest.mark.parametrize(("separator", "encoding"), [(";", "utf-8"), ("\t", "utf-16")])
 def test_checks_see_the_columns_of_any_csv_file(tmp_path: Path, separator: str, encoding: str) -> None:
     (file := tmp_path / "t.csv").write_text("email;kg\na@b.example;61,5\n".replace(";", separator), encoding)
-    seen = seen_at(file)
+    seen = inspect_table_path(file)
     assert seen is not None
     assert [part.to_pylist() for part in seen.parts(seen.names)] == [[{"email": "a@b.example", "kg": "61,5"}]]
-    assert declared_content(file, "")[0].columns == ("email", "kg")
+    assert measure_declared_location(file, "")[0].columns == ("email", "kg")
 
 
 def stata(version: int) -> bytes:
@@ -152,4 +152,4 @@ def stata(version: int) -> bytes:
 def test_a_file_of_another_program_is_named(tmp_path: Path, data: bytes, kind: str, encoding: str) -> None:
     (tmp_path / "t").write_bytes(data)
     with pytest.raises(ConfigError, match=kind):
-        read_offered(tmp_path / "t", encoding)
+        read_offered_file(tmp_path / "t", encoding)

@@ -13,9 +13,9 @@ import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
-from comity.protocol.decision_inputs.column_classes import column_key
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.tables.arrow import ReadLimits, arrow_table, parse_table, table_bytes
+from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.tables.arrow import ReadLimits, convert_to_arrow, parse_table, serialize_table
 from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.data_frames import (
     ARROW,
@@ -23,24 +23,24 @@ from comity.steps.tables.data_frames import (
     POLARS,
     RELATION,
     RequestedTableType,
-    in_kind,
-    own_copy,
+    convert_to_kind,
+    snapshot_table,
 )
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.parquet_batches import write_parquet
+from comity.steps.tables.parquet_batches import write_large_parquet
 from frame_cases import FRAMES, STAYS, UNNAMED, assert_same
 
 FREE = PermittedOutput("clinic.example/released", "", "execute", [], True)
-NO_IDS = replace(FREE, mode="restrict", all_columns=False, withheld_keys=column_key("id").hex())
+NO_IDS = replace(FREE, mode="restrict", all_columns=False, withheld_keys=compute_column_key("id").hex())
 SECRET = 987654321
 
 
 def write(value, permit=FREE):
-    return table_bytes(restricted(value, permit).table, "parquet")
+    return serialize_table(restrict_table(value, permit).table, "parquet")
 
 
 def read(data, kind=PANDAS):
-    return in_kind(parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(10**7)), kind)
+    return convert_to_kind(parse_table(data, "parquet", as_arrow=True, bounds=ReadLimits(10**7)), kind)
 
 
 def dump(data):
@@ -51,13 +51,13 @@ def dump(data):
 @pytest.mark.parametrize("name", FRAMES | UNNAMED)
 def test_a_frame_round_trips(name):
     frame = (FRAMES | UNNAMED)[name]
-    data, table, batched = write(frame), arrow_table(frame), io.BytesIO()
+    data, table, batched = write(frame), convert_to_arrow(frame), io.BytesIO()
     assert_same(read(data), frame)
-    assert_same(in_kind(own_copy(frame), PANDAS), frame)
+    assert_same(convert_to_kind(snapshot_table(frame), PANDAS), frame)
     assert_same(read(write(read(data, ARROW))), frame)
     assert len(read(data, RELATION)) == len(frame)
     assert len(read(data, POLARS)) == len(frame)
-    write_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), batched)
+    write_large_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), batched)
     assert batched.getvalue() == data or frame.empty
 
 
@@ -67,7 +67,7 @@ def test_a_frame_can_be_restricted(name):
     actual = read(write(frame, NO_IDS))
     assert (list(actual.index), list(actual.columns)) == (list(frame.index), list(frame.columns))
     assert actual.astype(str).to_numpy().tolist() == frame.astype(str).to_numpy().tolist()
-    assert_same(restricted(frame, NO_IDS, keeps_class=True).value, frame)
+    assert_same(restrict_table(frame, NO_IDS, keeps_class=True).value, frame)
 
 
 def test_pandas_itself_reads_the_flat_table():
@@ -78,20 +78,20 @@ def test_pandas_itself_reads_the_flat_table():
 def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
     frame = pd.DataFrame({"n": [1, 2], "band": pd.cut([5, 99], [0, 10])})
     with pytest.raises(UnwritableError, match=r"column 'band' .* intervals.*astype\(.string.\)"):
-        table_bytes(arrow_table(frame), "csv")
+        serialize_table(convert_to_arrow(frame), "csv")
     frame["band"] = frame["band"].astype("string")
-    bands = parse_table(table_bytes(arrow_table(frame), "csv"), "csv", as_arrow=False)["band"]
+    bands = parse_table(serialize_table(convert_to_arrow(frame), "csv"), "csv", as_arrow=False)["band"]
     assert list(bands.isna()) == [False, True]
 
 
 def test_a_batched_write_reports_the_unsupported_column():
     table = pa.table({"n": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
     with pytest.raises(UnwritableError, match="Cannot write column 'span'"):
-        write_parquet(BatchedTable(table.schema, iter([table])), io.BytesIO())
+        write_large_parquet(BatchedTable(table.schema, iter([table])), io.BytesIO())
 
 
 def test_a_csv_file_has_the_index_as_columns():
-    data = table_bytes(arrow_table(FRAMES["pivot by integers"]), "csv")
+    data = serialize_table(convert_to_arrow(FRAMES["pivot by integers"]), "csv")
     assert list(parse_table(data, "csv", as_arrow=False)) == ["ward", "2024", "2025"]
 
 
@@ -108,7 +108,8 @@ def test_partitions_with_different_labels_and_categories_are_joined():
     frames = [pd.DataFrame({year: [1.0], "grade": pd.Categorical([year])}) for year in (2024, 2025)]
     tables = [parse_table(write(frame), "parquet", as_arrow=True) for frame in frames]
     assert_same(
-        RequestedTableType.of(pd.DataFrame, None).joined(tables), pd.concat(frames, ignore_index=True)
+        RequestedTableType.from_annotation(pd.DataFrame, None).combine_partitions(tables),
+        pd.concat(frames, ignore_index=True),
     )
 
 
@@ -135,7 +136,7 @@ def test_categories_of_withheld_rows_are_not_written(grades):
     assert str(SECRET) not in dump(data)
     assert list(read(data).index.categories) == [grades[2], grades[0]]
     stored = pq.read_table(io.BytesIO(write(frame)))
-    assert str(SECRET) not in str(restricted(stored, permit, keeps_class=True).value.schema.metadata)
+    assert str(SECRET) not in str(restrict_table(stored, permit, keeps_class=True).value.schema.metadata)
 
 
 def test_an_export_has_no_pii_in_its_index_or_unused_categories():
@@ -157,9 +158,9 @@ def test_an_export_has_no_pii_in_its_index_or_unused_categories():
     ],
 )
 def test_labels_that_could_bypass_the_permit_are_refused(frame):
-    for value, keeps_class in ((frame, False), (frame, True), (arrow_table(frame), False)):
+    for value, keeps_class in ((frame, False), (frame, True), (convert_to_arrow(frame), False)):
         with pytest.raises(UnwritableError, match="policy") as raised:
-            restricted(value, NO_IDS, keeps_class=keeps_class)
+            restrict_table(value, NO_IDS, keeps_class=keeps_class)
         assert str(SECRET) not in str(raised.value)
 
 
@@ -175,7 +176,7 @@ def test_invalid_metadata_changes_no_name_or_value(key):
         *({"n": {"categories": listed}} for listed in categories),
     ]
     for text in (b"\xff", b"[]", b'{"n":{"x":' + b"[" * 100_000, *map(json.dumps, documents)):
-        assert_same(in_kind(table.replace_schema_metadata({key: text}), PANDAS), table.to_pandas())
+        assert_same(convert_to_kind(table.replace_schema_metadata({key: text}), PANDAS), table.to_pandas())
 
 
 def test_a_dictionary_counts_once_against_the_size_limit():

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.steps.enforcement import restriction
-from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
 from comity.steps.tables.data_frames import ARROW, RequestedTableType
 from comity.steps.tables.formats import FileFormat, UnwritableError
 from dagster_runs import failure, materialize
@@ -38,7 +38,7 @@ WHOLE = [*(f"Int{bits}" for bits in (8, 16, 32, 64)), *(f"UInt{bits}" for bits i
 
 def again(table: object, form: FileFormat = "parquet", *, as_arrow: bool = False) -> Any:
     """A table as the next step gets it."""
-    return parse_table(table_bytes(arrow_table(table), form), form, as_arrow=as_arrow)
+    return parse_table(serialize_table(convert_to_arrow(table), form), form, as_arrow=as_arrow)
 
 
 def every_type() -> pd.DataFrame:
@@ -67,15 +67,17 @@ def every_type() -> pd.DataFrame:
 @pytest.mark.slow
 def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
     pd.testing.assert_frame_equal(again(every_type()), every_type())
-    assert table_bytes(arrow_table(every_type()), "parquet") == table_bytes(
-        arrow_table(every_type()), "parquet"
+    assert serialize_table(convert_to_arrow(every_type()), "parquet") == serialize_table(
+        convert_to_arrow(every_type()), "parquet"
     )
 
 
 @pytest.mark.slow
 def test_a_process_that_made_no_periods_reads_them(tmp_path: Path) -> None:
     """Steps run in processes of their own, and pandas tells Arrow of its types when it first needs them."""
-    (tmp_path / "table").write_bytes(table_bytes(arrow_table(every_type()[["month", "between"]]), "parquet"))
+    (tmp_path / "table").write_bytes(
+        serialize_table(convert_to_arrow(every_type()[["month", "between"]]), "parquet")
+    )
     program = (
         "import sys, pathlib; from comity.steps.tables.arrow import parse_table;"
         "frame = parse_table(pathlib.Path(sys.argv[1]).read_bytes(), 'parquet', as_arrow=False);"
@@ -146,7 +148,7 @@ def test_restricted_tables_keep_their_types_and_say_nothing_of_what_was_withheld
         }
     )
     for form in ("parquet", "csv"):
-        data = table_bytes(restriction.restricted(frame, output).table, form)
+        data = serialize_table(restriction.restrict_table(frame, output).table, form)
         back: Any = parse_table(data, form, as_arrow=False)
         assert back["id"].tolist() == [ID, pd.NA]
         assert b"SECRET" not in data
@@ -188,7 +190,7 @@ ZONED = TIME.replace(tzinfo=dt.UTC)
 def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[object], said: str) -> None:
     frame = pd.DataFrame({"n": 1, "begins": pd.Series(values, dtype=object)})
     with pytest.raises(UnwritableError, match=f"Cannot write column 'begins', .*{said}") as raised:
-        arrow_table(frame)
+        convert_to_arrow(frame)
     assert raised.value.cause.parameters == {"column": "begins"}
 
 
@@ -208,7 +210,7 @@ def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[obj
     ids=str,
 )
 def test_values_that_have_a_type_in_common_arrive(values: list[object]) -> None:
-    column = arrow_table(pd.DataFrame({"begins": pd.Series(values, dtype=object)})).column(0)
+    column = convert_to_arrow(pd.DataFrame({"begins": pd.Series(values, dtype=object)})).column(0)
     assert len(column) == len(values)
     for value, kept in zip(values, column.to_pylist(), strict=True):
         assert kept in (value, None) or isinstance(value, dict) or pd.Timestamp(kept) == value
@@ -218,7 +220,9 @@ def test_a_name_can_have_line_breaks() -> None:
     """People write them into the cells of spreadsheets."""
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     names = ["Größe\n(cm)", "n\0", "a\tb", "x" * 4096]
-    assert restriction.restricted(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
+    assert (
+        restriction.restrict_table(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
+    )
 
 
 @pytest.mark.mostly_slow(4)
@@ -240,7 +244,7 @@ def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
 ) -> None:
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     with pytest.raises(UnwritableError, match=said) as raised:
-        restriction.restricted(
+        restriction.restrict_table(
             pd.DataFrame([[1] * len(names)], columns=pd.Index(names, dtype=object)), output
         )
     assert raised.value.cause.code == "columns_not_named"
@@ -319,11 +323,11 @@ def test_partitions_are_joined_only_if_each_value_arrives(
     wanted = RequestedTableType(ARROW, by_partition=False, columns=None)
     tables = [pa.table({"x": one}), pa.table({"x": other})]
     if is_joined:
-        joined: Any = wanted.joined(tables)
+        joined: Any = wanted.combine_partitions(tables)
         assert joined.column("x").to_pylist() == [*one, *other]
     else:
         with pytest.raises(UnwritableError, match="type differs between them"):
-            wanted.joined(tables)
+            wanted.combine_partitions(tables)
 
 
 @pytest.mark.slow

@@ -17,14 +17,14 @@ import pyarrow as pa
 import pytest
 from hypothesis import given
 
-from comity.steps.tables.digest import plain_table, table_digest, table_form
+from comity.steps.tables.digest import cast_to_canonical_types, compute_table_digest, iter_canonical_bytes
 from comity.steps.tables.formats import UnwritableError
 
 PAGE = Path(__file__).parents[3] / "docs" / "spec" / "table.md"
 
 
 def digest(table: Any) -> str:
-    return table_digest(table).digest
+    return compute_table_digest(table).digest
 
 
 # The golden vector
@@ -59,7 +59,7 @@ def whole() -> Any:
 
 
 def test_the_golden_vector() -> None:
-    said = table_digest(whole())
+    said = compute_table_digest(whole())
     assert (said.size, said.digest) == (GOLDEN_SIZE, GOLDEN)
 
 
@@ -71,8 +71,8 @@ def test_the_example_of_the_page_is_right() -> None:
     text = PAGE.read_text(encoding="utf-8").partition("## Example")[2].partition("## 1.")[0]
     lines = re.findall(r"^    ((?:[0-9a-f]{2} ?)+)$", text, re.MULTILINE)
     table = pa.table({"n": pa.array([1, None, -2], pa.int16()), "s": pa.array(["a", None, "é"])})
-    assert [bytes(part).hex(" ") for part in table_form(table)] == lines
-    said = table_digest(table)
+    assert [bytes(part).hex(" ") for part in iter_canonical_bytes(table)] == lines
+    said = compute_table_digest(table)
     assert f"SHA-256   {said.digest}\n" in text
     assert f"has {said.size} bytes" in text
 
@@ -127,7 +127,7 @@ PAGE_TYPES = {
 
 
 def test_a_stranger_writes_the_same_form_by_the_page() -> None:
-    assert b"".join(bytes(part) for part in table_form(whole())) == written_by_the_page(whole())
+    assert b"".join(bytes(part) for part in iter_canonical_bytes(whole())) == written_by_the_page(whole())
 
 
 # Laws
@@ -218,7 +218,7 @@ def test_the_order_of_columns_and_rows_counts(made: dict[str, Any]) -> None:
     turned = pa.table(dict(reversed(made.items())))
     assert (digest(turned) == digest(table)) == (len(made) == 1)
     reverse = table.take(list(reversed(range(len(table)))))
-    palindrome = list(table_form(reverse)) == list(table_form(table))
+    palindrome = list(iter_canonical_bytes(reverse)) == list(iter_canonical_bytes(table))
     cells = [column.to_pylist() for column in table.columns]
     really = all(
         same(one, other, single=False)
@@ -273,7 +273,7 @@ def test_a_zone_is_how_a_time_is_shown() -> None:
 ])  # fmt: skip
 def test_what_has_no_form_is_refused(column: Any) -> None:
     with pytest.raises(UnwritableError) as caught:
-        plain_table(pa.table({"a": column}))
+        cast_to_canonical_types(pa.table({"a": column}))
     assert caught.value.cause.code == "column_not_writable"
     with pytest.raises(UnwritableError):
-        table_digest(pa.table({"a": column}))
+        compute_table_digest(pa.table({"a": column}))

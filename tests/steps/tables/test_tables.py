@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.client.step_schemas import CodedReason, OutcomeName, PermittedOutput, WithheldData
-from comity.steps.enforcement.restriction import restricted
-from comity.steps.tables.arrow import parse_table, table_bytes
-from comity.steps.tables.column_checks import with_empty_texts
-from comity.steps.tables.data_frames import concatenated
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.tables.arrow import parse_table, serialize_table
+from comity.steps.tables.column_checks import cast_null_columns_to_string
+from comity.steps.tables.data_frames import concat_partition_tables
 from comity.steps.tables.formats import FileFormat, UnwritableError
 
 
@@ -32,34 +32,34 @@ FREE = permitted([], everything=True, mode="execute")
 
 
 def rows_of(value: object, output: PermittedOutput) -> dict[str, list[Any]]:
-    table: dict[str, list[Any]] = restricted(value, output).table.to_pydict()
+    table: dict[str, list[Any]] = restrict_table(value, output).table.to_pydict()
     return table
 
 
 def test_columns_outside_of_the_extent_are_dropped() -> None:
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
-    found = restricted(frame, permitted(["c", "a", "absent"]))
+    found = restrict_table(frame, permitted(["c", "a", "absent"]))
     assert found.table.to_pydict() == {"a": [1], "c": [3]}
     assert found.columns_withheld == ("b",)
 
 
 def test_a_permit_for_all_declared_columns_covers_no_others() -> None:
     frame = pd.DataFrame({"a": [1], "undeclared": [2]})
-    found = restricted(frame, permitted(["a"], everything=True, mode="execute"))
+    found = restrict_table(frame, permitted(["a"], everything=True, mode="execute"))
     assert found.columns_withheld == ("undeclared",)
 
 
 def test_where_no_permitted_column_is_there_nothing_is_written() -> None:
     for output in (permitted(["z"]), permitted([])):
         with pytest.raises(UnwritableError) as raised:
-            restricted(pd.DataFrame({"a": [1]}), output)
+            restrict_table(pd.DataFrame({"a": [1]}), output)
         assert raised.value.cause.code == "columns_none_permitted"
 
 
 def test_rows_with_low_or_missing_counts_are_left_out() -> None:
     least = CodedReason("min_count", {"column": "persons", "least": 5})
     frame = pd.DataFrame({"site": ["a", "b", "c", "d"], "persons": [7, 4, None, 5]})
-    found = restricted(frame, permitted(["site"], least))
+    found = restrict_table(frame, permitted(["site"], least))
     assert found.table.to_pydict() == {"site": ["a", "d"]}
     assert found.withheld == (WithheldData("min_count", "persons", 2, ["4", "null"]),)
     # Leaving out a row can make a group too small. Cells of CSV are texts.
@@ -67,15 +67,15 @@ def test_rows_with_low_or_missing_counts_are_left_out() -> None:
     assert rows_of(texts, permitted(["persons"], least, at_least("site", 2))) == {"persons": ["6", "5"]}
     for wrong in ({"site": ["a"], "persons": ["many"]}, {"site": ["a"]}):
         with pytest.raises(UnwritableError):
-            restricted(pa.table(wrong), permitted(["site"], least))
+            restrict_table(pa.table(wrong), permitted(["site"], least))
 
 
 def test_a_partition_without_rows_decides_on_no_type() -> None:
     """pandas keeps dates as Python objects too, and nothing tells them from texts if there are no rows."""
     dates = pd.DataFrame({"ward": ["a"], "day": [pd.Timestamp("2026-01-02").date()]})
     full, empty = pa.Table.from_pandas(dates), pa.Table.from_pandas(dates[:0])
-    assert with_empty_texts(empty, {"day": "date"}).schema.types == [pa.string(), pa.null()]
-    assert concatenated([with_empty_texts(empty, {}), full]).equals(full)
+    assert cast_null_columns_to_string(empty, {"day": "date"}).schema.types == [pa.string(), pa.null()]
+    assert concat_partition_tables([cast_null_columns_to_string(empty, {}), full]).equals(full)
 
 
 def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
@@ -83,10 +83,10 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
     wide = pd.DataFrame({"site": ["a", "b", "c", "d"], "heart": [1, 2, 9, 30], "lung": [None, 12, 3, 40]})
     rules = [("heart", 5), ("lung", 5), ("heart", 10)]
     terms = [CodedReason("min_count", {"column": column, "least": least}) for column, least in rules]
-    found = restricted(wide, permitted(["site"], *terms))
+    found = restrict_table(wide, permitted(["site"], *terms))
     assert found.table.to_pydict() == {"site": ["d"]}
     assert found.withheld == (WithheldData("min_count", "heart", 3, ["1", "2", "9"]),)
-    assert restricted(wide, permitted(["site"], *terms[:2])).withheld == (
+    assert restrict_table(wide, permitted(["site"], *terms[:2])).withheld == (
         WithheldData("min_count", "heart", 2, ["1", "2"]),
         WithheldData("min_count", "lung", 1, ["3"]),
     )
@@ -94,7 +94,7 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
 
 def test_groups_that_are_too_small_and_rows_without_one_are_left_out() -> None:
     frame = pd.DataFrame({"site": [1.0, 1.0, 2.0, None, float("nan")], "n": [1, 2, 3, 4, 5]})
-    found = restricted(frame, permitted(["n"], at_least("site", 2)))
+    found = restrict_table(frame, permitted(["n"], at_least("site", 2)))
     assert found.table.to_pydict() == {"n": [1, 2]}
     assert found.withheld == (WithheldData("min_group_rows", "site", 3, ["2", "null"]),)
     table = pa.table({"site": [1.0, 1.0, float("nan"), float("nan")], "n": [1, 2, 3, 4]})
@@ -115,7 +115,7 @@ def test_law_every_group_that_is_written_is_large_enough(
         {"site": [one for one, _ in pairs], "ward": [two for _, two in pairs], "n": range(len(pairs))}
     )
     output = permitted(["site", "ward", "n"], at_least("site", left), at_least("ward", right))
-    found = restricted(frame, output)
+    found = restrict_table(frame, output)
     for column, rows in (("site", left), ("ward", right)):
         counts = found.table.to_pandas()[column].value_counts(dropna=False)
         assert (counts >= rows).all()
@@ -151,7 +151,7 @@ def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() ->
     frame.attrs["note"] = "WITHHELD as well"
     output = permitted(["site", "note"], at_least("site", 2))
     for form in ("parquet", "csv"):
-        data = table_bytes(restricted(frame, output).table, form)
+        data = serialize_table(restrict_table(frame, output).table, form)
         assert b"WITHHELD" not in data
         assert b"UNUSED" not in data
         back = parse_table(data, form, as_arrow=False)
@@ -159,23 +159,23 @@ def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() ->
         assert back["note"].tolist() == ["fine", "fine"]
     arrow = pa.table({"site": pa.array(["kept", "kept", "WITHHELD"]).dictionary_encode()})
     arrow = arrow.replace_schema_metadata({"note": "WITHHELD"})
-    assert b"WITHHELD" not in table_bytes(
-        restricted(arrow, permitted(["site"], at_least("site", 2))).table, "parquet"
+    assert b"WITHHELD" not in serialize_table(
+        restrict_table(arrow, permitted(["site"], at_least("site", 2))).table, "parquet"
     )
 
 
 def test_order_and_kind_of_categories_survive() -> None:
     kinds = pd.Categorical(["low", "high", "low", None], categories=["low", "mid", "high"], ordered=True)
-    back = restricted(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
+    back = restrict_table(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
     assert list(back.cat.categories) == ["low", "high"]
-    assert back.cat.ordered
+    assert back.cat.from_unsorted
     assert back.tolist()[:3] == ["low", "high", "low"]
 
 
 def test_a_nested_dictionary_cannot_be_restricted() -> None:
     nested = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
     with pytest.raises(UnwritableError, match="nested dictionary-encoded type"):
-        restricted(pa.table({"n": nested}), permitted(["n"]))
+        restrict_table(pa.table({"n": nested}), permitted(["n"]))
 
 
 FRAMES = st.lists(st.tuples(st.integers(), st.floats(allow_nan=False), st.text(max_size=5)), max_size=10)
@@ -192,11 +192,11 @@ def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, f
             }
         ).assign(s=pd.Series([r[2] for r in rows], dtype=object))
 
-    whole = restricted(frame(), FREE).table
-    data = table_bytes(whole, "parquet")
+    whole = restrict_table(frame(), FREE).table
+    data = serialize_table(whole, "parquet")
     halves = pa.concat_tables([whole.slice(0, len(rows) // 2), whole.slice(len(rows) // 2)])
-    assert table_bytes(halves.replace_schema_metadata({"a": "b"}), "parquet") == data
-    assert table_bytes(restricted(frame(), FREE).table, "csv") == table_bytes(whole, "csv")
+    assert serialize_table(halves.replace_schema_metadata({"a": "b"}), "parquet") == data
+    assert serialize_table(restrict_table(frame(), FREE).table, "csv") == serialize_table(whole, "csv")
     back = parse_table(data, "parquet", as_arrow=False)
     assert isinstance(back, pd.DataFrame)
     # pandas 3 has a type of its own for text, pandas 2 has none.
@@ -221,14 +221,14 @@ def test_the_index_is_no_data_unless_it_has_a_name() -> None:
 def test_columns_need_names_of_their_own(frame: object) -> None:
     for output in (FREE, permitted(["a"])):
         with pytest.raises(UnwritableError, match="both named"):
-            restricted(frame, output)
+            restrict_table(frame, output)
 
 
 def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
     frame = pd.DataFrame({"a": [1, 2], "odd": [object(), object()]})
     assert rows_of(frame, permitted(["a"])) == {"a": [1, 2]}
     with pytest.raises(UnwritableError, match="Cannot write column"):
-        restricted(frame, FREE)
+        restrict_table(frame, FREE)
 
 
 @pytest.mark.parametrize(

@@ -602,9 +602,15 @@ class Operations:
     def renew(self):
         """The node goes on under a new certificate and credential."""
         readers = [
-            NodeClient.of_home(self.place / "clinic", "reader").within(name) for name in self.at.coalitions
+            NodeClient.from_directory(self.place / "clinic", "reader").with_coalition(name)
+            for name in self.at.coalitions
         ]
-        ids = [e.id for reader in readers for e in reader.endings() if e.is_default and e.kind != "consent"]
+        ids = [
+            e.id
+            for reader in readers
+            for e in reader.list_expiring_items()
+            if e.is_default and e.kind != "consent"
+        ]
         answer = self.at.comity("renew", *ids, "--yes", status=None)
         self.oracle.expect(ids and answer.status == 0, "plain work fails", "a renewal", answer)
         self.done["renew"] += 1

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
-from comity.protocol.exchange.sidecar import salt_in
+from comity.protocol.exchange.sidecar import read_sidecar_salt
 
 PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
 PEOPLE = range(6)
@@ -176,7 +176,7 @@ class Oracle:
             digest = hashlib.sha256(file.read_bytes()).digest()
             if version["salted"]:
                 digest = hmac.digest(
-                    salt_in(file.with_name(f"{file.name}.comity").read_bytes()), digest, "sha256"
+                    read_sidecar_salt(file.with_name(f"{file.name}.comity").read_bytes()), digest, "sha256"
                 )
             claim(digest.hex() == version["digest"], "the digest")
 

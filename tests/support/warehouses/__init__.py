@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import comity
-from comity.steps.engines.connections import connected
+from comity.steps.engines.connections import connect_engine
 
 FAKESNOW_WARNS = pytest.mark.filterwarnings("ignore:Arrow output on a DB-API result")
 """DuckDB warns about the way in which fakesnow calls it."""
@@ -38,7 +38,7 @@ class Warehouse:
 
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
         """Run and commit statements, in which `{s}` is the schema. Returns the rows of the last one."""
-        with connected(self.connection, "the test") as engine, engine.transaction(writes=True):
+        with connect_engine(self.connection, "the test") as engine, engine.open_transaction(writes=True):
             found = [engine.run(each.replace("{s}", self.schema)) for each in statements]
         return found[-1]
 
@@ -46,8 +46,8 @@ class Warehouse:
         return sorted(map(tuple, self.run(f"select * from {{s}}.{name}")), key=repr)
 
     def columns(self, name: str) -> list[str]:
-        with connected(self.connection, "the test") as engine, engine.transaction(writes=False):
-            return list(engine.columns(f"{self.schema}.{name}"))
+        with connect_engine(self.connection, "the test") as engine, engine.open_transaction(writes=False):
+            return list(engine.get_column_types(f"{self.schema}.{name}"))
 
     def query(self, sql: str) -> comity.Query:
         return comity.Query(sql.replace("{s}", self.schema))
